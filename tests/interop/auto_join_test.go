@@ -294,11 +294,8 @@ func TestAutoJoinRepairs(t *testing.T) {
 // TestAutoJoinRepairsBesideEtcd: a member of an ordinary cluster with TLS and users gets the flag, and then the faults.
 func TestAutoJoinRepairsBesideEtcd(t *testing.T) {
 	t.Parallel()
-	for _, login := range []string{"password", "certificate"} {
+	for _, login := range plusNightly([]string{"password"}, "certificate") {
 		t.Run(login, func(t *testing.T) {
-			if testing.Short() && login == "certificate" {
-				t.Skip("-short runs only the login by password")
-			}
 			t.Parallel()
 			ca := newAuthority(t, "ca")
 			member, root := ca.sign(t, "member", nil), ca.sign(t, "root", nil)

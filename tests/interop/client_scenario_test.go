@@ -101,7 +101,7 @@ func TestScenariosOfOldEtcd(t *testing.T) {
 			list = append(list, s)
 		}
 	}
-	for _, version := range []string{"3.4", "3.5", "3.6"} {
+	for _, version := range plusNightly([]string{"3.5"}, "3.4", "3.6") {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			runBoth(t, oldEtcd(t, version), 1, list, rust)

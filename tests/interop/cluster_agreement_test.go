@@ -97,7 +97,7 @@ func falsify(t testing.TB, s *Server, from, to string) {
 // (15548).
 func TestFalsifiedMember(t *testing.T) {
 	t.Parallel()
-	for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etcd", "etch", "etch"}, {"etch", "etcd", "etcd"}} {
+	for _, programs := range plusNightly([][]string{{"etch", "etch", "etch"}}, []string{"etcd", "etch", "etch"}, []string{"etch", "etcd", "etcd"}) {
 		for name, flags := range map[string][]string{
 			"start":      {"--feature-gates=InitialCorruptCheck=true"},
 			"periodic":   {"--corrupt-check-time=1s"},
@@ -144,7 +144,7 @@ func TestUsersOnEveryMember(t *testing.T) {
 	t.Parallel()
 	private, public, _ := keyFiles(t, "ES256")
 	for name, token := range map[string]string{"simple": "simple", "signed": "jwt,sign-method=ES256,pub-key=" + public + ",priv-key=" + private} {
-		for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etch", "etcd", "etch"}} {
+		for _, programs := range plusNightly([][]string{{"etch", "etcd", "etch"}}, []string{"etch", "etch", "etch"}) {
 			t.Run(fmt.Sprint(name, programs), func(t *testing.T) {
 				c := runCluster(t, programs, "--bcrypt-cost=4", "--auth-token="+token)
 				c.lead(t, 0)

@@ -48,7 +48,7 @@ func (c *cluster) gotSnapshot(t testing.TB, i int) {
 
 func TestBehindWhileServing(t *testing.T) {
 	t.Parallel()
-	for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etcd", "etch", "etch"}, {"etch", "etcd", "etcd"}} {
+	for _, programs := range plusNightly([][]string{{"etch", "etcd", "etcd"}}, []string{"etch", "etch", "etch"}, []string{"etcd", "etch", "etch"}) {
 		t.Run(fmt.Sprint(programs[1], " to ", programs[0]), func(t *testing.T) {
 			c := runCluster(t, programs, shortLog...)
 			c.lead(t, 1)
@@ -64,7 +64,7 @@ func TestBehindWhileServing(t *testing.T) {
 // TestBehindKilled kills a member at any moment while it takes in the store, and starts it again.
 func TestBehindKilled(t *testing.T) {
 	t.Parallel()
-	for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etch", "etcd", "etcd"}} {
+	for _, programs := range plusNightly([][]string{{"etch", "etch", "etch"}}, []string{"etch", "etcd", "etcd"}) {
 		t.Run(fmt.Sprint("from ", programs[1]), func(t *testing.T) {
 			c := runCluster(t, programs, shortLog...)
 			c.lead(t, 1)

@@ -33,12 +33,19 @@ var (
 func inCluster() bool { return strings.Contains(behind, ",") || between == "replica" }
 
 // carried are the tests that hold with a frontend between as they do without.
-var carried = []string{
+var carried = slices.Concat(carriedTables, carriedClients)
+
+// carriedTables compare the responses to single gRPC requests.
+var carriedTables = []string{
 	"TestTableRange", "TestTableRangeCompacted", "TestTableRangeStream", "TestTablePut",
 	"TestTableDelete", "TestTableCompact", "TestTableLease", "TestTableLeaseExpiry",
 	"TestTableCompare", "TestTableTxn", "TestTableTxnLimit", "TestTableCluster", "TestTableAuth",
 	"TestTableWatchHistory", "TestTableWatchCreate", "TestTableWatchLive",
 	"TestTableWatchFragment", "TestTableWatchNotify",
+}
+
+// carriedClients use client libraries, tools and the JSON API.
+var carriedClients = []string{
 	"TestClientKV", "TestClientTxn", "TestClientWatchResumes", "TestClientWatchFragments",
 	"TestClientWatchProgress", "TestClientWatchCompacted", "TestClientManyWatches",
 	"TestClientLease", "TestClientLeaseRestart",
@@ -57,42 +64,40 @@ var carried = []string{
 var ofOne = regexp.MustCompile(`Cluster/Member(List|Add|Update)|Maintenance/HashKV/empty|/v3/cluster/member/list|/v3/maintenance/transfer-leadership|` +
 	`etcdctl .*(member list|endpoint status|move-leader|-w protobuf)`)
 
-// TestCarried has clusters and proxies answer as a single etcd does. Each arrangement takes minutes, so `go test -short`
-// runs only the first three, and a few tests through a replica.
+// TestCarried has clusters and proxies answer as a single etcd does. All carried tests take minutes in each arrangement,
+// so -short without -nightly runs all of them only on a cluster of etch.
 func TestCarried(t *testing.T) {
 	if behind != "" {
 		t.Skip("this process already runs one of the arrangements")
 	}
-	arrangements := []struct{ between, members string }{
-		{"", "etch,etch,etch"}, {"", "etch,etcd,etcd"}, {"grpc-proxy", "etch"}, {"replica", "etch"},
-		{"", "etch,etch,etcd"}, {"grpc-proxy", "etch,etch,etch"}, {"gateway", "etch"}, {"gateway", "etch,etch,etch"},
-		{"replica", "etch,etch,etch"}, {"replica", "etch,etcd,etcd"},
+	// Each arrangement runs a test on each core. The ten nightly arrangements leave no room for other tests.
+	if !includesNightly() {
+		t.Parallel()
 	}
-	if testing.Short() {
-		arrangements = arrangements[:4]
+	carry(t, "", "etch,etch,etch", carried)
+	carry(t, "", "etch,etcd,etcd", plusNightly(carriedTables, carriedClients...))
+	carry(t, "grpc-proxy", "etch", plusNightly(carriedTables, carriedClients...))
+	if !includesNightly() {
+		carry(t, "replica", "etch", []string{"TestTablePut", "TestTableLease", "TestTableAuth", "TestTableWatchLive", "TestJSONAsAUser"})
+		return
 	}
-	for i, a := range arrangements {
-		carry(t, 20000+1250*i, a.between, a.members)
-	}
+	carry(t, "", "etch,etch,etcd", carried)
+	carry(t, "grpc-proxy", "etch,etch,etch", carried)
+	// The gateway does not parse messages, so the tables would add nothing.
+	carry(t, "gateway", "etch", carriedClients)
+	carry(t, "gateway", "etch,etch,etch", carriedClients)
+	carry(t, "replica", "etch", slices.Concat(carried, []string{"TestPermissionMatrix"}))
+	carry(t, "replica", "etch,etch,etch", carried)
+	carry(t, "replica", "etch,etcd,etcd", carried)
 }
 
-// carry runs the carried tests with these members in etch's place.
-func carry(t *testing.T, ports int, between, members string) {
+// carry runs the listed tests in a child process, with these members in etch's place.
+func carry(t *testing.T, between, members string, list []string) {
 	t.Run(between+"/"+members, func(t *testing.T) {
 		t.Parallel()
-		list := slices.Clone(carried)
-		if between == "gateway" {
-			// It looks into no message: what real clients make of it is what counts.
-			list = slices.DeleteFunc(list, func(name string) bool { return strings.HasPrefix(name, "TestTable") })
-		}
-		if between == "replica" && testing.Short() {
-			list = []string{"TestTablePut", "TestTableLease", "TestTableAuth", "TestTableWatchLive", "TestJSONAsAUser"}
-		} else if between == "replica" && members == "etch" {
-			list = append(list, "TestPermissionMatrix")
-		}
 		run := "^(" + strings.Join(list, "|") + ")$"
 		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1", "-test.v")
-		cmd.Env = append(os.Environ(), "INTEROP_BEHIND="+members, "INTEROP_BETWEEN="+between, fmt.Sprint("INTEROP_PORTS=", ports))
+		cmd.Env = append(os.Environ(), "INTEROP_BEHIND="+members, "INTEROP_BETWEEN="+between)
 		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 		out, err := cmd.CombinedOutput()
 		reportChild(t, string(out), err)

@@ -93,7 +93,7 @@ func TestWrongToken(t *testing.T) {
 // TestForeignPeer adds the peer URL of another cluster's member.
 func TestForeignPeer(t *testing.T) {
 	t.Parallel()
-	for _, foreign := range []string{"etch", "etcd"} {
+	for _, foreign := range plusNightly([]string{"etcd"}, "etch") {
 		t.Run(foreign, func(t *testing.T) {
 			c := runCluster(t, []string{"etch", "etch", "etch"})
 			other := runCluster(t, []string{foreign})
@@ -119,7 +119,7 @@ func TestForeignPeer(t *testing.T) {
 // TestWipedDisk starts a member that has lost its data with the flags it had, then as one that joins, and replaces it.
 func TestWipedDisk(t *testing.T) {
 	t.Parallel()
-	for _, others := range []string{"etch", "etcd"} {
+	for _, others := range plusNightly([]string{"etch"}, "etcd") {
 		t.Run("among "+others, func(t *testing.T) {
 			c := runCluster(t, []string{others, others, "etch"})
 			l := c.startTraffic(t, false, 2)

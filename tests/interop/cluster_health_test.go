@@ -70,6 +70,7 @@ func TestHealthShowsWhatWillFailLater(t *testing.T) {
 
 // Up to 3.5.19, the client URLs are not in the database.
 func TestClientURLsAfterAMoveFromOldEtcd(t *testing.T) {
+	skipUnlessNightly(t, "it needs a build of etcd 3.5.19")
 	t.Parallel()
 	c := runCluster(t, slices.Repeat([]string{oldEtcd(t, "3.5.19")}, 3))
 	want := c.memberList(t, 0)

@@ -14,8 +14,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// teams are the clusters in which leases are looked at: the first member leads.
-var teams = [][]string{{"etch", "etch", "etch"}, {"etch", "etcd", "etch"}, {"etcd", "etch", "etch"}}
+// teams returns the clusters in which leases are tested. The first member leads.
+func teams() [][]string {
+	return plusNightly([][]string{{"etch", "etcd", "etch"}}, []string{"etch", "etch", "etch"}, []string{"etcd", "etch", "etch"})
+}
 
 // seconds have gone by since then.
 func seconds(since time.Time) int64 { return int64(time.Since(since).Seconds()) }
@@ -23,7 +25,7 @@ func seconds(since time.Time) int64 { return int64(time.Since(since).Seconds()) 
 // TestLeasesOnEveryMember asks each member for the leases of the others, also after a change of leader (17705).
 func TestLeasesOnEveryMember(t *testing.T) {
 	t.Parallel()
-	for _, programs := range teams {
+	for _, programs := range teams() {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
 			c.lead(t, 0)
@@ -77,7 +79,7 @@ func TestLeasesOnEveryMember(t *testing.T) {
 // TestLeasesEnd lets leases end under a leader and its successor: not before their time, and on all members.
 func TestLeasesEnd(t *testing.T) {
 	t.Parallel()
-	for _, programs := range teams {
+	for _, programs := range teams() {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
 			c.lead(t, 0)
@@ -108,7 +110,7 @@ func TestLeasesEnd(t *testing.T) {
 // leases are over which were renewed elsewhere.
 func TestStalledLeaderRevokesNothing(t *testing.T) {
 	t.Parallel()
-	for _, programs := range teams {
+	for _, programs := range teams() {
 		// etcd checks that it leads and then proposes. If it steps down in between, it forwards the revocation, which
 		// no leader can tell from a client's.
 		if programs[0] == "etcd" {

@@ -177,7 +177,7 @@ var responseHeader = regexp.MustCompile(`"header":\{[^}]*\}`)
 
 func TestOddEncodings(t *testing.T) {
 	t.Parallel()
-	for i, other := range []string{oldEtcd(t, "3.5"), oldEtcd(t, "3.6"), "etcd"} {
+	for i, other := range plusNightly([]string{oldEtcd(t, "3.5")}, oldEtcd(t, "3.6"), "etcd") {
 		t.Run(other, func(t *testing.T) {
 			t.Parallel()
 			c := runCluster(t, []string{"etch", other}, "--unsafe-no-fsync", "--bcrypt-cost=4", "--snapshot-count=1000000", "--election-timeout=3000")

@@ -32,7 +32,7 @@ func (c *cluster) memberList(t testing.TB, i int) (lines string) {
 // members and cluster version.
 func TestOldMembers(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"3.5", "3.6"} {
+	for _, version := range plusNightly([]string{"3.5"}, "3.6") {
 		old := oldEtcd(t, version)
 		for leader, behind := range []int{1, 0} {
 			programs := []string{"etch", old, old}

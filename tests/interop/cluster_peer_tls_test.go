@@ -120,7 +120,7 @@ func TestPeerAutoTLS(t *testing.T) {
 // say why in the same words, and the others go on.
 func TestPeerTLSMisfit(t *testing.T) {
 	t.Parallel()
-	for _, mix := range [][]string{{"etcd", "etcd"}, {"etcd", "etch"}, {"etch", "etcd"}, {"etch", "etch"}} {
+	for _, mix := range plusNightly([][]string{{"etch", "etch"}}, []string{"etcd", "etcd"}, []string{"etcd", "etch"}, []string{"etch", "etcd"}) {
 		t.Run(mix[1]+" among "+mix[0], func(t *testing.T) {
 			t.Parallel()
 			ca, stranger := newAuthority(t, "ours"), newAuthority(t, "theirs")

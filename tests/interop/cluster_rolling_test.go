@@ -348,9 +348,12 @@ func (l *traffic) make(t testing.TB, moves []move, exchange func(move)) {
 }
 
 // fromEachRelease runs a test with a cluster of each release of etcd, under traffic. They wait more than they work, so all
-// run at once.
-func fromEachRelease(t *testing.T, pinned bool, test func(t *testing.T, c *cluster, l *traffic, old string)) {
+// run at once. Only the release `always` runs for every change; the others are nightly.
+func fromEachRelease(t *testing.T, always string, pinned bool, test func(t *testing.T, c *cluster, l *traffic, old string)) {
 	for _, release := range []string{"3.5", "3.6", "3.7"} {
+		if release != always && !includesNightly() {
+			continue
+		}
 		t.Run("from "+release, func(t *testing.T) {
 			t.Parallel()
 			old := "etcd"
@@ -386,7 +389,7 @@ func (c *cluster) lower(t testing.TB, release string) {
 
 func TestRollingInPlace(t *testing.T) {
 	t.Parallel()
-	fromEachRelease(t, true, func(t *testing.T, c *cluster, l *traffic, old string) {
+	fromEachRelease(t, "3.6", true, func(t *testing.T, c *cluster, l *traffic, old string) {
 		exchange := func(m move) { c.exchange(t, m.member, m.program) }
 		if old == "etcd-3.5" {
 			l.make(t, onlyOneLeft(old), exchange)
@@ -413,7 +416,7 @@ func (c *cluster) allCaughtUp(t testing.TB, except ...int) {
 
 func TestRollingByRemoval(t *testing.T) {
 	t.Parallel()
-	fromEachRelease(t, false, func(t *testing.T, c *cluster, l *traffic, old string) {
+	fromEachRelease(t, "3.7", false, func(t *testing.T, c *cluster, l *traffic, old string) {
 		learner := false
 		exchange := func(m move) {
 			// A removed etcd stops in the middle of its calls, with all kinds of errors. A removed etch keeps its clients.

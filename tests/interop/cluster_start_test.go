@@ -19,10 +19,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// mixes are the programs of three members.
-var mixes = map[string][]string{
-	"etch":      {"etch", "etch", "etch"},
-	"with-etcd": {"etch", "etcd", "etch"},
+// mixes returns the programs of three members, by the name of the mix.
+func mixes() map[string][]string {
+	all := map[string][]string{"with-etcd": {"etch", "etcd", "etch"}}
+	if includesNightly() {
+		all["etch"] = []string{"etch", "etch", "etch"}
+	}
+	return all
 }
 
 // newMember makes a member with a peer port of its own. How it finds its cluster
@@ -167,7 +170,7 @@ func endsWith(t testing.TB, s *Server, words string) {
 
 func TestStartStatic(t *testing.T) {
 	t.Parallel()
-	for name, mix := range mixes {
+	for name, mix := range mixes() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			members := startCluster(t, mix)
@@ -187,8 +190,8 @@ func TestStartStatic(t *testing.T) {
 // TestStartDiscovery has the members find each other in another cluster.
 func TestStartDiscovery(t *testing.T) {
 	t.Parallel()
-	for _, service := range []string{"etcd", "etch"} {
-		for name, mix := range mixes {
+	for _, service := range plusNightly([]string{"etch"}, "etcd") {
+		for name, mix := range mixes() {
 			t.Run(service+"/"+name, func(t *testing.T) {
 				t.Parallel()
 				registry := startServer(t, service)
@@ -218,7 +221,7 @@ func TestStartDNS(t *testing.T) {
 	}
 	zone := zone{}
 	clusters := map[string][]*Server{}
-	for name, mix := range mixes {
+	for name, mix := range mixes() {
 		clusters[name] = newMembers(t, mix)
 		for _, m := range clusters[name] {
 			url := ok[*url.URL](t)(url.Parse(m.peer()))
@@ -228,7 +231,7 @@ func TestStartDNS(t *testing.T) {
 		}
 	}
 	zone.serve(t)
-	stranger := newMember(t, "etch", "stranger", "--discovery-srv=start.test", "--discovery-srv-name=etch")
+	stranger := newMember(t, "etch", "stranger", "--discovery-srv=start.test", "--discovery-srv-name=with-etcd")
 	endsWith(t, stranger, "cannot find local etcd member \\\"stranger\\\" in SRV records")
 	endsWith(t, newMember(t, "etch", "lost", "--discovery-srv=nowhere.test"), "lookup _etcd-server._tcp.nowhere.test on 127.0.0.1:53: no such host")
 	for name, members := range clusters {
@@ -240,7 +243,8 @@ func TestStartDNS(t *testing.T) {
 // TestStartJoin has a fourth member join a running cluster.
 func TestStartJoin(t *testing.T) {
 	t.Parallel()
-	for _, c := range []struct{ cluster, joiner string }{{"etch", "etch"}, {"etch", "etcd"}, {"etcd", "etch"}} {
+	type join struct{ cluster, joiner string }
+	for _, c := range plusNightly([]join{{"etcd", "etch"}}, join{"etch", "etch"}, join{"etch", "etcd"}) {
 		t.Run(c.joiner+" into "+c.cluster, func(t *testing.T) {
 			t.Parallel()
 			members := startCluster(t, []string{c.cluster, c.cluster, c.cluster})
@@ -277,7 +281,7 @@ func awaitFile(t testing.TB, path string) {
 // old id. It is replaced instead.
 func TestStartWithoutDisk(t *testing.T) {
 	t.Parallel()
-	for name, mix := range mixes {
+	for name, mix := range mixes() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			members := startCluster(t, mix)
@@ -302,7 +306,7 @@ func TestStartWithoutDisk(t *testing.T) {
 // TestStartRemoved: a member that was removed while it was away learns so, and ends (7512).
 func TestStartRemoved(t *testing.T) {
 	t.Parallel()
-	for name, mix := range mixes {
+	for name, mix := range mixes() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			members := startCluster(t, mix)
@@ -328,7 +332,7 @@ func TestStartRestored(t *testing.T) {
 	snapshot := filepath.Join(t.TempDir(), "snapshot")
 	snapshotOf(t, old, snapshot)
 	for _, tool := range []string{programs["etcdutl"], asEtcdutl(t)} {
-		for name, mix := range mixes {
+		for name, mix := range mixes() {
 			t.Run(filepath.Base(filepath.Dir(tool))+"/"+name, func(t *testing.T) {
 				t.Parallel()
 				members := newMembers(t, mix)

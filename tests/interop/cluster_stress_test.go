@@ -20,10 +20,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// onBoth runs a test with each program.
+// onBoth runs a test with etch, and in the nightly run also with etcd, which shows that the test expects the right behaviour.
 func onBoth(t *testing.T, test func(t *testing.T, program string)) {
 	t.Parallel()
-	for _, program := range []string{"etcd", "etch"} {
+	for _, program := range plusNightly([]string{"etch"}, "etcd") {
 		t.Run(program, func(t *testing.T) { test(t, program) })
 	}
 }

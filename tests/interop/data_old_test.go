@@ -98,7 +98,7 @@ func oldEtcdctl(t testing.TB) string {
 
 // TestOldReleases: each old etcd is of the release that the tests take it for. Run alone, it builds them in advance.
 func TestOldReleases(t *testing.T) {
-	for _, version := range []string{"3.4", "3.5", "3.5.19", "3.6"} {
+	for _, version := range plusNightly([]string{"3.4", "3.5", "3.6"}, "3.5.19") {
 		t.Run(version, func(t *testing.T) {
 			out := string(ok[[]byte](t)(exec.Command(programs[oldEtcd(t, version)], "--version").Output()))
 			if !strings.Contains(out, "etcd Version: "+version) {
@@ -167,7 +167,7 @@ func around(t testing.TB, s *Side) string {
 
 func TestOldInPlace(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"3.5", "3.6"} {
+	for _, version := range plusNightly([]string{"3.5"}, "3.6") {
 		for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 			t.Run(fmt.Sprint("etcd ", version, ", ", sig), func(t *testing.T) {
 				t.Parallel()
@@ -268,7 +268,7 @@ func awaitStatus(t testing.TB, side *Side, wanted func(*pb.StatusResponse) bool)
 // serves it.
 func TestOldSnapshots(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"3.5", "3.6"} {
+	for _, version := range plusNightly([]string{"3.6"}, "3.5") {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			path := filepath.Join(t.TempDir(), "s.db")

@@ -122,7 +122,7 @@ func TestRestoredFromDifferentData(t *testing.T) {
 func TestRestoredFromTheSameData(t *testing.T) {
 	t.Parallel()
 	backup := backupWith(t, oldEtcd(t, "3.5"), "1", "2", "3")
-	for _, programs := range [][]string{{"etch", oldEtcd(t, "3.5"), oldEtcd(t, "3.6")}, {"etch", "etcd", "etch"}} {
+	for _, programs := range plusNightly([][]string{{"etch", oldEtcd(t, "3.5"), oldEtcd(t, "3.6")}}, []string{"etch", "etcd", "etch"}) {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			t.Parallel()
 			c := restoredCluster(t, programs, backup, backup, backup)

@@ -6,4 +6,9 @@
 // official programs that stand already, else they are built into
 // target/interop/bin from the versions that go.mod pins. With ETCH_BIN set to
 // an etcd the tests compare etcd with itself, which shows that they are sound.
+//
+// With -short, as for every change, each comparison with etcd runs in its most
+// telling arrangement. -short -nightly adds the other arrangements, etcd's side
+// of the stress tests, etcd 3.5.19 and the slow functional tests. A run without
+// -short includes all of these, and has more rounds and more booted machines.
 package interop

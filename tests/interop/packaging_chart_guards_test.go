@@ -19,9 +19,7 @@ const (
 )
 
 func TestChartGuards(t *testing.T) {
-	if testing.Short() {
-		t.Skip("it needs a second API server")
-	}
+	skipUnlessNightly(t, "it needs a second API server")
 	t.Parallel()
 	k := startKubernetes(t, startServer(t, "etch"))
 	k.startControllers(t)

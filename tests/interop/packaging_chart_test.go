@@ -109,9 +109,7 @@ func TestChart(t *testing.T) {
 }
 
 func TestChartChanges(t *testing.T) {
-	if testing.Short() {
-		t.Skip("it needs a second API server")
-	}
+	skipUnlessNightly(t, "it needs a second API server")
 	runReleases(t, map[string]func(*release){
 		"changes":       chartChanges,
 		"subchart":      chartIsEnabledLater,

@@ -27,10 +27,11 @@ func TestChartValues(t *testing.T) {
 		}
 		kind, with, _ := strings.Cut(head, " with ")
 		values := strings.Fields(list)
+		// The other kinds run Helm once for each value.
+		if kind != "ignored" && !includesNightly() {
+			continue
+		}
 		t.Run(kind, func(t *testing.T) {
-			if testing.Short() && kind != "ignored" {
-				t.Skip("it runs Helm once for each value")
-			}
 			plain, _, err := render(t, with)
 			fine(t, err)
 			if kind == "ignored" {

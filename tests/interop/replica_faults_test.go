@@ -243,9 +243,7 @@ func TestReplicasInACircle(t *testing.T) {
 }
 
 func TestReplicaThatIsSilentIsDropped(t *testing.T) {
-	if testing.Short() {
-		t.Skip("it waits for 30 s")
-	}
+	skipUnlessNightly(t, "it waits for 30 s")
 	t.Parallel()
 	c := runSources(t, 1)
 	r := startReplica(t, "r", c.peers)

@@ -238,9 +238,7 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 
 // The API server's watch must show each object once, through the loss of a source and of each replica.
 func TestReplicasServeKubernetes(t *testing.T) {
-	if testing.Short() {
-		t.Skip("the API server takes long to start")
-	}
+	skipUnlessNightly(t, "the API server takes long to start")
 	t.Parallel()
 	c := runSources(t, 3)
 	a, b := startReplica(t, "a", c.peers), startReplica(t, "b", c.peers)

@@ -143,7 +143,7 @@ func TestAddressTable(t *testing.T) {
 	startServer(t, "etch", "--listen-peer-urls=http://127.0.0.1:"+peer+",unix://"+socket,
 		"--initial-advertise-peer-urls=unix://"+socket, "--initial-cluster=default=unix://"+socket)
 	for i, row := range addressTable {
-		if testing.Short() && i == 4 {
+		if !includesNightly() && i == 4 {
 			break
 		}
 		got, want := ours.try(t, row.text), theirs.try(t, row.text)

@@ -17,7 +17,7 @@ import (
 // with the same data.
 func TestDoctorOldest(t *testing.T) {
 	t.Parallel()
-	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
+	for _, sig := range plusNightly([]syscall.Signal{syscall.SIGKILL}, syscall.SIGTERM) {
 		for _, args := range [][]string{nil, manySnapshots} {
 			t.Run(fmt.Sprint(sig, args), func(t *testing.T) {
 				t.Parallel()
@@ -61,6 +61,7 @@ func TestDoctorOldestLearner(t *testing.T) {
 // TestDoctorLostPromotions: up to 3.5.19 a promotion is not in the database. etcd 3.6 then counts too many learners; etch
 // goes by the log.
 func TestDoctorLostPromotions(t *testing.T) {
+	skipUnlessNightly(t, "it needs a build of etcd 3.5.19")
 	t.Parallel()
 	old := oldEtcd(t, "3.5.19")
 	c := runCluster(t, []string{old}, "--strict-reconfig-check=false")

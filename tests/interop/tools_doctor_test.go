@@ -261,6 +261,7 @@ func TestDoctorOldRequests(t *testing.T) {
 // TestDoctorRemovedMembers: etcdctl 3.4 leaves the members of the old cluster in what it restores. They are back in etcd
 // 3.6, and etcd 3.7 waits for their votes.
 func TestDoctorRemovedMembers(t *testing.T) {
+	skipUnlessNightly(t, "it needs a build of etcd 3.5.19")
 	t.Parallel()
 	old := newCluster(t, slices.Repeat([]string{oldEtcd(t, "3.5")}, 3))
 	old.start(t)

@@ -194,9 +194,7 @@ func TestExportWithoutAServer(t *testing.T) {
 }
 
 func TestExportOfKubernetes(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts an API server")
-	}
+	skipUnlessNightly(t, "starts an API server")
 	t.Parallel()
 	store := startServer(t, "etch")
 	k := startKubernetes(t, store)
@@ -217,9 +215,7 @@ func TestExportOfKubernetes(t *testing.T) {
 
 // TestExportMemory: ETCH_EXPORT_KEYS sets another number than a million.
 func TestExportMemory(t *testing.T) {
-	if testing.Short() {
-		t.Skip("writes a million keys")
-	}
+	skipUnlessNightly(t, "writes a million keys")
 	count := 1_000_000
 	if given := os.Getenv("ETCH_EXPORT_KEYS"); given != "" {
 		count = ok[int](t)(strconv.Atoi(given))

@@ -57,16 +57,13 @@ var manual = []walk{
 
 func TestManual(t *testing.T) {
 	t.Parallel()
-	if testing.Short() {
-		t.Log("NOT CHECKED: the walks with a password, which -short leaves out")
-	}
 	for _, w := range manual {
 		t.Run(w.name(), func(t *testing.T) {
 			t.Parallel()
 			w.check(t)
 		})
 		// A login needs a leader and a certificate does not, so a procedure can work with only one of them.
-		if w.setup != nil && !testing.Short() {
+		if w.setup != nil && includesNightly() {
 			w.withPassword = true
 			t.Run(w.name()+" with a password", func(t *testing.T) {
 				t.Parallel()
