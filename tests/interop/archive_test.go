@@ -8,7 +8,6 @@ import (
 	cryptorand "crypto/rand"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"regexp"
@@ -62,7 +61,7 @@ func (a archive) restoresAnyRevision(t *testing.T, l *traffic, timeline archived
 		count = 8
 	}
 	for range count {
-		revision := timeline.From.Revision + rand.N(timeline.To.Revision-timeline.From.Revision+1)
+		revision := timeline.From.Revision + randomN(t, "revision", timeline.To.Revision-timeline.From.Revision+1)
 		path := a.restore(t, fmt.Sprint("rev:", revision))
 		l.watching[0].hasSeen(t, revision, keysInSnapshot(t, path))
 		fine(t, os.Remove(path))
@@ -110,7 +109,7 @@ func archiveAllDisksLost(t *testing.T, a archive) {
 	a.restoresAnyRevision(t, l, timelines[0])
 
 	acknowledged := map[time.Time]int64{}
-	for end := time.Now().Add(3*time.Second + rand.N(time.Second)); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+	for end := time.Now().Add(3*time.Second + randomN(t, "delay", time.Second)); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		acknowledged[time.Now()] = l.highestAcked()
 	}
 	for _, s := range c.members {

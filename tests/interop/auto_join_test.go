@@ -10,7 +10,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -73,7 +72,7 @@ func flipLogEntry(t testing.TB, s *Server) {
 	if len(values) < 2 {
 		t.Fatalf("%s has %d values", path, len(values))
 	}
-	at := values[rand.N(len(values)/2)][0]
+	at := values[randomN(t, "damage", len(values)/2)][0]
 	damage(t, path, int64(at), []byte{content[at] ^ 0xff})
 }
 
@@ -82,7 +81,7 @@ func alterStoredValue(t testing.TB, s *Server) { alterWithBbolt(t, s, " of 1", "
 
 func flipAnywhere(t testing.TB, path string) {
 	content := writtenPart(t, path)
-	at := rand.N(len(content))
+	at := randomN(t, "damage", len(content))
 	t.Logf("offset %d of %d in %s", at, len(content), filepath.Base(path))
 	damage(t, path, int64(at), []byte{content[at] ^ 0xff})
 }
@@ -124,7 +123,7 @@ func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) (is
 		var reads sync.WaitGroup
 		client := c.clientOf(t, s.own())
 		for range 8 {
-			reads.Go(func() { l.audit(t.Context(), client) })
+			reads.Go(func() { l.audit(t.Context(), t, client) })
 		}
 		reads.Wait()
 		client.Close()
@@ -212,7 +211,7 @@ func (r *repairRounds) count(what string) {
 }
 
 // next is the fault of the next round. Four of five damage up to seven pages, half of them in a running member.
-func (r *repairRounds) next() (fault diskFault, isLeft bool) {
+func (r *repairRounds) next(t testing.TB) (fault diskFault, isLeft bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.pages >= *faultsFlag || testing.Short() && r.rounds == 3 {
@@ -227,7 +226,7 @@ func (r *repairRounds) next() (fault diskFault, isLeft bool) {
 		r.counts[fault.name]++
 		return fault, true
 	}
-	kind, n := (r.rounds-1)%3, min(1+rand.N(7), *faultsFlag-r.pages)
+	kind, n := (r.rounds-1)%3, min(1+randomN(t, "pages", 7), *faultsFlag-r.pages)
 	name := []string{"flipped bits", "zeroed sectors", "misplaced pages"}[kind]
 	signal := []syscall.Signal{syscall.SIGTERM, syscall.SIGSTOP, syscall.SIGKILL, syscall.SIGSTOP}[r.rounds%4]
 	r.pages += n
@@ -245,10 +244,10 @@ func (r *repairRounds) run(t *testing.T) {
 	l.burst(t, c.client(t), 120, 700)
 	l.burst(t, c.client(t), 10, 9000)
 	l.startAudits(t, c)
-	for fault, isLeft := r.next(); isLeft; fault, isLeft = r.next() {
+	for fault, isLeft := r.next(t); isLeft; fault, isLeft = r.next(t) {
 		c.isHealthy(t)
 		// The leader in half of the rounds.
-		distance := max(0, rand.N(4)-1)
+		distance := max(0, randomN(t, "member", 4)-1)
 		i := (c.leader(t) + distance) % 3
 		// A hash commits the database, so that the file has pages to damage.
 		c.agree(t)

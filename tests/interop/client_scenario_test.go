@@ -319,8 +319,8 @@ func TestLinearizable(t *testing.T) {
 		t.Run(server.program, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, server.program, server.members, 500*time.Millisecond)
-			seed := time.Now().UnixNano() % 1_000_000
-			args := append([]string{"load", strconv.FormatInt(loadLength.Milliseconds(), 10), strconv.FormatInt(seed, 10), strconv.Itoa(enoughAnswers)}, w.endpoints()...)
+			seed := *killSeed
+			args := append([]string{"load", strconv.FormatInt(loadLength.Milliseconds(), 10), strconv.FormatUint(seed, 10), strconv.Itoa(enoughAnswers)}, w.endpoints()...)
 			said := converse(t, w, program, args...)
 			t.Logf("seed %d: %q", seed, said)
 			var answered, unknown int

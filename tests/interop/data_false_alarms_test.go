@@ -23,17 +23,17 @@ var roundsFlag = flag.Int("rounds", 6, "in how many rounds of TestNoFalseAlarm e
 const releasedEtch = "etch-released"
 
 // awkwardValue is of any size up to several pages. Half of them are parts of a database of etch, with its checksums.
-func awkwardValue(ownFile []byte) string {
-	size := []int{rand.N(100), rand.N(2000), 3950 + rand.N(200), 8050 + rand.N(200), rand.N(60_000)}[rand.N(5)]
-	if ownFile != nil && rand.N(2) == 0 {
+func awkwardValue(random *rand.Rand, ownFile []byte) string {
+	size := []int{random.IntN(100), random.IntN(2000), 3950 + random.IntN(200), 8050 + random.IntN(200), random.IntN(60_000)}[random.IntN(5)]
+	if ownFile != nil && random.IntN(2) == 0 {
 		nodes, pageSize := treeNodes(ownFile)
-		node := nodes[rand.N(len(nodes))]
+		node := nodes[random.IntN(len(nodes))]
 		end := node.offset + (node.used+pageSize-1)/pageSize*pageSize
 		return string(ownFile[max(0, end-size):end])
 	}
 	value := make([]byte, size)
 	for i := range value {
-		value[i] = byte(rand.N(256))
+		value[i] = byte(random.IntN(256))
 	}
 	return string(value)
 }
@@ -46,8 +46,8 @@ type sharedDirectory struct {
 	counts  map[string]int
 }
 
-func (r *sharedDirectory) chance(what string, oneIn int) bool {
-	happens := rand.N(oneIn) == 0
+func (r *sharedDirectory) chance(t testing.TB, what string, oneIn int) bool {
+	happens := randomN(t, "step", oneIn) == 0
 	if happens {
 		r.counts[what]++
 	}
@@ -78,7 +78,7 @@ func (r *sharedDirectory) turn(t *testing.T, program string, completes bool) {
 	if alarms := ok[*clientv3.AlarmResponse](t)(client.AlarmList(timeout())).Alarms; len(alarms) > 0 {
 		t.Fatalf("%s has the alarms %v", program, alarms)
 	}
-	r.stop(t, client, program == "etch" && !completes || rand.N(2) == 0)
+	r.stop(t, client, program == "etch" && !completes || randomN(t, "step", 2) == 0)
 	if completes {
 		r.ownFile = ok[[]byte](t)(os.ReadFile(databaseOf(r.Server)))
 	}
@@ -86,20 +86,20 @@ func (r *sharedDirectory) turn(t *testing.T, program string, completes bool) {
 
 func (r *sharedDirectory) write(t *testing.T, client *clientv3.Client) {
 	var revision int64
-	for range 1 + rand.N(80) {
-		key := fmt.Sprint("key", rand.N(400))
-		r.keys[key] = awkwardValue(r.ownFile)
+	for range 1 + randomN(t, "step", 80) {
+		key := fmt.Sprint("key", randomN(t, "step", 400))
+		r.keys[key] = awkwardValue(randomOf(t, "value"), r.ownFile)
 		revision = ok[*clientv3.PutResponse](t)(client.Put(timeout(), key, r.keys[key])).Header.Revision
-		if rand.N(8) == 0 {
+		if randomN(t, "step", 8) == 0 {
 			delete(r.keys, key)
 			ok[*clientv3.DeleteResponse](t)(client.Delete(timeout(), key))
 		}
 	}
 	ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 100_000))
-	if r.chance("compactions", 3) {
+	if r.chance(t, "compactions", 3) {
 		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision))
 	}
-	if r.chance("defragmentations", 4) {
+	if r.chance(t, "defragmentations", 4) {
 		ok[*clientv3.DefragmentResponse](t)(client.Defragment(timeout(), r.own()))
 	}
 }
@@ -112,10 +112,10 @@ func (r *sharedDirectory) stop(t *testing.T, client *clientv3.Client, kills bool
 	defer cancel()
 	writer.Go(func() {
 		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
-			client.Put(ctx, "unchecked", awkwardValue(r.ownFile))
+			client.Put(ctx, "unchecked", awkwardValue(randomOf(t, "unchecked value"), r.ownFile))
 		}
 	})
-	time.Sleep(rand.N(300 * time.Millisecond))
+	time.Sleep(randomN(t, "delay", 300*time.Millisecond))
 	if r.Program == "etch" {
 		isIntact(t, r.Server)
 		if _, values := (&Side{Server: r.Server}).families(t); values["etch_integrity_checksummed_percent"] != "100" {
@@ -151,7 +151,7 @@ func TestNoFalseAlarm(t *testing.T) {
 	r.turn(t, "etch", true)
 	for round := range rounds {
 		r.turn(t, others[round%len(others)], false)
-		r.turn(t, "etch", round == rounds-1 || round > 0 && rand.N(2) == 0)
+		r.turn(t, "etch", round == rounds-1 || round > 0 && randomN(t, "step", 2) == 0)
 	}
 	checkFiles(t, s.Dir)
 }

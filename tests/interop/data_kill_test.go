@@ -20,7 +20,7 @@ import (
 
 var (
 	killsFlag = flag.Int("kills", 200, "how many times TestKill kills the server")
-	killSeed  = flag.Uint64("kill-seed", 1, "the seed of TestKill's moments")
+	killSeed  = flag.Uint64("kill-seed", 1, "the seed of the moments of kills, of damage to files, and of the load around them")
 )
 
 // mark is the last write of a writer on one of its keys: what was tried, what

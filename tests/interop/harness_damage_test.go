@@ -8,7 +8,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"strings"
@@ -60,15 +59,19 @@ func treeNodes(file []byte) (nodes []treeNode, pageSize int) {
 }
 
 // pageFault gives the bytes that replace those at and around an offset. `other` is another page in use.
-type pageFault func(file []byte, at int, other []byte) (offset int, with []byte)
+type pageFault func(t testing.TB, file []byte, at int, other []byte) (offset int, with []byte)
 
-func flippedBit(file []byte, at int, _ []byte) (int, []byte) {
-	return at, []byte{file[at] ^ 1<<rand.N(8)}
+func flippedBit(t testing.TB, file []byte, at int, _ []byte) (int, []byte) {
+	return at, []byte{file[at] ^ 1<<randomN(t, "damage", 8)}
 }
 
-func zeroedSector(_ []byte, at int, _ []byte) (int, []byte) { return at - at%512, make([]byte, 512) }
+func zeroedSector(_ testing.TB, _ []byte, at int, _ []byte) (int, []byte) {
+	return at - at%512, make([]byte, 512)
+}
 
-func misplacedPage(_ []byte, at int, other []byte) (int, []byte) { return at - at%len(other), other }
+func misplacedPage(_ testing.TB, _ []byte, at int, other []byte) (int, []byte) {
+	return at - at%len(other), other
+}
 
 // damagePages changes used bytes in n different nodes, of which at least one lasts.
 func damagePages(t testing.TB, s *Server, fault pageFault, n int) {
@@ -79,9 +82,9 @@ func damagePages(t testing.TB, s *Server, fault pageFault, n int) {
 		t.Fatalf("the database has only %d nodes", len(nodes))
 	}
 	for hit := map[treeNode]bool{}; len(hit) < n; {
-		node, other := nodes[rand.N(len(nodes))], nodes[rand.N(len(nodes))]
-		at := node.offset + rand.N(node.used)
-		offset, with := fault(file, at, file[other.offset:][:pageSize])
+		node, other := nodes[randomN(t, "damage", len(nodes))], nodes[randomN(t, "damage", len(nodes))]
+		at := node.offset + randomN(t, "damage", node.used)
+		offset, with := fault(t, file, at, file[other.offset:][:pageSize])
 		if with[at-offset] != file[at] && !hit[node] && (node.isLasting || len(hit) > 0) {
 			t.Logf("%d bytes at %d of the node at page %d", len(with), offset-node.offset, node.offset/pageSize)
 			damage(t, databaseOf(s), int64(offset), with)
@@ -118,14 +121,14 @@ func sumOf(kv *mvccpb.KeyValue) uint32 {
 }
 
 // audit makes one read of a random kind that touches many pages. It may fail, and `end` checks it if it does not.
-func (l *traffic) audit(ctx context.Context, client *clientv3.Client) {
+func (l *traffic) audit(ctx context.Context, t testing.TB, client *clientv3.Client) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	l.mu.Lock()
 	highest := max(l.highest, 2)
 	l.mu.Unlock()
-	kind := []string{"linearizable", "serializable", "past", "watch"}[rand.N(4)]
-	a, past := audited{what: fmt.Sprint(kind, " at ", client.Endpoints())}, 2+rand.N(highest-1)
+	kind := []string{"linearizable", "serializable", "past", "watch"}[randomN(t, "audit", 4)]
+	a, past := audited{what: fmt.Sprint(kind, " at ", client.Endpoints())}, 2+randomN(t, "audit", highest-1)
 	if kind == "watch" {
 		for _, e := range (<-client.Watch(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(past))).Events {
 			a.from, a.to, a.sum = past, e.Kv.ModRevision, a.sum+sumOf(e.Kv)
@@ -158,7 +161,7 @@ func (l *traffic) startAudits(t testing.TB, c *cluster) {
 		client := c.clientOf(t, s.own())
 		l.busy.Go(func() {
 			for ; ctx.Err() == nil; time.Sleep(5 * l.pace) {
-				l.audit(ctx, client)
+				l.audit(ctx, t, client)
 			}
 		})
 	}

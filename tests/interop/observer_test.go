@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"syscall"
@@ -360,7 +359,7 @@ func TestObserverKilled(t *testing.T) {
 			}
 			client.Close()
 		}
-		time.Sleep(rand.N(300 * time.Millisecond))
+		time.Sleep(randomN(t, "delay", 300*time.Millisecond))
 		o.us.Stop(t, syscall.SIGKILL)
 		if o.us.Log.of("found different hash values") > 0 {
 			t.Fatalf("the observer has found a difference\n%s", o.us.Log.String())
