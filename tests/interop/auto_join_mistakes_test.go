@@ -180,6 +180,7 @@ func TestAutoJoinRecoversFromARemovedMember(t *testing.T) {
 	c.access.Username, c.access.Password = "root", "secret"
 	client, id := c.clientExcept(t, 1), c.awaitVoters(t, c.places())[1]
 	until(t, "a put", func() error { return putWithin(client, patience, "kept", "") })
+	c.caughtUp(t, 1)
 	unhealthy(t, "the removal", func() error { _, err := client.MemberRemove(timeout(), id); return err })
 	c.awaitPeerStatus(t, 1, "is removed", func(s map[string]any) bool { return s["state"] == "removed" && s["stored"] != nil })
 	c.members[0].Dir = t.TempDir()

@@ -107,7 +107,7 @@ func TestFalsifiedMember(t *testing.T) {
 				c := runCluster(t, programs, flags...)
 				c.compared(t) // Or the comparison of the first members may find it first.
 				c.lead(t, 0)
-				client, id := c.clientExcept(t, 0), c.id(t, 2)
+				client, id := c.clientExcept(t, 2), c.id(t, 2)
 				ok[*clientv3.PutResponse](t)(client.Put(timeout(), "a", "honest"))
 				c.caughtUp(t, 2)
 				c.members[2].Stop(t, syscall.SIGTERM)

@@ -145,9 +145,10 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	}
 	s.Stop(t, syscall.SIGTERM)
 	falsify(t, s, "honest", "forged")
-	other := c.clientExcept(t, 0)
+	other := newClient(t, c.members[2])
 	last := ok[*clientv3.DeleteResponse](t)(other.Delete(timeout(), "leased")).Header.Revision
 	ok[*clientv3.CompactResponse](t)(other.Compact(timeout(), last, clientv3.WithCompactPhysical()))
+	c.caughtUp(t, 0)
 	s.Launch(t)
 	defer neverServes(t, s, "forged")()
 	c.finds(t, 1, "all other voters agree", true)

@@ -121,6 +121,7 @@ func TestWipedMemberThatNamesOnlyItself(t *testing.T) {
 	c := newCluster(t, []string{"etch", "etcd"})
 	c.configure(1, "new", c.configureFirst(0, 1))
 	c.start(t)
+	c.allCaughtUp(t)
 	c.members[0].Stop(t, syscall.SIGKILL)
 	fine(t, os.RemoveAll(c.members[0].Dir))
 	c.configureFirst(0)

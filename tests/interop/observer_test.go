@@ -224,6 +224,7 @@ func observerLosesLeader(t *testing.T, o *observed) {
 // The leader would raise CORRUPT for any other learner with this database.
 func observerDiffers(t *testing.T, o *observed) {
 	o.observe(t)
+	o.caughtUp(t, o.at)
 	o.us.Stop(t, syscall.SIGTERM)
 	falsify(t, o.us, "as it was written", "as it was damaged")
 	o.observe(t, "--integrity-checks=off")
