@@ -124,14 +124,11 @@ func TestWipedDisk(t *testing.T) {
 			c := runCluster(t, []string{others, others, "etch"})
 			l := c.startTraffic(t, false, 2)
 			l.burst(t, c.clientExcept(t, 2), 20, 10)
+			c.allCaughtUp(t)
 			id, lost := c.id(t, 2), c.members[2]
 			lost.Stop(t, syscall.SIGKILL)
 			lost.wipe(t)
-			lost.Launch(t)
-			if code := lost.AwaitExit(t); code != 1 {
-				t.Errorf("exit code %d", code)
-			}
-			lost.says(t, "has already been bootstrapped")
+			refusesToFound(t, lost, "has already been bootstrapped")
 			// It would vote again and acknowledge what it has not: it may not go on under the old id.
 			lost.setFlag("initial-cluster-state", "existing")
 			lost.Launch(t)

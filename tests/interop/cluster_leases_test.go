@@ -3,6 +3,7 @@ package interop
 // Leases in a cluster: each member answers for the leader, which alone counts their time.
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -150,15 +151,22 @@ func TestStalledLeaderRevokesNothing(t *testing.T) {
 	}
 }
 
-// TestRenewalWhenLeaderStalls renews a lease through a follower, which asks a leader that has stopped: it must ask the
-// next one before the lease ends.
+// TestRenewalWhenLeaderStalls renews a lease through a follower, which asks a leader that has stopped. The follower must
+// ask the next leader without waiting for its request timeout.
 func TestRenewalWhenLeaderStalls(t *testing.T) {
-	c := runCluster(t, []string{"etch", "etch", "etch"})
+	t.Parallel()
+	// The follower's request timeout is 105 s, longer than the test waits. With such an election timeout the follower
+	// refuses to vote, so the election needs three other members.
+	c := newCluster(t, slices.Repeat([]string{"etch"}, 5))
+	c.members[1].Own = append(c.members[1].Own, "--election-timeout=50000", "--initial-election-tick-advance=false")
+	c.start(t)
 	c.lead(t, 0)
 	follower := newClient(t, c.members[1])
-	lease := ok[*clientv3.LeaseGrantResponse](t)(follower.Grant(timeout(), 2)).ID
+	lease := ok[*clientv3.LeaseGrantResponse](t)(follower.Grant(timeout(), 600)).ID
 	c.members[0].Pause(t)
-	if _, err := follower.KeepAliveOnce(timeout(), lease); err != nil {
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	if _, err := follower.KeepAliveOnce(ctx, lease); err != nil {
 		t.Error(err)
 	}
 	c.members[0].cmd.Process.Signal(syscall.SIGCONT)

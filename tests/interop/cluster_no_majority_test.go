@@ -259,7 +259,12 @@ func TestMetricsOfMembers(t *testing.T) {
 	var counts [2]func(i int) map[string]bool
 	var all sync.WaitGroup
 	for side, program := range []string{"etcd", "etch"} {
-		c := runCluster(t, []string{program, program, program}, "--snapshot-count=50", "--snapshot-catchup-entries=5", "--election-timeout=2000")
+		c := newCluster(t, []string{program, program, program}, "--snapshot-count=50", "--snapshot-catchup-entries=5", "--election-timeout=2000")
+		// Member 2 wins the first election. Later the others refuse its pre-votes, so a pause causes no election.
+		for _, s := range c.members[:2] {
+			s.Own = append(s.Own, longTimeouts, "--initial-election-tick-advance=false")
+		}
+		c.start(t)
 		mask := c.masks(t)
 		counts[side] = func(i int) map[string]bool { return c.counted(t, i, mask) }
 		all.Go(func() {
@@ -273,9 +278,11 @@ func TestMetricsOfMembers(t *testing.T) {
 			c.caughtUp(t, 2)
 			c.lead(t, 1)
 			c.lead(t, 0)
+			// A heartbeat can only be late after an earlier heartbeat of the same term, which this read causes.
+			c.caughtUp(t, 0)
 			leader := c.members[0]
 			leader.Pause(t)
-			time.Sleep(500 * time.Millisecond) // Shorter than an election timeout, and longer than a few heartbeats.
+			time.Sleep(500 * time.Millisecond) // At least a few heartbeat intervals.
 			fine(t, leader.cmd.Process.Signal(syscall.SIGCONT))
 			c.caughtUp(t, 0)
 		})

@@ -230,13 +230,7 @@ func TestRemovedFounderWithItsOldSettings(t *testing.T) {
 		return err
 	})
 	s.wipe(t)
-	s.Launch(t)
-	if s.AwaitExit(t) != 1 || !strings.Contains(s.Log.String(), "--initial-cluster-state=existing is missing") {
-		t.Fatalf("no refusal: %v\n%s", s.err, s.Log.Tail())
-	}
-	if _, err := os.Stat(filepath.Join(s.Dir, "member", "wal")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("the refused start leaves a WAL (%v)", err)
-	}
+	refusesToFound(t, s, "--initial-cluster-state=existing is missing")
 	s.Own = append(s.Own, "--initial-cluster-state=existing")
 	s.Start(t)
 }

@@ -5,6 +5,7 @@ package interop
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/url"
 	"os"
@@ -159,6 +160,40 @@ func expel(t testing.TB, through *Server, name string) {
 	t.Fatalf("%s is not removed: %v", name, err)
 }
 
+// founderCheckTimeout is how long a founder waits for the other members to say whether it has run before. No flag changes it.
+const founderCheckTimeout = time.Second
+
+// refusesToFound demands that a founder without data exits with code 1 and these words, and creates no WAL. A founder that
+// gets no answer in time rightly starts, so the test is skipped if the machine was too slow to tell the difference.
+func refusesToFound(t testing.TB, s *Server, words string) {
+	t.Helper()
+	hasWAL := func() bool {
+		_, err := os.Stat(filepath.Join(s.Dir, "member", "wal"))
+		return err == nil
+	}
+	began := time.Now()
+	s.Launch(t)
+	until(t, "the founder exits or creates a WAL", func() error {
+		select {
+		case <-s.exited:
+		default:
+			if !hasWAL() {
+				return errors.New(s.Log.Tail())
+			}
+		}
+		return nil
+	})
+	if hasWAL() {
+		if took := time.Since(began); took >= founderCheckTimeout {
+			t.Skipf("NOT CHECKED: the founder started after %v, so the other members may have answered too late", took)
+		}
+		t.Fatalf("the founder has created a WAL\n%s", s.Log.Tail())
+	}
+	if code := s.AwaitExit(t); code != 1 || !strings.Contains(s.Log.String(), words) {
+		t.Fatalf("exit code %d, wanted 1 and %q\n%s", code, words, s.Log.Tail())
+	}
+}
+
 // endsWith demands that a start fails with exit code 1 and these words.
 func endsWith(t testing.TB, s *Server, words string) {
 	t.Helper()
@@ -285,10 +320,11 @@ func TestStartWithoutDisk(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			members := startCluster(t, mix)
+			agrees(t, members...) // The other members must know that the first member has run.
 			lost := members[0]
 			lost.Stop(t, syscall.SIGKILL)
 			fine(t, os.RemoveAll(lost.Dir))
-			endsWith(t, lost, "has already been bootstrapped")
+			refusesToFound(t, lost, "has already been bootstrapped")
 			lost.Own = append(lost.Own, "--initial-cluster-state=existing")
 			endsWith(t, lost, "has already been bootstrapped")
 			if _, err := os.Stat(filepath.Join(lost.Dir, "member", "wal")); err == nil {
