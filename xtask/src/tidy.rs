@@ -149,21 +149,6 @@ const INVARIANTS: &str = "docs/development/invariants.md";
 /// Words that mean that something was left open.
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];
 
-/// Vague words and phrases, and what to write instead. They are refused in docs and comments, except between
-/// backticks; docs/development/style.md explains why.
-const PLAIN: &[(&[&str], &str)] = &[
-    (&["whoever", "whomever"], "the client, the caller, the thread: who it is"),
-    (&["nobody", "somebody"], "no client, another process: who it is"),
-    (&["mend", "mends", "mended", "mending"], "fix, repair"),
-    (&["heed", "heeds", "heeded"], "use, support"),
-    (&["bears"], "has"),
-    (&["hitherto", "whence", "thereof", "wherein"], "a plain sentence"),
-    (&["so many"], "the number, or the name of the parameter"),
-];
-
-/// The page that shows these words.
-const STYLE: &str = "docs/development/style.md";
-
 /// Runs every rule and reports all that they find.
 pub fn run(root: &Path) -> Result<(), String> {
     let mut found = Vec::new();
@@ -176,13 +161,6 @@ pub fn run(root: &Path) -> Result<(), String> {
         let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
         check_file(&name, &text, &mut found);
         crate::layers::check(&name, &text, &mut found);
-    }
-    for page in pages(root)? {
-        let text = fs::read_to_string(&page).map_err(|e| format!("{}: {e}", page.display()))?;
-        let name = page.strip_prefix(root).unwrap_or(&page).display().to_string();
-        if name != STYLE {
-            check_words(&name, text.lines(), &mut found);
-        }
     }
     for name in CORE {
         let read = |file| {
@@ -204,7 +182,7 @@ pub fn run(root: &Path) -> Result<(), String> {
 fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if !text.starts_with("//!") {
         found.push(format!(
-            "{name}: the first line must be `//!`: what lives here, and what does not"
+            "{name}: the first line must be a `//!` comment that says what the file contains"
         ));
     }
     let lines = text.lines().count();
@@ -215,7 +193,6 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if name.ends_with("tidy.rs") {
         return;
     }
-    check_words(name, text.lines().map(comment), found);
     for (at, line) in text.lines().enumerate() {
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
@@ -251,34 +228,6 @@ fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
     for (at, line) in text.lines().enumerate() {
         if line.split("raft::").skip(1).any(|path| !path.starts_with("eraftpb")) {
             found.push(format!("{name}:{}: use raft-rs through {}", at + 1, RAFT_USERS[0]));
-        }
-    }
-}
-
-/// The text of a line's comment; empty if it has none.
-fn comment(line: &str) -> &str {
-    match line.trim_start().strip_prefix("//") {
-        Some(text) => text.trim_start_matches(['/', '!']),
-        None => line.split_once(" // ").map_or("", |(_, text)| text),
-    }
-}
-
-fn check_words<'t>(name: &str, lines: impl Iterator<Item = &'t str>, found: &mut Vec<String>) {
-    let mut is_code = false;
-    for (at, line) in lines.enumerate() {
-        if line.trim_start().starts_with("```") {
-            is_code = !is_code;
-        }
-        if is_code {
-            continue;
-        }
-        // What is between backticks is a name.
-        let prose = line.split('`').step_by(2).collect::<Vec<_>>().join(" ").to_lowercase();
-        let prose = format!(" {} ", prose.replace(|c: char| !c.is_alphanumeric(), " "));
-        for (words, plain) in PLAIN {
-            for word in words.iter().filter(|word| prose.contains(&format!(" {word} "))) {
-                found.push(format!("{name}:{}: `{word}`: write {plain}", at + 1));
-            }
         }
     }
 }
@@ -386,19 +335,6 @@ fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> 
     Ok(())
 }
 
-/// The pages of the root folder and of docs.
-fn pages(root: &Path) -> Result<Vec<PathBuf>, String> {
-    let mut found = list(root)?;
-    let mut folders = vec![root.join("docs")];
-    while let Some(folder) = folders.pop() {
-        for path in list(&folder)? {
-            if path.is_dir() { folders.push(path) } else { found.push(path) }
-        }
-    }
-    found.retain(|path| path.extension().is_some_and(|e| e == "md"));
-    Ok(found)
-}
-
 fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> Result<(), String> {
     for path in list(dir)? {
         if path.is_dir() {
@@ -437,28 +373,10 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_the_list_is_found_in_a_header_but_not_in_code() {
-        let name = "crates/rpc/src/a.rs";
-        assert_eq!(found(name, "//! For whoever asks.\n").len(), 1);
-        assert!(found(name, "//! `whoever` is a name.\nfn whoever() {}\n").is_empty());
-    }
-
-    #[test]
     fn a_temporary_directory_that_is_named_by_hand_is_found() {
         let name = "crates/rpc/tests/a.rs";
         assert_eq!(found(name, "//! A.\nlet dir = env::temp_dir()\n.join(name);\n").len(), 1);
         assert!(found(name, "//! A.\nlet dir = tempfile::tempdir();\n").is_empty());
-    }
-
-    #[test]
-    fn every_comment_is_checked() {
-        for line in ["/// For whoever asks.", "    // So many bytes.", "a(); // Nobody waits."] {
-            let text = format!("//! A.\n{line}\n");
-            assert_eq!(found("crates/member/src/a.rs", &text).len(), 1, "{line}");
-            assert_eq!(found("tests/sim/src/a.rs", &text).len(), 1, "{line}");
-        }
-        let text = "//! A.\n// Also many.\nconst A: &str = \"http://nobody: so many\";\n";
-        assert!(found("crates/member/src/a.rs", text).is_empty());
     }
 
     #[test]
