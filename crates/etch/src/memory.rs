@@ -50,6 +50,18 @@ mod tests {
     /// One thread allocates and another frees, as with requests. No allocation follows the burst.
     #[test]
     fn a_burst_is_given_back() {
+        // The test measures the whole process, so it runs in a child process without other tests.
+        const IS_CHILD: &str = "ETCH_TEST_IS_CHILD";
+        if std::env::var_os(IS_CHILD).is_none() {
+            let child = std::process::Command::new(std::env::current_exe().unwrap())
+                .args(["--exact", "memory::tests::a_burst_is_given_back"])
+                .env(IS_CHILD, "1")
+                .output()
+                .unwrap();
+            let report = String::from_utf8_lossy(&child.stdout);
+            assert!(child.status.success() && report.contains(" 1 passed"), "{report}");
+            return;
+        }
         // SAFETY: a number is read.
         #[allow(unsafe_code)]
         let delay = unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY.0) };
