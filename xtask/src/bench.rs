@@ -20,7 +20,7 @@ pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
         // That it runs is shown by the build that the tests use as well.
         program(root, "etch-bench")?
     } else {
-        cargo(root, &["build", "--quiet", "--release", "--bin", "etch-bench"])?;
+        cargo(root, &["build", "--quiet", "--release", "--package", "etch-bench"])?;
         target.join("release").join("etch-bench")
     };
     if !asks_only {

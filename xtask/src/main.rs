@@ -42,8 +42,8 @@ cargo xtask CHORE
 
 /// The micro-benchmarks are behind a feature, so that their dependencies are not built unasked. Clippy reads them.
 const LINT_FEATURES: &str = "etch-bench/micro";
-/// All programs and tests, with the same features as `cargo test`, so that both share one build.
-const BUILD: &[&str] = &["build", "--quiet", "--all-targets"];
+/// All programs and tests, with the same features as `cargo test --workspace`, so that both share one build.
+const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets"];
 
 fn main() -> ExitCode {
     let chore = env::args().nth(1).unwrap_or_default();
@@ -87,8 +87,8 @@ fn root() -> PathBuf {
 /// The checks before a merge, the cheap ones first. `.ci/run` has more seeds.
 fn gate(root: &Path) -> Result<(), String> {
     lint(root)?;
-    cargo(root, &["test"])?;
-    cargo(root, &["test", "--test", "small", "--", "--ignored"])?;
+    cargo(root, &["test", "--workspace"])?;
+    cargo(root, &["test", "--workspace", "--test", "small", "--", "--ignored"])?;
     fuzz(root, ["--seconds", "2"].map(String::from).into_iter())?;
     sim(root, ["--seeds", "100"].map(String::from).into_iter())
 }
@@ -96,7 +96,19 @@ fn gate(root: &Path) -> Result<(), String> {
 fn lint(root: &Path) -> Result<(), String> {
     cargo(root, &["fmt", "--all", "--check"])?;
     tidy::run(root)?;
-    cargo(root, &["clippy", "--all-targets", "--features", LINT_FEATURES, "--", "-D", "warnings"])
+    cargo(
+        root,
+        &[
+            "clippy",
+            "--workspace",
+            "--all-targets",
+            "--features",
+            LINT_FEATURES,
+            "--",
+            "-D",
+            "warnings",
+        ],
+    )
 }
 
 /// Writes generated code and documentation: by the tests that compare them otherwise.

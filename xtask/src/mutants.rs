@@ -45,7 +45,7 @@ fn tests(root: &Path) -> Result<(), String> {
         let seen = !pass(&matching, filter, Some(bug))?;
         let verdict = if seen { "seen" } else { "NOT SEEN" };
         println!(
-            "{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test {filter} -- --include-ignored"
+            "{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test --workspace {filter} -- --include-ignored"
         );
         if !seen {
             missed.push(bug);
