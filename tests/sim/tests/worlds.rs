@@ -128,7 +128,7 @@ fn archive(seed: u64) -> Options {
 #[test]
 fn the_archive_keeps_its_invariants() {
     // Some of its mutants show in only one seed of about thirty.
-    for seed in 1..=40 {
+    for seed in 1..50 {
         let report = run(&archive(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }

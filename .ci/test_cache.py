@@ -1,0 +1,60 @@
+"""Tests of .ci/cache, on a made-up target directory."""
+
+import os
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+OUTSIDE = ['.fingerprint/bytes-1/lib-bytes', 'build/zstd-sys-1/out/libzstd.a', 'deps/libbytes-1.rlib']
+OWN = ['.fingerprint/etch-1/bin-etch', '.fingerprint/xtask-1/bin-xtask', 'deps/libetch_disk-1.rlib', 'deps/it-1', 'etch']
+MODIFIED_NS = 1_700_000_000_123_456_789
+
+
+class Cache(unittest.TestCase):
+    def setUp(self):
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.cache = directory / 'cache'
+        self.debug = directory / 'target' / 'debug'
+
+    def call(self, action, **variables):
+        variables |= {'ETCH_CI_CACHE': self.cache, 'CARGO_TARGET_DIR': self.debug.parent}
+        command = [Path(__file__).with_name('cache'), action, 'debug']
+        subprocess.run(command, env=os.environ | variables, capture_output=True, check=True)
+
+    def save(self):
+        for name in OUTSIDE + OWN:
+            path = self.debug / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text('contents')
+            os.utime(path, ns=(MODIFIED_NS, MODIFIED_NS))
+        self.call('save')
+        shutil.rmtree(self.debug)
+
+    def restore(self, **variables):
+        self.call('restore', **variables)
+        return sorted(str(path.relative_to(self.debug)) for path in self.debug.rglob('*') if path.is_file())
+
+    def test_only_outside_crates_are_restored_with_their_times(self):
+        self.save()
+        self.assertEqual(self.restore(), OUTSIDE)
+        self.assertEqual((self.debug / OUTSIDE[0]).stat().st_mtime_ns, MODIFIED_NS)
+
+    def test_other_inputs_find_no_entry(self):
+        self.save()
+        self.assertEqual(self.restore(RUSTFLAGS='--cfg other'), [])
+
+    def test_a_damaged_entry_is_replaced(self):
+        for damage in lambda data: data.replace(b'contents', b'contentz'), lambda data: data[:2048]:
+            self.save()
+            [entry] = self.cache.iterdir()
+            entry.write_bytes(damage(entry.read_bytes()))
+            self.assertEqual(self.restore(), [])
+        self.save()
+        self.assertEqual(self.restore(), OUTSIDE)
+
+    def test_a_cache_that_cannot_be_written_is_no_error(self):
+        self.cache.write_text('not a directory')
+        self.save()
+        self.assertEqual(self.restore(), [])
