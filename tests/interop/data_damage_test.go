@@ -61,6 +61,7 @@ func TestDamagedLeaderSendsItsClientsAway(t *testing.T) {
 	client, s := c.client(t), c.members[0]
 	c.lead(t, 0)
 	putPrecious(t, client)
+	c.caughtUp(t, 0)
 	// Streams go to the members in turn.
 	var watches []clientv3.WatchChan
 	for range 6 {
