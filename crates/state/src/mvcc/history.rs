@@ -1,4 +1,7 @@
-//! Reads past events for watchers that start in the past or have fallen behind. Not here: the watchers.
+//! Reads past events for watchers that start in the past or have fallen behind.
+//!
+//! The changes to a small range are listed by the index, so their cost does not depend on the writes
+//! to other keys. For a large range, all changes are scanned in revision order.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -8,11 +11,20 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::range::KeyRange;
 
+use super::index::RangeChanges;
 use super::read::ReadError;
 use super::store::{Found, Store};
 use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
 use super::{Event, EventKind, Paging, Revision};
+
+/// A scanned row counts as one more change for each this many bytes, because its checksum is verified.
+const BYTES_PER_VISIT: usize = 1024;
+/// Examining this many keys in the index costs about as much as scanning one change.
+const KEYS_PER_VISIT: usize = 4;
+/// A range is scanned if it has at least one in this many of all stored versions. Reading the rows
+/// in order is then cheaper than looking up each row.
+const DENSE_RANGE_SHARE: u64 = 4;
 
 /// The limits of one read of history. A revision is never split: one that exceeds them is returned alone.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +33,7 @@ pub struct Budget {
     pub events: usize,
     /// Bytes of their `KeyValue`s, with the previous ones.
     pub bytes: usize,
-    /// Changes looked at, whether they match or not.
+    /// Changes looked at, whether they match or not. Also the most keys that are examined in the index.
     pub visited: usize,
 }
 
@@ -38,6 +50,8 @@ pub struct History {
     pub events: Vec<Arc<Event>>,
     /// The revision to continue from: all matching changes below it were returned.
     pub next: i64,
+    /// The cost of the read, in the unit of [`Budget::visited`].
+    pub visited: usize,
 }
 
 /// Gathers whole revisions until the budget is spent.
@@ -107,10 +121,10 @@ impl Store {
         let mut gather = Gather::new(budget, paging, from);
         let outcome = if from > to {
             Ok(from)
-        } else if let KeyRange::Single(key) = range {
-            self.history_of(key, from, to, &mut gather)
+        } else if let Some(listed) = self.list_changes(range, from, to, budget) {
+            self.read_listed(listed, &mut gather)
         } else {
-            self.history_in(range, from, to, &mut gather)
+            self.scan_history(range, from, to, &mut gather)
         };
         // After the reads: a compaction that has overtaken them must not look like history without events.
         if from < self.compact_revision() {
@@ -118,40 +132,57 @@ impl Store {
         }
         let next = outcome.inspect_err(|error| self.report(error))?;
         let next = gather.settle(next);
-        Ok(History { events: gather.events, next })
+        Ok(History { events: gather.events, next, visited: gather.visited })
     }
 
-    /// One key: its changes are in the index.
-    fn history_of(&self, key: &Bytes, from: i64, to: i64, gather: &mut Gather) -> io::Result<i64> {
-        // One extra change gives the revision to continue from.
-        let max = gather.budget.events.saturating_add(1);
-        let changes = self.index().versions_of(key, from..=to, max);
-        let next = match changes.last() {
-            Some(last) if changes.len() >= max => last.revision.main + 1,
-            _ => to + 1,
-        };
-        for change in changes {
-            let main = change.revision.main;
-            if !gather.visit(main) {
-                return Ok(main);
+    /// Lists a range's changes with the index. Returns `None` if the range is too large for that.
+    fn list_changes(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        budget: Budget,
+    ) -> Option<RangeChanges> {
+        let index = self.index();
+        let keys_max = budget.visited.max(1);
+        if !matches!(range, KeyRange::Single(_)) {
+            let usage = index.usage(range);
+            let all_versions = index.usage(&KeyRange::All).versions;
+            let is_dense = usage.versions * DENSE_RANGE_SHARE >= all_versions;
+            if is_dense || usage.keys > keys_max as u64 {
+                return None;
+            }
+        }
+        // The extra change gives the revision to continue from.
+        index.changes_in(range, from..=to, budget.events.saturating_add(1), keys_max)
+    }
+
+    /// Reads the listed changes until the budget is spent. Returns the revision to continue from.
+    fn read_listed(&self, listed: RangeChanges, gather: &mut Gather) -> io::Result<i64> {
+        let mut next = listed.last + 1;
+        for (change, key) in listed.changes {
+            if !gather.visit(change.revision.main) {
+                next = change.revision.main;
+                break;
             }
             let event = match self.find(change.revision) {
                 Found::Recent(event) => event,
                 Found::Tree(_) if change.tombstone => {
-                    self.event_of(change.revision, true, key.clone(), &[])
+                    self.event_of(change.revision, true, key, &[])
                 }
                 Found::Tree(mut tree) => {
                     tree.set_paging(gather.paging);
-                    self.event_of(change.revision, false, key.clone(), tree.get(change.revision)?)
+                    self.event_of(change.revision, false, key, tree.get(change.revision)?)
                 }
             };
             gather.push(event);
         }
+        gather.visited += listed.keys / KEYS_PER_VISIT;
         Ok(next)
     }
 
-    /// A range: the changes are looked through in the order of revisions, first in the tree and then in the tail.
-    fn history_in(
+    /// Scans all changes in revision order, first in the tree and then in the tail.
+    fn scan_history(
         &self,
         range: &KeyRange,
         from: i64,
@@ -215,6 +246,7 @@ impl Store {
                     stopped = Some(revision.main);
                     return ControlFlow::Break(());
                 }
+                gather.visited += value.len() / BYTES_PER_VISIT;
                 let Some(kv) = KeyValue::decode(value) else {
                     broken = Some(corrupt(revision, "is damaged"));
                     return ControlFlow::Break(());

@@ -18,6 +18,7 @@ mod browse;
 mod cold;
 mod file_scans;
 mod hashes;
+mod history;
 mod holds;
 mod pace;
 mod scattered;

@@ -17,9 +17,9 @@ use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
 use crate::mvcc::History;
 
-/// The cost of a history read in a poll's budget, besides its events: a fixed part, and one for each revision scanned.
+/// The cost of a history read in a poll's budget, besides its events: a fixed part, and a part for each change visited.
 const READ_COST: usize = 512;
-const REVISION_COST: usize = 8;
+const VISIT_COST: usize = 48;
 /// The number of history reads that are cached for other watchers.
 const KEPT_SCANS: usize = 8;
 /// A read with more events is a single large revision, which no budget limits.
@@ -77,14 +77,6 @@ impl Hub {
         if self.counters().slow_watchers.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.scans().clear();
         }
-    }
-}
-
-/// The cost of a read that came this many revisions further. A single key's history is found by the key.
-fn cost(range: &KeyRange, revisions: i64) -> usize {
-    match range {
-        KeyRange::Single(_) => READ_COST,
-        _ => READ_COST + REVISION_COST * usize::try_from(revisions).unwrap_or(0),
     }
 }
 
@@ -200,7 +192,7 @@ impl StreamState {
         let batch = batch(events, shape, 1, &mut self.eager_left, source)?;
         let watcher = self.watchers[at as usize].as_mut().expect("it was just looked at");
         watcher.next = history.next.min(to + 1);
-        *left = left.saturating_sub(cost(&watcher.range, watcher.next - from));
+        *left = left.saturating_sub(READ_COST + VISIT_COST * history.visited);
         if let Some(batch) = batch {
             *left = left.saturating_sub(batch.len);
             let sent = batch.count() as u64;

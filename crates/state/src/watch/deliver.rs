@@ -243,7 +243,7 @@ impl Events<'_> {
         let (history, span) = match self {
             Self::Live(events) => {
                 let next = events.last().map_or(0, |last| last.revision.main + 1);
-                (Arc::new(History { events: events.to_vec(), next }), 0..events.len())
+                (Arc::new(History { events: events.to_vec(), next, visited: 0 }), 0..events.len())
             }
             Self::Past(history, span) => (Arc::clone(history), span),
         };

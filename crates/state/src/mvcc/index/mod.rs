@@ -7,6 +7,7 @@
 
 mod arena;
 mod build;
+mod changes;
 mod compact;
 mod groups;
 mod keys;
@@ -23,11 +24,10 @@ mod types;
 mod usage;
 mod walk;
 
-use std::ops::RangeInclusive;
-
 use etch_disk::mutant;
 
 pub use build::Builder;
+pub use changes::RangeChanges;
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
 pub use types::{Change, Compaction, Longest, NewVersion, Put, Restored, Version, Walked};
@@ -178,13 +178,6 @@ impl Index {
     /// changes in one transaction the last one counts.
     pub fn get(&self, key: &[u8], at: i64) -> Option<Version> {
         self.record(key)?.at(at, &self.histories)
-    }
-
-    /// The first `max` changes of a key in a span of main revisions, including tombstones, plus the rest of the last
-    /// one's transaction. A key may have millions.
-    pub fn versions_of(&self, key: &[u8], span: RangeInclusive<i64>, max: usize) -> Vec<Change> {
-        let record = self.record(key);
-        record.map_or_else(Vec::new, |record| record.changes(span, max, &self.histories))
     }
 
     /// The main revisions up to `until` that have changed a key, newest first.

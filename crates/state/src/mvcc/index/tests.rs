@@ -484,3 +484,16 @@ fn sorts_long_equal_keys_without_deep_recursion() {
     assert_eq!(index.get(&long, 98).map(|v| v.modified.main), Some(98));
     assert_eq!(index.get(&long[1..], 98).map(|v| v.modified.main), Some(97));
 }
+
+impl Index {
+    fn versions_of(
+        &self,
+        key: &[u8],
+        span: std::ops::RangeInclusive<i64>,
+        max: usize,
+    ) -> Vec<super::Change> {
+        let range = KeyRange::Single(key.to_vec().into());
+        let found = self.changes_in(&range, span, max, 1).unwrap();
+        found.changes.into_iter().map(|(change, _)| change).collect()
+    }
+}

@@ -158,14 +158,14 @@ impl HistorySource for World {
             }
             let fresh = event.revision.sub == 0;
             if fresh && (visited >= budget.visited || events.len() >= budget.events) {
-                return Ok(History { events, next: main });
+                return Ok(History { events, next: main, visited });
             }
             visited += 1;
             if range.contains(&event.key) {
                 events.push(Arc::clone(event));
             }
         }
-        Ok(History { events, next: to + 1 })
+        Ok(History { events, next: to + 1, visited })
     }
 
     fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
