@@ -11,6 +11,7 @@ use etch_api::KeyRange;
 use etch_disk::mutant;
 
 use super::message::{EventBatch, OutMessage, fragments};
+use super::queue::recycle;
 use super::stream::{Shape, StreamState, Subscription, Watcher};
 use super::{Deferred, HistorySource, StreamConfig};
 use crate::mvcc::{Event, History};
@@ -19,6 +20,8 @@ use crate::mvcc::{Event, History};
 const WEIGHT_MIN: usize = 16;
 /// A smaller response is never deferred, since deferring takes memory too.
 const DEFERRED_BYTES_MIN: usize = 4 << 10;
+/// A response with more events is always deferred, because each stream would hold a long list of pieces.
+const EAGER_EVENTS_MAX: usize = 2048;
 
 impl StreamState {
     /// Turns the inbox into messages, within the budget. It stops only between revisions.
@@ -129,7 +132,7 @@ impl StreamState {
                     }
                 }
             }
-            subscription.events.clear();
+            recycle(&mut subscription.events);
         }
         Ok(())
     }
@@ -205,19 +208,19 @@ impl StreamState {
         self.release(subscription);
     }
 
-    /// Sends all watchers back to history, from the first revision that the queue could not hold.
-    pub(super) fn fall_back(&mut self, lost: i64) {
-        let all = self.subscriptions.iter().enumerate();
-        let all = all.filter_map(|(at, s)| s.as_ref().map(|s| (at as u32, &s.range)));
-        self.hub.unsubscribe_all(self.slot, all);
-        self.by_range.clear();
-        self.free_subscriptions.clear();
-        let subscriptions = std::mem::take(&mut self.subscriptions);
-        for subscription in subscriptions.into_iter().flatten() {
-            for at in subscription.members.into_iter().flat_map(|(_, members)| members) {
+    /// Ends the subscriptions that have gaps, and lets their watchers read history from the gaps.
+    pub(super) fn fall_back(&mut self) {
+        for gap in std::mem::take(&mut self.gaps) {
+            // The subscription may be gone, or a newer subscription may have its number by now.
+            let subscription = self.subscriptions[gap.subscription as usize].as_mut();
+            let Some(subscription) = subscription.filter(|s| s.since <= gap.from) else { continue };
+            let members = std::mem::take(&mut subscription.members);
+            subscription.count = 0;
+            self.release(gap.subscription);
+            for at in members.into_iter().flat_map(|(_, members)| members) {
                 let watcher = self.watcher_mut(at);
                 watcher.synced = None;
-                watcher.next = watcher.next.max(lost);
+                watcher.next = watcher.next.max(gap.from);
                 mutant!(SnapshotRewindsWatches, watcher.next = watcher.start);
                 self.defer(at);
             }
@@ -259,12 +262,12 @@ impl Events<'_> {
 }
 
 /// The filtered events for the watchers of one shape, if there are any. They are encoded now if their memory fits into
-/// `eager_left`, which is reduced by it.
+/// `eager_left`, which is reduced by that memory. `None` means that the stream never defers.
 pub(super) fn batch(
     events: Events<'_>,
     shape: Shape,
     watchers: usize,
-    eager_left: &mut usize,
+    eager_left: &mut Option<usize>,
     source: &dyn HistorySource,
 ) -> io::Result<Option<Arc<EventBatch>>> {
     let wanted = || events.as_slice().iter().filter(|event| shape.wants(event));
@@ -274,10 +277,12 @@ pub(super) fn batch(
     let copies: usize = if shape.previous { wanted().map(copy).sum() } else { 0 };
     let memory = list * (1 + watchers) + copies;
     let mut batch = EventBatch::default();
-    if memory > *eager_left && list + copies >= DEFERRED_BYTES_MIN {
+    let is_long = events.as_slice().len() > EAGER_EVENTS_MAX;
+    let is_too_large = eager_left.is_some_and(|left| is_long || memory > left);
+    if is_too_large && list + copies >= DEFERRED_BYTES_MIN {
         batch = events.defer(shape);
     } else {
-        *eager_left = eager_left.saturating_sub(memory);
+        *eager_left = eager_left.map(|left| left.saturating_sub(memory));
         for event in wanted() {
             let piece = if shape.previous {
                 event.field_with_previous(source)?

@@ -9,9 +9,15 @@ use bytes::Bytes;
 use etch_api::KeyRange;
 
 use super::catchup::Scans;
-use super::queue::{Delivery, Doorbell, Queue, lock};
+use super::queue::{Delivery, Doorbell, Queue, Staged, lock};
 use super::ranges::RangeMap;
 use crate::mvcc::Event;
+
+/// The most deliveries of one batch, over all streams: 16 MiB. Beyond that, streams with many events
+/// overflow. Their watchers read the batch from history, where equal ranges share one copy.
+pub(super) const BATCH_DELIVERIES_MAX: usize = 1 << 20;
+/// A stream with at most this many events in a batch is exempt from [`BATCH_DELIVERIES_MAX`].
+const FEW_DELIVERIES: usize = 256;
 
 /// Counters for the metrics.
 #[derive(Debug, Default)]
@@ -38,8 +44,7 @@ struct Subscriber {
 /// A stream's state in the hub.
 struct Slot {
     queue: Arc<Queue>,
-    /// Its events in the current batch.
-    staged: Vec<Delivery>,
+    staged: Staged,
 }
 
 #[derive(Default)]
@@ -52,6 +57,8 @@ struct Inner {
     ranges: RangeMap<Vec<Subscriber>>,
     /// Streams with events in the current batch.
     touched: Vec<u32>,
+    /// The number of deliveries in the current batch.
+    deliveries: usize,
 }
 
 /// Routes events to the streams that watch their keys. A member has one, shared by all threads.
@@ -106,8 +113,11 @@ impl Hub {
         let lost = inner.notified + 1;
         self.scans.clear();
         let mut bells = Vec::new();
-        for slot in inner.slots.iter().flatten() {
-            if slot.queue.lose(lost) {
+        for slot in inner.slots.iter_mut().flatten() {
+            for subscription in 0..slot.staged.is_live.len() {
+                slot.staged.add_gap(subscription as u32, lost);
+            }
+            if slot.queue.append(&mut slot.staged).signal {
                 note(&slot.queue, &mut bells);
             }
         }
@@ -143,7 +153,7 @@ impl Hub {
     /// Registers a stream and returns its slot.
     pub(super) fn add_stream(&self, queue: Arc<Queue>) -> u32 {
         self.counters.streams.fetch_add(1, Ordering::Relaxed);
-        let slot = Some(Slot { queue, staged: Vec::new() });
+        let slot = Some(Slot { queue, staged: Staged::default() });
         let mut inner = lock(&self.inner);
         if let Some(at) = inner.free.pop() {
             inner.slots[at as usize] = slot;
@@ -165,6 +175,7 @@ impl Hub {
     pub(super) fn subscribe(&self, slot: u32, subscription: u32, range: &KeyRange) -> i64 {
         let mut inner = lock(&self.inner);
         let subscriber = Subscriber { slot, subscription };
+        inner.set_live(subscriber, true);
         match range {
             KeyRange::Single(key) => match inner.keys.get_mut(key) {
                 Some(list) => list.push(subscriber),
@@ -188,36 +199,28 @@ impl Hub {
             inner.remove(Subscriber { slot, subscription }, range);
         }
     }
-
-    /// Removes all subscriptions of a stream after an overflow, and reopens its queue.
-    pub(super) fn unsubscribe_all<'a>(
-        &self,
-        slot: u32,
-        subscriptions: impl Iterator<Item = (u32, &'a KeyRange)>,
-    ) {
-        let mut inner = lock(&self.inner);
-        for (subscription, range) in subscriptions {
-            inner.remove(Subscriber { slot, subscription }, range);
-        }
-        inner.slots[slot as usize].as_ref().expect("a stream in use has a slot").queue.recover();
-    }
 }
 
 impl Inner {
     /// Stages the event for all who watch its key.
     fn route(&mut self, event: &Arc<Event>) {
-        let (slots, touched) = (&mut self.slots, &mut self.touched);
         let mut stage = |to: &Subscriber| {
-            let slot = slots[to.slot as usize].as_mut().expect("a subscriber has a slot");
-            if slot.staged.is_empty() {
-                touched.push(to.slot);
-            }
-            // One more than the queue holds is enough to make it overflow.
-            if slot.staged.len() > slot.queue.bound.events {
+            let slot = self.slots[to.slot as usize].as_mut().expect("a subscriber has a slot");
+            let staged = &mut slot.staged;
+            if !staged.is_live[to.subscription as usize] {
                 return;
             }
+            if staged.is_empty() {
+                self.touched.push(to.slot);
+            }
             let event = Arc::clone(event);
-            slot.staged.push(Delivery { subscription: to.subscription, event });
+            staged.deliveries.push(Delivery { subscription: to.subscription, event });
+            self.deliveries += 1;
+            let is_burst = self.deliveries > BATCH_DELIVERIES_MAX;
+            let limit = if is_burst { FEW_DELIVERIES } else { slot.queue.bound.events };
+            if staged.deliveries.len() > limit {
+                staged.overflow();
+            }
         };
         if let Some(list) = self.keys.get(&event.key) {
             list.iter().for_each(&mut stage);
@@ -227,6 +230,7 @@ impl Inner {
 
     /// Moves the staged events into the queues. Returns their number, and the doorbells to ring.
     fn flush(&mut self) -> (i64, Vec<Arc<Doorbell>>) {
+        self.deliveries = 0;
         let (mut queued, mut bells) = (0, Vec::new());
         for at in self.touched.drain(..) {
             let slot = self.slots[at as usize].as_mut().expect("a touched stream has a slot");
@@ -239,7 +243,16 @@ impl Inner {
         (queued, bells)
     }
 
+    fn set_live(&mut self, subscriber: Subscriber, is_live: bool) {
+        let slot = self.slots[subscriber.slot as usize].as_mut().expect("a subscriber has a slot");
+        let flags = &mut slot.staged.is_live;
+        let number = subscriber.subscription as usize;
+        flags.resize(flags.len().max(number + 1), false);
+        flags[number] = is_live;
+    }
+
     fn remove(&mut self, subscriber: Subscriber, range: &KeyRange) {
+        self.set_live(subscriber, false);
         let strip = |list: &mut Vec<Subscriber>| {
             if let Some(at) = list.iter().position(|other| *other == subscriber) {
                 list.swap_remove(at);

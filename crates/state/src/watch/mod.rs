@@ -11,12 +11,13 @@
 //! Why it is correct:
 //!
 //! - A *subscription* is one range of one stream, known to the hub. From the revision `since` that the hub
-//!   gave it, every event in the range goes through the stream's queue, until the queue overflows.
+//!   gave it, every event in the range goes through the stream's queue, until the subscription has a *gap*.
 //! - A watcher is *synced* if everything that it has yet to see comes through the queue. Otherwise it reads
 //!   history up to the first revision that the queue still has for it, and then returns to the queue. There
 //!   is neither a gap nor an overlap, because both sides are defined by revisions.
-//! - A queue that overflows keeps its contents, drops the whole new batch and records its first revision.
-//!   When the stream has sent the contents, its watchers read history from there.
+//! - A queue that overflows keeps its contents and drops the new batch. Each subscription with an event in that
+//!   batch gets a gap at its first dropped revision, and no further events. When the stream has sent the queue's
+//!   contents, the watchers of these subscriptions read history from their gaps. Other watchers stay synced.
 //! - A progress response names a revision whose events were all in the queue before that was found empty, and is
 //!   sent after everything that was taken from the queue. It is never below an earlier response to its watchers.
 //! - A response with events names a revision up to which its watcher has all events, once the fragments are joined.

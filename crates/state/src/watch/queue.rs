@@ -11,6 +11,25 @@ use crate::mvcc::Event;
 /// small they are. No fewer than the responses that etcd keeps for a stream.
 pub(super) const CHUNKS: usize = 128;
 
+/// The most entries for which an empty buffer of events keeps room. Each stream has several buffers.
+pub(super) const KEPT_CAPACITY: usize = 256;
+
+/// Empties a buffer, and frees its memory if a burst has made it large.
+pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
+    if buffer.capacity() > KEPT_CAPACITY {
+        *buffer = Vec::new();
+    }
+    buffer.clear();
+}
+
+/// Tells a stream that the queue has no events for a subscription from a revision on.
+pub(super) struct Gap {
+    /// The subscription's number in its stream.
+    pub subscription: u32,
+    /// The first revision that the subscription's watchers must read from history.
+    pub from: i64,
+}
+
 /// An event for one subscription of the stream.
 pub(super) struct Delivery {
     /// The subscription's number in its stream.
@@ -63,8 +82,8 @@ struct Inner {
     bytes: usize,
     /// The chunks that they keep alive.
     chunks: usize,
-    /// The first revision that did not fit; nothing goes in after it.
-    lost_from: Option<i64>,
+    /// At most one gap for each subscription.
+    gaps: Vec<Gap>,
     /// The network thread was notified, and has not polled yet.
     signalled: bool,
 }
@@ -90,54 +109,74 @@ impl Queue {
         Self { inner: Mutex::new(Inner::default()), bound, doorbell, token }
     }
 
-    /// Appends a batch of whole revisions, or records an overflow at its first revision.
-    pub(super) fn append(&self, batch: &mut Vec<Delivery>) -> Appended {
-        let bytes: usize = batch.iter().map(|delivery| delivery.event.weight()).sum();
+    /// Appends the events of a batch and its gaps. If the events do not fit, they become gaps too.
+    pub(super) fn append(&self, batch: &mut Staged) -> Appended {
+        let deliveries = &mut batch.deliveries;
+        let bytes: usize = deliveries.iter().map(|delivery| delivery.event.weight()).sum();
         let mut inner = lock(&self.inner);
-        let fits = inner.entries.len() + batch.len() <= self.bound.events
-            && inner.bytes + bytes <= self.bound.bytes
-            // Those of this batch do not count yet: the store still has them.
-            && inner.chunks < CHUNKS;
+        // After a busy subscription has filled the queue, a reserve remains for the quiet subscriptions.
+        let limit = |bound: usize| {
+            if inner.gaps.is_empty() { bound } else { bound.saturating_add(bound / 4) }
+        };
+        let fits = inner.entries.len() + deliveries.len() <= limit(self.bound.events)
+            && inner.bytes + bytes <= limit(self.bound.bytes)
+            // The chunks of this batch do not count yet: the store still has them.
+            && inner.chunks < limit(CHUNKS);
         let mut events = 0;
-        if inner.lost_from.is_some() {
-            batch.clear();
-        } else if fits {
-            events = batch.len();
+        if fits {
+            events = deliveries.len();
             let mut last = inner.entries.last().map_or(0, |delivery| delivery.event.chunk);
-            let chunks = batch.iter().map(|delivery| delivery.event.chunk);
+            let chunks = deliveries.iter().map(|delivery| delivery.event.chunk);
             inner.chunks += chunks.filter(|&chunk| mem::replace(&mut last, chunk) != chunk).count();
-            inner.entries.append(batch);
+            inner.entries.append(deliveries);
             inner.bytes += bytes;
+            recycle(deliveries);
         } else {
-            inner.lost_from = batch.first().map(|delivery| delivery.event.revision.main);
-            batch.clear();
+            batch.overflow();
         }
+        inner.gaps.extend(mem::take(&mut batch.gaps));
         let signal = !mem::replace(&mut inner.signalled, true);
         Appended { events, signal }
     }
 
-    /// Moves all events into the empty `into`. Returns the first dropped revision after an overflow.
-    pub(super) fn take(&self, into: &mut Vec<Delivery>) -> Option<i64> {
+    /// Moves all events into the empty `into`, and returns the gaps that follow these events.
+    pub(super) fn take(&self, into: &mut Vec<Delivery>) -> Vec<Gap> {
         debug_assert!(into.is_empty(), "what was taken before is delivered first");
+        recycle(into);
         let mut inner = lock(&self.inner);
         mem::swap(&mut inner.entries, into);
         (inner.bytes, inner.chunks) = (0, 0);
         inner.signalled = false;
-        inner.lost_from
+        mem::take(&mut inner.gaps)
+    }
+}
+
+/// What the hub collects for one stream during a batch, before it appends to the stream's queue.
+#[derive(Default)]
+pub(super) struct Staged {
+    pub deliveries: Vec<Delivery>,
+    gaps: Vec<Gap>,
+    /// For each subscription number, whether the subscription exists and has no gap.
+    pub is_live: Vec<bool>,
+}
+
+impl Staged {
+    pub(super) fn is_empty(&self) -> bool {
+        self.deliveries.is_empty() && self.gaps.is_empty()
     }
 
-    /// Marks the stream as lost from this revision on, as an overflow does.
-    pub(super) fn lose(&self, from: i64) -> bool {
-        let mut inner = lock(&self.inner);
-        inner.lost_from.get_or_insert(from);
-        !mem::replace(&mut inner.signalled, true)
+    /// Drops the events. Each of their subscriptions gets a gap at its first dropped revision.
+    pub(super) fn overflow(&mut self) {
+        for delivery in mem::take(&mut self.deliveries) {
+            self.add_gap(delivery.subscription, delivery.event.revision.main);
+        }
     }
 
-    /// Lets events in again, for subscriptions made from now on. The caller holds the hub's lock.
-    pub(super) fn recover(&self) {
-        let mut inner = lock(&self.inner);
-        debug_assert!(inner.entries.is_empty(), "nothing goes in after an overflow");
-        inner.lost_from = None;
+    /// Gives a subscription a gap, unless it already has a gap.
+    pub(super) fn add_gap(&mut self, subscription: u32, from: i64) {
+        if mem::take(&mut self.is_live[subscription as usize]) {
+            self.gaps.push(Gap { subscription, from });
+        }
     }
 }
 

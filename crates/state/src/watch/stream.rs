@@ -13,7 +13,7 @@ use etch_api::{Error, KeyRange, Status};
 use etch_disk::mutant;
 
 use super::hub::Hub;
-use super::queue::{Delivery, Doorbell, Queue, QueueBound};
+use super::queue::{Delivery, Doorbell, Gap, Queue, QueueBound};
 use super::{HistorySource, OutMessage};
 use crate::mvcc::{Budget, Event, EventKind};
 
@@ -25,7 +25,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 /// The bounds and intervals of a stream.
 #[derive(Clone, Debug)]
 pub struct StreamConfig {
-    /// Events that the queue holds before the stream's watchers fall back to history.
+    /// Events that the queue holds before the watchers of further events fall back to history.
     pub queue_events: usize,
     /// Bytes that the queue holds.
     pub queue_bytes: usize,
@@ -133,15 +133,15 @@ pub struct StreamState {
     pub(super) unsynced: VecDeque<u32>,
     /// Taken from the queue, last first.
     pub(super) inbox: Vec<Delivery>,
-    /// The first revision dropped by an overflow, handled once the inbox is empty.
-    pub(super) lost: Option<i64>,
+    /// Taken from the queue, and handled once the inbox is empty.
+    pub(super) gaps: Vec<Gap>,
     /// The last revision that left the inbox.
     pub(super) delivered: i64,
     /// Making messages failed; some events wait at their subscriptions.
     pub(super) retry: bool,
     /// See [`StreamState::defer_beyond`], and what is left of that in this poll.
-    eager_bytes: usize,
-    pub(super) eager_left: usize,
+    eager_bytes: Option<usize>,
+    pub(super) eager_left: Option<usize>,
     control: Vec<OutMessage>,
     /// Progress requests of the client that were not answered yet.
     manual: u32,
@@ -182,11 +182,11 @@ impl StreamState {
             by_range: HashMap::new(),
             unsynced: VecDeque::new(),
             inbox: Vec::new(),
-            lost: None,
+            gaps: Vec::new(),
             delivered: 0,
             retry: false,
-            eager_bytes: usize::MAX,
-            eager_left: 0,
+            eager_bytes: None,
+            eager_left: None,
             control: Vec::new(),
             manual: 0,
             requested_at: None,
@@ -198,7 +198,7 @@ impl StreamState {
     /// From now on a poll encodes at most about `bytes` of events. Large responses beyond that have their events in
     /// [`OutMessage::deferred`], and no pieces.
     pub fn defer_beyond(&mut self, bytes: usize) {
-        self.eager_bytes = bytes;
+        self.eager_bytes = Some(bytes);
     }
 
     /// A client's request for a watcher, whose id it returns. `permission` is what authorization says about the request's
@@ -363,16 +363,14 @@ impl StreamState {
             if !self.inbox.is_empty() || *left == 0 {
                 return Ok(None);
             }
-            if let Some(lost) = self.lost.take() {
-                self.fall_back(lost);
-            }
+            self.fall_back();
             // The hub's revision is read first: what it covers is in the queue by then.
             let horizon = self.hub.notified();
-            self.lost = self.queue.take(&mut self.inbox);
+            self.gaps = self.queue.take(&mut self.inbox);
             let taken = self.inbox.len() as i64;
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
             self.inbox.reverse();
-            if self.inbox.is_empty() && self.lost.is_none() {
+            if self.inbox.is_empty() && self.gaps.is_empty() {
                 // The hub fills the queues before it raises its revision, each with a whole batch at once.
                 return Ok(Some(horizon.max(self.delivered)));
             }

@@ -1,0 +1,85 @@
+//! Which watchers an overflow affects, and the memory of a burst.
+
+use std::sync::atomic::Ordering;
+
+use super::super::hub::BATCH_DELIVERIES_MAX;
+use super::super::queue::KEPT_CAPACITY;
+use super::*;
+
+impl Bench {
+    /// Puts `count` keys between `k` and `l` in one revision.
+    fn burst(&mut self, count: usize) {
+        let keys: Vec<String> = (0..count).map(|n| format!("k{n}")).collect();
+        let changes: Vec<_> = keys.iter().map(|key| (key.as_str(), true)).collect();
+        let events = self.world.transact(&changes);
+        self.hub.notify(&events, self.world.revision());
+    }
+}
+
+#[test]
+fn quiet_watchers_outlive_the_overflow_and_compaction_of_a_busy_watcher() {
+    let mut b = Bench::new(StreamConfig { queue_events: 8, ..StreamConfig::default() });
+    for key in ["busy", "early", "late"] {
+        b.create(watch(key, ""));
+    }
+    (0..20).for_each(|_| b.put("busy"));
+    b.put("early");
+    b.put("busy");
+    b.world.compact(b.world.revision());
+    b.put("late");
+    let seen: Vec<_> = b.poll().iter().map(|r| (r.watch_id, r.canceled, revisions(r))).collect();
+    let queued = (2..10).collect();
+    assert_eq!(
+        seen,
+        [(0, false, queued), (1, false, vec![22]), (2, false, vec![24]), (0, true, vec![])]
+    );
+}
+
+#[test]
+fn the_overflow_of_a_canceled_watcher_does_not_affect_its_successor() {
+    let mut b = Bench::new(StreamConfig { queue_events: 1, ..StreamConfig::default() });
+    b.create(watch("k", "l"));
+    b.burst(5);
+    b.stream.cancel(0, &b.world);
+    b.stream.create(&watch("a", ""), Ok(()), &b.world);
+    (0..3).for_each(|_| b.put("other"));
+    b.world.compact(b.world.revision());
+    b.put("a");
+    assert_eq!(b.poll().last().map(revisions), Some(vec![6]));
+    assert_eq!(b.stream.len(), 1);
+}
+
+#[test]
+fn a_burst_for_many_streams_is_not_queued_for_each_stream() {
+    let mut b = Bench::new(StreamConfig::default());
+    let open = |token| {
+        let mut stream = StreamState::new(&b.hub, &b.doorbell, token, 0, StreamConfig::default());
+        stream.defer_beyond(4 << 20);
+        stream.create(&watch("k", "l"), Ok(()), &b.world);
+        stream
+    };
+    let streams: Vec<StreamState> = (0..200).map(open).collect();
+    b.burst(8000);
+    let pending = b.hub.counters().pending_events.load(Ordering::Relaxed);
+    assert!(pending as usize <= BATCH_DELIVERIES_MAX, "{pending} events are queued");
+    for mut stream in streams {
+        let mut out = Vec::new();
+        while stream.poll(&b.world, 1 << 20, &mut out).unwrap() {}
+        assert_eq!(out[1].event_count(), 8000);
+        assert!(out[1].pieces().is_empty(), "the response has its own list of the events");
+    }
+}
+
+#[test]
+fn a_stream_frees_its_buffers_after_a_burst() {
+    let mut b = Bench::new(StreamConfig::default());
+    b.create(watch("k", "l"));
+    b.burst(8000);
+    assert_eq!(b.poll()[0].events.len(), 8000);
+    // The inbox and the queue exchange their buffers at each poll.
+    for _ in 0..2 {
+        assert!(b.stream.inbox.capacity() <= KEPT_CAPACITY);
+        b.poll();
+    }
+    assert!(b.stream.subscriptions[0].as_ref().unwrap().events.capacity() <= KEPT_CAPACITY);
+}
