@@ -216,6 +216,7 @@ impl WriteBatch<'_> {
             len = kv.encoded_len();
             (u32::try_from(len).expect("a request is smaller than 4 GiB"), kv.row_hash())
         });
+        self.admit_readers();
         let encoded = self.state.arena.encode(EventKind::Put, &kv, len);
         let key = &encoded.key;
         let old = if put.previous.is_some() { leases.lease_of(key) } else { 0 };
@@ -267,10 +268,7 @@ impl WriteBatch<'_> {
     fn delete(&mut self, leases: &mut dyn LeaseHook, key: &[u8]) -> bool {
         let at = self.next();
         let Some(previous) = self.index.write().delete(key, at) else { return false };
-        // The lock is not fair: it must be free for a good part of the time, or readers would not get it.
-        if self.events.len() >= WALK {
-            self.index.release();
-        }
+        self.admit_readers();
         let (encoded, stored) = self.state.arena.encode_tombstone(key, at.main);
         let lease = leases.lease_of(&encoded.key);
         if lease != 0 {
@@ -279,6 +277,15 @@ impl WriteBatch<'_> {
         self.state.pending.put(Bucket::Key, at.encode_tombstone(), stored);
         self.event(at, encoded, Some(previous));
         true
+    }
+
+    /// Releases the index after each change of a large batch. The lock is not fair: it must be free
+    /// for a good part of the time, or readers would not get it.
+    fn admit_readers(&self) {
+        const LOCKED_CHANGES_MAX: usize = 256;
+        if self.events.len() >= LOCKED_CHANGES_MAX {
+            self.index.release();
+        }
     }
 
     fn event(&mut self, at: Revision, encoded: Encoded, previous: Option<Version>) {

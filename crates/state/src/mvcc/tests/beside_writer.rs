@@ -6,13 +6,14 @@ use super::*;
 const KEYS: i64 = 3000;
 
 #[test]
-fn readers_see_the_published_keys_during_a_large_delete_and_a_range() {
+fn readers_see_the_published_keys_during_many_puts_a_large_delete_and_a_range() {
     let mut world = World::new();
     let mut batch = world.writer.begin();
     batch.txn_begin();
     for n in 0..KEYS {
         batch.put(&mut world.leases, format!("k{n}").as_bytes(), b"v", 0);
     }
+    assert!(world.store.index.try_read().is_ok(), "the puts keep the index locked");
     batch.txn_end();
     batch.finish();
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
