@@ -2,6 +2,7 @@
 //! batches through a mailbox. Not here: what calls do (`services`), connections and the thread itself (`ports`).
 
 mod admit;
+pub mod catch_up;
 pub mod claim;
 pub mod cold;
 pub mod lazy;
@@ -34,6 +35,7 @@ use etch_state::mvcc::{RangeReply, read_status};
 use etch_state::watch::Doorbell;
 use tokio::sync::Notify;
 
+use self::catch_up::CatchUpQueue;
 use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
 use self::reads::Searching;
@@ -108,6 +110,8 @@ pub struct Net {
     versions: RefCell<Vec<(Vec<u8>, Flow, u64)>>,
     /// Ranges whose index scan is in progress.
     pub searches: Searches<Searching>,
+    /// Watch streams that wait to read history.
+    pub catch_ups: CatchUpQueue,
     /// Large responses that are being sent.
     pub large_answers: LargeAnswers,
     /// The permits for reads that wait for the disk.
@@ -161,6 +165,7 @@ impl Net {
             verified: Verified::default(),
             versions: RefCell::default(),
             searches: Searches::default(),
+            catch_ups: CatchUpQueue::default(),
             large_answers: LargeAnswers::default(),
             cold_reads: ColdReads::default(),
             leaderless_checks: Cell::new(0),

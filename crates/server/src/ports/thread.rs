@@ -91,6 +91,8 @@ impl NetThread {
         tasks.spawn_local(async move { own.flush_task().await });
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.search_task().await });
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.catch_ups.run().await });
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
             tasks.spawn_local(open_files_task(Rc::clone(&net)));

@@ -337,6 +337,23 @@ impl StreamState {
         budget: usize,
         out: &mut Vec<OutMessage>,
     ) -> io::Result<bool> {
+        Ok(self.poll_with(source, budget, true, out)? || self.is_behind())
+    }
+
+    /// Whether a watcher has to read history.
+    pub fn is_behind(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
+    /// Like [`poll`](Self::poll), for a caller that schedules the reads of history. History is read only
+    /// if `may_catch_up` is true. The result leaves out the work that [`is_behind`](Self::is_behind) reports.
+    pub fn poll_with(
+        &mut self,
+        source: &dyn HistorySource,
+        budget: usize,
+        may_catch_up: bool,
+        out: &mut Vec<OutMessage>,
+    ) -> io::Result<bool> {
         out.append(&mut self.control);
         self.eager_left = self.eager_bytes;
         if self.manual > 0 {
@@ -344,11 +361,11 @@ impl StreamState {
         }
         let mut left = budget.max(1);
         let horizon = self.drain(source, &mut left, out)?;
-        if horizon.is_some() {
+        if may_catch_up && horizon.is_some() {
             self.catch_up(source, &mut left, out)?;
         }
         let waits = self.progress(horizon, out);
-        Ok(horizon.is_none() || !self.unsynced.is_empty() || waits)
+        Ok(horizon.is_none() || waits && !self.is_behind())
     }
 
     /// Sends the queued events. If none is left, returns the revision up to which all were sent.

@@ -83,3 +83,19 @@ fn a_stream_frees_its_buffers_after_a_burst() {
     }
     assert!(b.stream.subscriptions[0].as_ref().unwrap().events.capacity() <= KEPT_CAPACITY);
 }
+
+#[test]
+fn live_events_are_sent_while_another_watcher_waits_to_read_history() {
+    let mut b = Bench::new(StreamConfig { queue_events: 2, ..StreamConfig::default() });
+    b.create(watch("k", "l"));
+    b.create(watch("a", ""));
+    b.burst(5);
+    b.put("a");
+    b.stream.request_progress();
+    let mut out = Vec::new();
+    assert!(!b.stream.poll_with(&b.world, 1 << 20, false, &mut out).unwrap());
+    assert_eq!(out.iter().map(|message| message.watch_id).collect::<Vec<_>>(), [1]);
+    assert!(b.stream.is_behind());
+    let rest: Vec<_> = b.poll().iter().map(|r| (r.watch_id, r.events.len())).collect();
+    assert_eq!(rest, [(0, 5), (-1, 0)]);
+}
