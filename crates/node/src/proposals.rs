@@ -34,6 +34,11 @@ pub(crate) struct Queued {
 }
 
 impl Queued {
+    /// Whether this member made the proposal in its role as the leader.
+    pub(crate) fn is_leaders_own(&self) -> bool {
+        matches!(self.origin, Origin::Node { as_leader_of: Some(_) })
+    }
+
     fn forwarded_bytes(&self) -> usize {
         if matches!(self.origin, Origin::Peer { .. }) { self.entry.data.len() } else { 0 }
     }
@@ -302,8 +307,9 @@ impl<T: Caller> Node<T> {
         }
         // Revocations and alarms have priority: they must pass when other requests are refused.
         let urgent = matches!(kind, Some(RequestKind::LeaseRevoke | RequestKind::Alarm));
-        let max = if urgent { 2 * PENDING_PROPOSALS_MAX } else { PENDING_PROPOSALS_MAX };
-        let full = self.pending.len() >= max || self.pending.bytes() >= self.memory.proposals();
+        let factor = if urgent { 2 } else { 1 };
+        let full = self.pending.len() >= factor * PENDING_PROPOSALS_MAX
+            || self.pending.bytes() >= factor * self.memory.proposals();
         // Only `tail_bytes` refuses requests. A burst exceeds a low memory limit even on a healthy disk, and then
         // proposals just wait.
         if full || (!urgent && self.applier.backlog().bytes > self.config.tail_bytes) {

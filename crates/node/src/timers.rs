@@ -15,6 +15,7 @@ use prost::Message as _;
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
+use crate::proposals::Queued;
 use crate::tuning::{
     LEASE_POLL_INTERVAL_MS, LEASES_PER_POLL_MAX, READ_INDEX_RETRY_MS, TOKEN_POLL_INTERVAL_MS,
     VERSION_RETRY_MS,
@@ -52,6 +53,10 @@ impl<T: Caller> Node<T> {
             && self.installing.is_none()
         {
             at = at.min(self.clock.commit_due);
+        }
+        // With the default heartbeat, every second tick polls the leases, which saves wake-ups.
+        if self.runs_leader_timers() && self.config.heartbeat_ms > LEASE_POLL_INTERVAL_MS / 2 {
+            at = at.min(self.clock.lease_due);
         }
         if let Some(due) = self.compaction_due() {
             at = at.min(due);
@@ -99,11 +104,15 @@ impl<T: Caller> Node<T> {
         }
         self.expire_tokens();
         self.transfer_if_slow();
-        // A lease's time must not begin while the response to its grant waits for the rest of a job.
-        if self.raft.is_leader() && self.applier.state().is_some() {
+        if self.runs_leader_timers() {
             self.expire_leases();
             self.publish_version();
         }
+    }
+
+    fn runs_leader_timers(&self) -> bool {
+        // A lease's time must not begin while the response to its grant waits for the rest of a job.
+        !self.stopped && self.raft.is_leader() && self.applier.state().is_some()
     }
 
     /// Runs on every member, since each sees only its own uses of a token.
@@ -121,15 +130,20 @@ impl<T: Caller> Node<T> {
         }
         self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
         self.hold_expiry_for_renewals();
-        // While proposals are blocked, each expired lease would be proposed again and again, and the queue does not
-        // limit the node's own requests.
-        let limit = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };
+        // While the revocations of the last poll wait, their leases would be proposed again and again.
+        let is_blocked = self.proposals.front().is_some_and(Queued::is_leaders_own)
+            || self.raft.is_transferring_leadership()
+            || self.disk_hangs();
+        let limit = if is_blocked { 0 } else { LEASES_PER_POLL_MAX };
+        let queued_before = self.proposals.len();
         for id in self.state.lessor().expired(self.clock.now_ms, limit) {
             let revoke = LeaseRevokeRequest { id };
             let body = revoke.encode_to_vec();
             let header = self.own_header();
             self.propose_as_leader(&header, RequestKind::LeaseRevoke, &body);
         }
+        // The revocations go first, so that abandoned locks do not wait behind the clients' writes.
+        self.proposals.rotate_right(self.proposals.len() - queued_before);
         self.checkpoint_leases();
     }
 

@@ -169,7 +169,7 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
     cluster.fill(0, 1);
     wait(&mut cluster, 6000);
     let leader = &cluster.members[0].node;
-    assert!(leader.raft.is_leader() && leader.proposals.is_empty(), "{:?}", leader.proposals);
+    assert!(leader.raft.is_leader() && leader.proposals.len() == 1, "{:?}", leader.proposals);
     assert!(leader.state().lessor().exists(7));
     cluster.commit(0);
     wait(&mut cluster, 500);
@@ -201,4 +201,27 @@ fn under_a_memory_limit_forwarded_proposals_and_waiting_appends_are_bounded_in_b
     follower.queue_for_apply(vec![raft::eraftpb::Entry { data: "x".into(), ..Default::default() }]);
     (0..50).for_each(|_| follower.step(append.clone()).expect("a valid append"));
     assert_eq!(follower.appends.len(), 8);
+}
+
+#[test]
+fn an_expired_lease_goes_before_the_writes_that_fill_the_leaders_window() {
+    let mut cluster = Cluster::new();
+    let grant = LeaseGrantRequest { id: 7, ttl: 2 }.encode_to_vec();
+    cluster.members[0].propose(&Header::default(), RequestKind::LeaseGrant, &grant);
+    cluster.wait(500, &[0, 1, 2]);
+    cluster.members[0].node.memory = MemoryShares(128 << 20);
+    cluster.members[0].node.config.max_request_bytes = 2 << 20;
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    let put = PutRequest { key: "k".into(), value, ..PutRequest::default() }.encode_to_vec();
+    for caller in 0..30 {
+        let leader = &mut cluster.members[0];
+        leader.node.propose(&Header::default(), RequestKind::Put, &put, Some(caller));
+        leader.now_ms += 100;
+        cluster.exchange_in_memory(|m| m.r#type() != MessageType::MsgApp);
+    }
+    let leader = &cluster.members[0].node;
+    assert!(!leader.takes_proposals() && leader.proposals.len() > 1);
+    assert!(leader.proposals[0].is_leaders_own());
+    cluster.wait(1000, &[0, 1, 2]);
+    assert!(!cluster.members[0].node.state().lessor().exists(7));
 }
