@@ -11,7 +11,10 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use prost::Message as _;
 
-use super::routes::{CAUGHT_UP, LEASES, LEASES_INTERNAL, PROMOTE, RELAY};
+use super::routes::{
+    CAUGHT_UP, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, decode_integers,
+    encode_integers,
+};
 use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
@@ -103,6 +106,20 @@ pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
         }
         StatusCode::NOT_FOUND => Some(Ok(0)),
         _ => None,
+    })
+    .await
+}
+
+/// Renews many leases with one request, and returns the response of [`LEASE_BATCH`]. Returns `None` if
+/// the leader does not know the request, because it runs etcd or an older etch.
+pub async fn renew_batch(member: &Member, ids: &[i64]) -> Result<Option<Vec<i64>>, Error> {
+    let request = post(LEASE_BATCH, encode_integers(ids).into());
+    forward(member, &request, |answer| match answer.status() {
+        StatusCode::OK => {
+            Some(Ok(decode_integers(answer.body()).filter(|ttls| ttls.len() == ids.len())))
+        }
+        status if status.is_server_error() => None,
+        _ => Some(Ok(None)),
     })
     .await
 }

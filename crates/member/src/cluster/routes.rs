@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 /// Renewals of leases.
 pub const LEASES: &str = "/leases";
+/// Renewals of many leases. Only etch has this path. The request lists lease IDs, and the response
+/// has a TTL or [`RENEW_SINGLY`] for each lease. Both use [`encode_integers`].
+pub const LEASE_BATCH: &str = "/etch/leases/renew";
 /// The TTL of leases.
 pub const LEASES_INTERNAL: &str = "/leases/internal";
 /// The promotion of a learner, followed by its decimal id.
@@ -22,6 +25,22 @@ pub const DIGEST: &str = "/etch/digest/1";
 pub const DIGEST_KEYS: &str = "/etch/digest/1/keys";
 /// Whether a downgrade is under way.
 pub const DOWNGRADE: &str = "/downgrade/enabled";
+
+/// The most leases in a request to [`LEASE_BATCH`].
+pub const RENEWALS_PER_BATCH_MAX: usize = 8192;
+/// Replaces the TTL of a lease whose renewal would delay the batch. The caller repeats that renewal at [`LEASES`].
+pub const RENEW_SINGLY: i64 = -1;
+
+/// Encodes each integer as eight big-endian bytes.
+pub fn encode_integers(integers: &[i64]) -> Vec<u8> {
+    integers.iter().flat_map(|integer| integer.to_be_bytes()).collect()
+}
+
+/// The reverse of [`encode_integers`]. Returns `None` if the length is not a multiple of eight.
+pub fn decode_integers(bytes: &[u8]) -> Option<Vec<i64>> {
+    let (integers, rest) = bytes.as_chunks();
+    rest.is_empty().then(|| integers.iter().copied().map(i64::from_be_bytes).collect())
+}
 
 /// The request for a hash at a revision; 0 is the newest.
 #[derive(Debug, Default, Serialize, Deserialize)]

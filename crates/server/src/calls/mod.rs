@@ -8,6 +8,7 @@ pub mod cold;
 pub mod lazy;
 pub mod metadata;
 pub mod reads;
+mod renewals;
 pub mod reserve;
 mod searches;
 mod slow;
@@ -26,6 +27,7 @@ use bytes::BytesMut;
 use etch_api::Code;
 use etch_disk::backend::Backend as _;
 use etch_member::Member;
+use etch_member::cluster::leader;
 use etch_member::defrag::ROOT_AGE;
 use etch_member::inbox::Command;
 use etch_node::requests::{Frontend, Read};
@@ -33,12 +35,13 @@ use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
 use etch_state::mvcc::{RangeReply, read_status};
 use etch_state::watch::Doorbell;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use self::catch_up::CatchUpQueue;
 use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
 use self::reads::Searching;
+use self::renewals::RenewalBatcher;
 use self::searches::Searches;
 use self::unary::{Call, Waiting};
 use crate::auth::jwt::Verified;
@@ -112,6 +115,10 @@ pub struct Net {
     pub searches: Searches<Searching>,
     /// Watch streams that wait to read history.
     pub catch_ups: CatchUpQueue,
+    /// Lease renewals on their way to the leader.
+    pub renewals: RenewalBatcher,
+    /// Permits for the concurrent renewals that exceed their stream's own share.
+    pub extra_renewals: Semaphore,
     /// Large responses that are being sent.
     pub large_answers: LargeAnswers,
     /// The permits for reads that wait for the disk.
@@ -133,6 +140,9 @@ const LEADERLESS_ELECTIONS_MAX: u32 = 3;
 const LEADER_WAIT_ELECTIONS: u32 = 2;
 /// How often such a stream polls for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The number of permits in [`Net::extra_renewals`].
+const EXTRA_RENEWALS_MAX: usize = 16 << 10;
 
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
@@ -166,6 +176,8 @@ impl Net {
             versions: RefCell::default(),
             searches: Searches::default(),
             catch_ups: CatchUpQueue::default(),
+            renewals: RenewalBatcher::default(),
+            extra_renewals: Semaphore::new(EXTRA_RENEWALS_MAX),
             large_answers: LargeAnswers::default(),
             cold_reads: ColdReads::default(),
             leaderless_checks: Cell::new(0),
@@ -298,6 +310,11 @@ impl Net {
     /// The task that scans the index for long ranges.
     pub async fn search_task(&self) {
         self.searches.run(|searching| reads::resume_range(self, searching)).await;
+    }
+
+    /// The task that forwards lease renewals to the leader.
+    pub async fn renewal_task(&self) {
+        self.renewals.run(async |ids| leader::renew_batch(&self.member, ids).await).await;
     }
 
     /// The task that keeps large responses from pinning a root of the B+tree for long, and tells its mapping the time.

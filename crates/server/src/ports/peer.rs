@@ -2,7 +2,6 @@
 //! sending such requests (`etch_member::cluster`), and pages that clients can read as well (`http`).
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::Error;
@@ -12,8 +11,9 @@ use etch_member::cluster::compare;
 use etch_member::cluster::leader;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
-    CAUGHT_UP, DIGEST, DIGEST_KEYS, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES,
-    LEASES_INTERNAL, PROMOTE, RELAY,
+    CAUGHT_UP, DIGEST, DIGEST_KEYS, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse,
+    LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEWALS_PER_BATCH_MAX, decode_integers,
+    encode_integers,
 };
 use etch_member::peers::frames;
 use etch_rpc::{CallInfo, Peer, PlainBody};
@@ -33,9 +33,7 @@ use crate::services::{cluster, lease};
 
 /// The maximum size of a request body.
 const BODY_MAX: usize = 64 << 10;
-/// How long a request waits for this member to apply its committed entries.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
 
 /// Answers the request, or gives it back if it is for another page.
 pub async fn respond(
@@ -73,7 +71,7 @@ pub async fn respond(
     };
     let path = head.uri.path().to_owned();
     let method = match path.as_str() {
-        LEASES | LEASES_INTERNAL => Method::POST,
+        LEASES | LEASE_BATCH | LEASES_INTERNAL => Method::POST,
         HASH | DOWNGRADE | DIGEST | DIGEST_KEYS => Method::GET,
         path if path.starts_with(CAUGHT_UP) => Method::GET,
         path if path.starts_with(PROMOTE) => Method::POST,
@@ -109,8 +107,9 @@ pub(super) async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
 }
 
 async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Response<Bytes> {
-    let is_for_leader =
-        [LEASES, PROMOTE, CAUGHT_UP].iter().any(|path| head.uri.path().starts_with(path));
+    let is_for_leader = [LEASES, LEASE_BATCH, PROMOTE, CAUGHT_UP]
+        .iter()
+        .any(|path| head.uri.path().starts_with(path));
     if is_for_leader && head.headers.contains_key(RELAY) && !net.member.is_leader() {
         let relayed =
             leader::relay(&net.member, http::Request::from_parts(head.clone(), body)).await;
@@ -119,6 +118,7 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
     }
     match head.uri.path() {
         LEASES => renew(net, body).await,
+        LEASE_BATCH => renew_batch(net, &body).await,
         LEASES_INTERNAL => time_to_live(net, body).await,
         HASH => hash(&net.member, head, &body).await,
         path @ (DIGEST | DIGEST_KEYS) => match compare::answer(&net.member, path, &body).await {
@@ -128,21 +128,6 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
         DOWNGRADE => downgrade(net).await,
         path => promote(net, peer, head, path).await,
     }
-}
-
-/// Waits until this member has applied its committed entries: a lease that was just granted must be found.
-async fn applied(net: &Net) -> Result<(), Response<Bytes>> {
-    let (view, to) = (&net.member.view, net.member.view.committed());
-    let wait = async {
-        while view.applied() < to {
-            tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
-        }
-    };
-    let late = |_| {
-        let why = "waiting for node to catch up its applied index has timed out";
-        error(StatusCode::REQUEST_TIMEOUT, why)
-    };
-    tokio::time::timeout(APPLY_TIMEOUT, wait).await.map_err(late)
 }
 
 fn protobuf(message: &impl prost::Message) -> Response<Bytes> {
@@ -160,13 +145,20 @@ async fn renew(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
     let Ok(request) = pb::LeaseKeepAliveRequest::decode(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    if let Err(late) = applied(net).await {
-        return late;
-    }
     match lease::renew_as_leader(net, request.id).await {
         Ok(0) => unknown_lease(),
         Ok(ttl) => protobuf(&pb::LeaseKeepAliveResponse { header: None, id: request.id, ttl }),
         Err(why) => error(StatusCode::BAD_REQUEST, why.message()),
+    }
+}
+
+async fn renew_batch(net: &Net, body: &[u8]) -> Response<Bytes> {
+    let Some(ids) = decode_integers(body) else {
+        return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
+    };
+    match lease::renew_batch_as_leader(net, &ids).await {
+        Ok(ttls) => Response::new(encode_integers(&ttls).into()),
+        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, why.message()),
     }
 }
 

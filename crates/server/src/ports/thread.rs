@@ -92,6 +92,8 @@ impl NetThread {
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.search_task().await });
         let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.renewal_task().await });
+        let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.catch_ups.run().await });
         if self.number == 0 {
             // These tasks run once per server, on the first thread.

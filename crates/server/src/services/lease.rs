@@ -12,12 +12,15 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Status};
 use etch_member::Member;
 use etch_member::cluster::leader;
+use etch_member::cluster::routes::RENEW_SINGLY;
 use etch_member::inbox::Command;
 use etch_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
 use etch_rpc::{MessageStream, StreamSender};
 use etch_state::watch::Wake;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::{Notify, Semaphore};
+use tokio::task::coop::unconstrained;
 
 use crate::calls::Net;
 use crate::calls::stream::StreamCall;
@@ -26,9 +29,9 @@ use crate::calls::unary::Answer;
 /// How often to poll until a new leader has applied the first entry of its term.
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The limit of concurrent renewals on one stream.
-const RENEWALS_MAX: usize = 256;
-/// The limit of those that are forwarded to the leader, each on a connection of its own.
+/// The concurrent renewals that each stream may have. A stream borrows more from [`Net::extra_renewals`].
+const RENEWALS_PER_STREAM: usize = 256;
+/// The most renewals of a stream that are forwarded outside a batch, each on a connection of its own.
 const FORWARDED_MAX: usize = 8;
 
 /// `LeaseTimeToLive` without waiting, on a sole leader; `None` otherwise.
@@ -91,6 +94,31 @@ pub async fn time_to_live_as_leader(
 pub async fn renew_as_leader(net: &Net, id: i64) -> Result<i64, Error> {
     as_leader(net, id, |frontend, is_confirmed, now_ms| frontend.renew(id, is_confirmed, now_ms))
         .await
+}
+
+/// On the leader: renews leases for another member, and returns their TTLs. A lease that would have
+/// to wait for an entry, such as its grant or its revocation, gets [`RENEW_SINGLY`] instead.
+///
+/// # Errors
+/// This member is not the leader, or has not applied the first entry of its term.
+pub async fn renew_batch_as_leader(net: &Net, ids: &[i64]) -> Result<Vec<i64>, Error> {
+    let renew = async |&id: &i64| {
+        let mut is_confirmed = false;
+        loop {
+            let step = net.frontend().renew(id, is_confirmed, net.member.clock.now_ms());
+            match step {
+                LeaseStep::Answer(ttl) => return Ok(ttl),
+                LeaseStep::ConfirmRenewal if net.member.lessor.exists(id) => {
+                    net.member.ask(|caller| Command::ConfirmRenewal(id, caller)).await?;
+                    is_confirmed = true;
+                }
+                LeaseStep::AskLeader | LeaseStep::WaitForTerm => return Err(Error::NotLeader),
+                _ => return Ok(RENEW_SINGLY),
+            }
+        }
+    };
+    // Within tokio's budget only 128 renewals would advance in each pass over all of them.
+    unconstrained(try_join_all(ids.iter().map(&renew))).await
 }
 
 /// Tries this member, then the leader if that is another member. Retries for as long as leadership changes.
@@ -180,7 +208,10 @@ async fn keep_alives(
         let Some(message) = messages.next().await? else { return Ok(()) };
         send(call, sender, answer(net, call, &forwards, message).await?).await?;
     }
-    let mut answers = pin!(answers(messages, |message| answer(net, call, &forwards, message)));
+    let own = Semaphore::new(RENEWALS_PER_STREAM);
+    let mut answers = pin!(answers(messages, &own, &net.extra_renewals, |message| answer(
+        net, call, &forwards, message
+    )));
     while let Some(answer) = answers.next().await {
         send(call, sender, answer?).await?;
     }
@@ -196,19 +227,31 @@ async fn send(call: &StreamCall, sender: &StreamSender, answer: Bytes) -> Result
 
 /// Answers a stream's requests concurrently, and yields the responses in order. Each may wait for distant members: if
 /// they ran sequentially, a client with many leases would lose some.
-fn answers<F: Future<Output = Result<Bytes, Status>>>(
+///
+/// Each request holds a permit of `own` or `extra` until its response is yielded.
+fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
     messages: &mut MessageStream,
+    own: &'a Semaphore,
+    extra: &'a Semaphore,
     answer: impl Fn(Bytes) -> F,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
-    let requests = stream::try_unfold(messages, |messages| async move {
-        let next = messages.next().await?;
-        Ok::<_, Status>(next.map(|message| (message, messages)))
+    let requests = stream::try_unfold(messages, move |messages| async move {
+        let Some(message) = messages.next().await? else { return Ok(None) };
+        let permit = match own.try_acquire().or_else(|_| extra.try_acquire()) {
+            Ok(permit) => permit,
+            Err(_) => own.acquire().await.expect("the semaphore is never closed"),
+        };
+        Ok::<_, Status>(Some(((message, permit), messages)))
     });
-    let begun = requests.map(move |message| {
-        let answer = message.map(&answer);
-        async move { answer?.await }
+    let begun = requests.map(move |request| {
+        let begun = request.map(|(message, permit)| (answer(message), permit));
+        async move {
+            let (answer, permit) = begun?;
+            // Within tokio's budget only 128 renewals would advance in each pass over all of them.
+            Ok((unconstrained(answer).await?, permit))
+        }
     });
-    begun.buffered(RENEWALS_MAX)
+    begun.buffered(usize::MAX).map(|result| result.map(|(answer, _permit)| answer))
 }
 
 /// Answers one renewal request.
@@ -242,8 +285,12 @@ async fn renew(
     let renewed = local_or_forward(
         async || renew_as_leader(net, id).await,
         async || {
+            if let Some(ttl) = net.renewals.renew(id).await? {
+                return Ok(ttl);
+            }
             let _permit = forwards.acquire().await;
-            leader::renew(&net.member, id).await
+            // Boxed, so that the renewals in batches do not carry this large future.
+            Box::pin(leader::renew(&net.member, id)).await
         },
     );
     let ttl = renewed.await?;
@@ -273,7 +320,9 @@ mod tests {
                     all.wait().await;
                     Ok::<_, Status>(message)
                 };
-                let mut answers = pin!(answers(&mut messages, answer));
+                let own = Semaphore::new(1);
+                let extra = Semaphore::new(2);
+                let mut answers = pin!(answers(&mut messages, &own, &extra, answer));
                 while let Some(Ok(answer)) = answers.next().await {
                     sender.send(answer).await.expect("it is open");
                 }

@@ -1,0 +1,121 @@
+//! Forwards the lease renewals of all streams of a network thread to the leader, in batches.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use etch_api::Error;
+use etch_member::cluster::routes::RENEWALS_PER_BATCH_MAX;
+use futures_util::stream::{self, StreamExt as _};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+/// The most batches that wait for the leader's response. Further renewals form the next batch.
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// How long renewals are sent singly after the leader has shown that it does not know batches.
+const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(5);
+
+/// A lease's TTL, or `None` if the renewal has to be forwarded in a request of its own.
+type Outcome = Result<Option<i64>, Error>;
+
+struct Renewal {
+    lease: i64,
+    reply: oneshot::Sender<Outcome>,
+}
+
+/// The queue of renewals for the leader. It holds one batch; further callers wait.
+pub struct RenewalBatcher {
+    sender: mpsc::Sender<Renewal>,
+    receiver: Cell<Option<mpsc::Receiver<Renewal>>>,
+    paused_until: Cell<Option<Instant>>,
+}
+
+impl Default for RenewalBatcher {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(RENEWALS_PER_BATCH_MAX);
+        Self { sender, receiver: Cell::new(Some(receiver)), paused_until: Cell::new(None) }
+    }
+}
+
+impl RenewalBatcher {
+    /// Renews a lease as part of the next batch.
+    pub async fn renew(&self, lease: i64) -> Outcome {
+        if self.paused_until.get().is_some_and(|until| Instant::now() < until) {
+            return Ok(None);
+        }
+        let (reply, outcome) = oneshot::channel();
+        self.sender.send(Renewal { lease, reply }).await.map_err(|_| Error::Stopped)?;
+        outcome.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// Sends batches for as long as the thread lives. `send` has the contract of
+    /// [`renew_batch`](etch_member::cluster::leader::renew_batch).
+    pub async fn run(&self, send: impl AsyncFn(&[i64]) -> Result<Option<Vec<i64>>, Error>) {
+        let Some(mut receiver) = self.receiver.take() else { return };
+        let renewals = stream::poll_fn(|context| {
+            let mut batch = Vec::new();
+            let count = receiver.poll_recv_many(context, &mut batch, RENEWALS_PER_BATCH_MAX);
+            count.map(|count| (count > 0).then_some(batch))
+        });
+        let forward = async |mut batch: Vec<Renewal>| {
+            batch.retain(|renewal| !renewal.reply.is_closed());
+            let leases: Vec<i64> = batch.iter().map(|renewal| renewal.lease).collect();
+            let response = send(&leases).await;
+            if response == Ok(None) {
+                self.paused_until.set(Some(Instant::now() + UNSUPPORTED_PAUSE));
+            }
+            for (position, renewal) in batch.into_iter().enumerate() {
+                let _ = renewal.reply.send(match &response {
+                    Ok(Some(ttls)) => Ok(ttls.get(position).copied().filter(|ttl| *ttl >= 0)),
+                    Ok(None) => Ok(None),
+                    Err(error) => Err(*error),
+                });
+            }
+        };
+        renewals.for_each_concurrent(BATCHES_IN_FLIGHT_MAX, &forward).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_member::cluster::routes::RENEW_SINGLY;
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    const ROUND_TRIP: Duration = Duration::from_millis(80);
+
+    #[tokio::test(start_paused = true)]
+    async fn many_renewals_share_few_requests_and_each_gets_its_own_ttl() {
+        let batcher = RenewalBatcher::default();
+        let requests = Cell::new(0);
+        let leader = async |leases: &[i64]| {
+            requests.update(|count| count + 1);
+            tokio::time::sleep(ROUND_TRIP).await;
+            Ok(Some(leases.iter().map(|&id| if id == 7 { RENEW_SINGLY } else { 2 * id }).collect()))
+        };
+        let outcomes = tokio::select! {
+            () = batcher.run(leader) => unreachable!(),
+            outcomes = join_all((0..1500).map(|id| batcher.renew(id))) => outcomes,
+        };
+        let expected: Vec<Outcome> = (0..1500).map(|id| Ok((id != 7).then_some(2 * id))).collect();
+        assert_eq!(outcomes, expected);
+        assert!(requests.get() <= BATCHES_IN_FLIGHT_MAX + 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_without_batches_is_asked_again_only_after_a_pause() {
+        let batcher = RenewalBatcher::default();
+        let is_upgraded = Cell::new(false);
+        let leader = async |_: &[i64]| Ok(is_upgraded.replace(true).then(|| vec![10]));
+        let client = async {
+            assert_eq!(batcher.renew(1).await, Ok(None));
+            assert_eq!(batcher.renew(1).await, Ok(None));
+            tokio::time::advance(UNSUPPORTED_PAUSE).await;
+            assert_eq!(batcher.renew(1).await, Ok(Some(10)));
+        };
+        tokio::select! {
+            () = batcher.run(leader) => unreachable!(),
+            () = client => {}
+        }
+    }
+}
