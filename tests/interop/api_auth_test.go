@@ -495,11 +495,10 @@ func TestWatcherEndsWithItsPermission(t *testing.T) {
 	}
 }
 
-// Logins cost much on purpose; those of a storm wait for one another, are
-// turned away, and leave the store to others.
+// Logins are slow on purpose. Those of a storm wait for one another, and leave the store to other clients.
 func TestLoginStorm(t *testing.T) {
 	t.Parallel()
-	s := startServer(t, "etch", "--bcrypt-cost=8")
+	s := startServer(t, "etch", "--bcrypt-cost=6")
 	side := &Side{Server: s, Conn: dial(t, s), vars: map[string]int64{}}
 	root := side.enableAuth(t)
 	side.addUser(t, root, "ann", nil)
@@ -524,23 +523,19 @@ func TestLoginStorm(t *testing.T) {
 	for o := range outcomes {
 		count[o]++
 	}
-	failed, busy := count[errText(rpctypes.ErrGRPCAuthFailed)], 0
-	for o, n := range count {
-		if strings.Contains(o, "too many requests") {
-			busy += n
-		}
-	}
-	if failed == 0 || busy == 0 || failed+busy != 600 {
+	if count[errText(rpctypes.ErrGRPCAuthFailed)] != 600 {
 		t.Errorf("%v", count)
 	}
-	// Guessing one user's password is slowed, for who guesses; others log in as before.
-	last := ""
-	for range 30 {
-		_, err := pb.NewAuthClient(side.Conn).Authenticate(timeout(), &pb.AuthenticateRequest{Name: "ann", Password: "guess"})
-		last = errText(err)
+	// After 20 guesses of one user's password, one guess a second is checked. The right password still works.
+	began := time.Now()
+	for i := range 25 {
+		_, err := pb.NewAuthClient(side.Conn).Authenticate(timeout(), &pb.AuthenticateRequest{Name: "root", Password: fmt.Sprint("guess", i)})
+		if errText(err) != errText(rpctypes.ErrGRPCAuthFailed) {
+			t.Errorf("guess %d: %v", i, err)
+		}
 	}
-	if !strings.Contains(last, "too many requests") {
-		t.Errorf("the 30th guess: %s", last)
+	if took := time.Since(began); took < 2*time.Second {
+		t.Errorf("25 guesses took only %v", took)
 	}
 	side.login(t, "root", "root")
 	for _, secret := range []string{"guess", "$2a$", "JDJh"} {

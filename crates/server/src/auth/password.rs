@@ -4,7 +4,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
 use etch_member::background::BackgroundPool;
 use etch_member::thread_group::ThreadGroup;
+use tokio::sync::Semaphore;
 
 use super::throttle::Throttle;
 
@@ -21,12 +22,16 @@ const DEFAULT_COST: u64 = 10;
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
 /// The most hashes that may be queued or running.
-const MAX_PENDING_HASHES: usize = 256;
+const MAX_PENDING_HASHES: usize = 16 << 10;
+/// A login takes one more place in the queue for each this many bytes of its name and password.
+const BYTES_PER_PLACE: usize = 1024;
+/// The longest time that a login waits for its turn and for its check.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a password could not be hashed or checked.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PasswordError {
-    /// The queue is full, or too many logins have failed.
+    /// The queue is full, or a login has waited for too long.
     Busy,
     /// bcrypt would truncate the password.
     TooLong,
@@ -48,7 +53,8 @@ impl fmt::Display for PasswordError {
 pub struct Passwords {
     cost: u32,
     pool: BackgroundPool,
-    waiting: AtomicUsize,
+    /// The free places in the queue of hashes.
+    places: Semaphore,
     throttle: Throttle,
     /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
@@ -61,7 +67,7 @@ impl Passwords {
         Self {
             cost: cost as u32,
             pool: BackgroundPool::new("password", threads),
-            waiting: AtomicUsize::new(0),
+            places: Semaphore::new(MAX_PENDING_HASHES),
             throttle: Throttle::default(),
             decoy: OnceLock::new(),
         }
@@ -80,6 +86,7 @@ impl Passwords {
     /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
+        let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
         let cost = self.cost;
         self.run_on_pool(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
     }
@@ -92,11 +99,26 @@ impl Passwords {
         from: Option<IpAddr>,
         password: String,
         hashed: Option<Vec<u8>>,
-        now_ms: u64,
     ) -> Result<bool, PasswordError> {
-        if !self.throttle.allows(user, from, now_ms) {
-            return Err(PasswordError::Busy);
-        }
+        let places = 1 + (user.len() + password.len()) / BYTES_PER_PLACE;
+        let _places =
+            self.places.try_acquire_many(places as u32).map_err(|_| PasswordError::Busy)?;
+        let check = async {
+            let attempt = self.throttle.begin(user, from, &password).await;
+            let matches = self.compare(password, hashed).await?;
+            if !matches {
+                attempt.fail();
+            }
+            Ok(matches)
+        };
+        tokio::time::timeout(LOGIN_TIMEOUT, check).await.unwrap_or(Err(PasswordError::Busy))
+    }
+
+    async fn compare(
+        &self,
+        password: String,
+        hashed: Option<Vec<u8>>,
+    ) -> Result<bool, PasswordError> {
         let is_user = hashed.is_some();
         let hashed = match hashed.or_else(|| self.decoy.get().cloned()) {
             Some(hashed) => hashed,
@@ -110,38 +132,14 @@ impl Passwords {
             let hashed = String::from_utf8(hashed).unwrap_or_default();
             bcrypt::verify(password, &hashed).unwrap_or(false)
         };
-        let matches = self.run_on_pool(compare).await? && is_user;
-        if !matches {
-            self.throttle.failed(user, from, now_ms);
-        }
-        Ok(matches)
+        Ok(self.run_on_pool(compare).await? && is_user)
     }
 
     async fn run_on_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let _permit = Permit::take(&self.waiting)?;
         self.pool.run(work).await.map_err(|e| PasswordError::Failed(e.to_string()))
-    }
-}
-
-/// A permit for the queue of hashes. Released on drop.
-struct Permit<'a>(&'a AtomicUsize);
-
-impl<'a> Permit<'a> {
-    fn take(waiting: &'a AtomicUsize) -> Result<Self, PasswordError> {
-        if waiting.fetch_add(1, Ordering::AcqRel) >= MAX_PENDING_HASHES {
-            waiting.fetch_sub(1, Ordering::AcqRel);
-            return Err(PasswordError::Busy);
-        }
-        Ok(Self(waiting))
-    }
-}
-
-impl Drop for Permit<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -168,18 +166,18 @@ mod tests {
         let hashed = STANDARD.decode(all.hash("secret".into()).await.unwrap()).unwrap();
         assert!(hashed.starts_with(b"$2a$04$") && hashed.len() == 60);
         let try_it =
-            |password: &str| all.matches("ann", None, password.into(), Some(hashed.clone()), 1);
+            |password: &str| all.matches("ann", None, password.into(), Some(hashed.clone()));
         assert!(try_it("secret").await.unwrap());
         assert!(!try_it("Secret").await.unwrap() && !try_it("").await.unwrap());
-        assert!(!all.matches("bob", None, "".into(), None, 1).await.unwrap(), "the decoy's own");
-        assert!(!all.matches("old", None, "x".into(), Some(b"no hash".to_vec()), 1).await.unwrap());
+        assert!(!all.matches("bob", None, "".into(), None).await.unwrap(), "the decoy's own");
+        assert!(!all.matches("old", None, "x".into(), Some(b"no hash".to_vec())).await.unwrap());
     }
 
     #[tokio::test]
     async fn hashes_of_etcd_are_understood() {
         // By golang.org/x/crypto/bcrypt, cost 4.
         let hashed = b"$2a$04$Sl1hbeRrvLqcR2SvB3Cyxe7uOr48q3NyPGSnv8pWxpFWbg9MbxMZK".to_vec();
-        let verdict = passwords().matches("ann", None, "?".into(), Some(hashed), 1).await;
+        let verdict = passwords().matches("ann", None, "?".into(), Some(hashed)).await;
         assert_eq!(verdict, Ok(false));
     }
 
@@ -190,26 +188,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failures_are_counted_and_then_slowed() {
+    async fn all_logins_of_a_burst_are_checked() {
         let all = passwords();
         let hashed = hash("secret", 4).unwrap();
-        let try_it = |password: &str, now| {
-            all.matches("ann", None, password.into(), Some(hashed.clone()), now)
-        };
-        while try_it("guess", 1).await == Ok(false) {}
-        assert_eq!(try_it("secret", 1).await, Err(PasswordError::Busy));
-        assert_eq!(try_it("secret", 60_000).await, Ok(true));
+        let log_in = |_| all.matches("ann", None, "secret".into(), Some(hashed.clone()));
+        let verdicts = futures_util::future::join_all((0..400).map(log_in)).await;
+        assert!(verdicts.iter().all(|verdict| *verdict == Ok(true)));
     }
 
-    #[tokio::test]
-    async fn a_full_queue_refuses_hashes() {
+    #[tokio::test(start_paused = true)]
+    async fn the_queue_is_bounded_in_time_and_in_length() {
         let all = passwords();
         let _workers = all.pool.hold().await;
-        let permits: Vec<_> =
-            (0..MAX_PENDING_HASHES).map(|_| Permit::take(&all.waiting).unwrap()).collect();
+        assert_eq!(all.matches("ann", None, "x".into(), None).await, Err(PasswordError::Busy));
+        let _places = all.places.try_acquire_many(MAX_PENDING_HASHES as u32).unwrap();
         assert_eq!(all.hash("x".into()).await, Err(PasswordError::Busy));
-        drop(permits);
-        assert_eq!(all.waiting.load(Ordering::Acquire), 0);
     }
 
     #[test]

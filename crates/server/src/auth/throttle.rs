@@ -1,76 +1,172 @@
-//! A rate limit for failed logins of one user from one address: a few at once, then one a second. It counts
-//! by address, so that an attacker elsewhere does not lock the user out. Not here: passwords.
+//! Slows down password guessing: a user may fail 20 logins from one address at once, and then one a
+//! second. Further logins wait in the order of their arrival. Each address has its own limit, so that
+//! an attacker elsewhere does not lock the user out.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-/// Failures that are allowed in a burst.
-const BURST: u64 = 20;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Failures that are allowed in a burst. A password counts as a failure while it is being checked.
+const BURST: u32 = 20;
 /// The time after which one more failure is allowed.
-const REFILL_MS: u64 = 1000;
-/// The most pairs of user and address that are tracked. Beyond that, those closest to expiry are evicted.
-const MAX_ENTRIES: usize = 10_000;
+const REFILL: Duration = Duration::from_secs(1);
+/// The most pairs of user and address that are tracked. Beyond that, the idle pair closest to expiry is evicted.
+const MAX_ENTRIES: usize = 20_000;
+/// The number of wrong passwords that are recognized when a client repeats them.
+const REMEMBERED_FAILURES: usize = 4;
 
-type Key = (String, Option<IpAddr>);
-
-/// The recent failures.
+/// The rate limits of all users and addresses.
 #[derive(Default)]
 pub struct Throttle {
-    /// For each user and address, when all its failures will have expired.
-    clear_at: Mutex<HashMap<Key, u64>>,
+    /// By the hash of user and address, since a client can send a very long name.
+    limits: Mutex<HashMap<u64, Arc<Limit>>>,
+    hasher: RandomState,
+}
+
+/// The rate limit of one user at one address.
+struct Limit {
+    /// The first waiting login holds this lock, and the other logins queue for it.
+    queue: tokio::sync::Mutex<()>,
+    attempt_ended: Notify,
+    failures: Mutex<Failures>,
+}
+
+struct Failures {
+    /// When all failures will have expired.
+    clear_at: Instant,
+    /// The number of passwords that are being checked.
+    attempts: u32,
+    /// Fingerprints of the last wrong passwords. They are too short to reveal a password.
+    recent: VecDeque<u16>,
+}
+
+/// The permission to check one password.
+pub struct Attempt {
+    limit: Arc<Limit>,
+    fingerprint: u16,
 }
 
 impl Throttle {
-    /// Whether a login may be tried.
-    pub fn allows(&self, user: &str, from: Option<IpAddr>, now_ms: u64) -> bool {
-        let table = self.clear_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(clear_at) = table.get(&(user.to_owned(), from)) else { return true };
-        clear_at.saturating_sub(now_ms) < BURST * REFILL_MS
+    /// Waits until the password may be checked.
+    pub async fn begin(&self, user: &str, from: Option<IpAddr>, password: &str) -> Attempt {
+        let limit = self.limit(self.hasher.hash_one((user, from)));
+        let turn = limit.queue.lock().await;
+        while let Err(delay) = limit.try_begin() {
+            let _ = tokio::time::timeout(delay, limit.attempt_ended.notified()).await;
+        }
+        drop(turn);
+        Attempt { limit, fingerprint: self.hasher.hash_one((user, from, password)) as u16 }
     }
 
-    /// Records a failed login.
-    pub fn failed(&self, user: &str, from: Option<IpAddr>, now_ms: u64) {
-        let mut table = self.clear_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if table.len() >= MAX_ENTRIES {
-            table.retain(|_, clear_at| *clear_at > now_ms);
+    fn limit(&self, key: u64) -> Arc<Limit> {
+        let now = Instant::now();
+        let mut limits = lock(&self.limits);
+        if limits.len() >= MAX_ENTRIES && !limits.contains_key(&key) {
+            let is_idle = |limit: &Arc<Limit>| Arc::strong_count(limit) == 1;
+            limits.retain(|_, limit| !is_idle(limit) || lock(&limit.failures).clear_at > now);
+            let idle = limits.iter().filter(|(_, limit)| is_idle(limit));
+            if limits.len() >= MAX_ENTRIES
+                && let Some((&oldest, _)) =
+                    idle.min_by_key(|(_, limit)| lock(&limit.failures).clear_at)
+            {
+                limits.remove(&oldest);
+            }
         }
-        if table.len() >= MAX_ENTRIES {
-            let oldest =
-                table.iter().min_by_key(|(_, clear_at)| **clear_at).map(|(key, _)| key.clone());
-            oldest.map(|key| table.remove(&key));
-        }
-        let clear_at = table.entry((user.to_owned(), from)).or_insert(now_ms);
-        *clear_at = (*clear_at).max(now_ms) + REFILL_MS;
+        let new = || {
+            let failures =
+                Mutex::new(Failures { clear_at: now, attempts: 0, recent: VecDeque::new() });
+            Arc::new(Limit { queue: Default::default(), attempt_ended: Notify::new(), failures })
+        };
+        Arc::clone(limits.entry(key).or_insert_with(new))
     }
+}
+
+impl Limit {
+    /// Counts a new attempt, or returns how long to wait before the next call.
+    fn try_begin(&self) -> Result<(), Duration> {
+        let mut failures = lock(&self.failures);
+        let unexpired = failures.clear_at.saturating_duration_since(Instant::now());
+        let delay = (unexpired + REFILL * (failures.attempts + 1)).saturating_sub(REFILL * BURST);
+        if !delay.is_zero() {
+            return Err(delay);
+        }
+        failures.attempts += 1;
+        Ok(())
+    }
+}
+
+impl Attempt {
+    /// Records that the password was wrong. A repeated wrong password is no new guess and does not
+    /// count, so a client with an outdated password does not delay other clients at its address.
+    pub fn fail(self) {
+        let mut failures = lock(&self.limit.failures);
+        if !failures.recent.contains(&self.fingerprint) {
+            failures.recent.truncate(REMEMBERED_FAILURES - 1);
+            failures.recent.push_front(self.fingerprint);
+            failures.clear_at = failures.clear_at.max(Instant::now()) + REFILL;
+        }
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        lock(&self.limit.failures).attempts -= 1;
+        self.limit.attempt_ended.notify_one();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
+
     use super::*;
 
-    #[test]
-    fn a_storm_of_failures_is_slowed_and_others_are_not() {
-        let throttle = Throttle::default();
-        let from = Some(IpAddr::from([127, 0, 0, 1]));
-        for _ in 0..BURST {
-            assert!(throttle.allows("ann", from, 5));
-            throttle.failed("ann", from, 5);
-        }
-        assert!(!throttle.allows("ann", from, 5));
-        assert!(throttle.allows("bob", from, 5));
-        assert!(throttle.allows("ann", Some(IpAddr::from([127, 0, 0, 2])), 5));
-        assert!(throttle.allows("ann", from, 5 + REFILL_MS));
-        throttle.failed("ann", from, 5 + REFILL_MS);
-        assert!(!throttle.allows("ann", from, 5 + REFILL_MS));
+    /// Makes 100 concurrent logins whose checks take 10 ms, and returns their duration in whole seconds.
+    async fn log_in(throttle: &Throttle, password: fn(u32) -> String) -> u64 {
+        let began = Instant::now();
+        let login = async |password: String| {
+            let attempt = throttle.begin("ann", None, &password).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            if password != "right" {
+                attempt.fail();
+            }
+        };
+        join_all((0..100).map(password).map(&login)).await;
+        began.elapsed().as_secs()
     }
 
-    #[test]
-    fn the_table_is_bounded() {
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_guesses_are_slowed_but_other_users_and_addresses_are_not() {
         let throttle = Throttle::default();
-        for i in 0..MAX_ENTRIES + 10 {
-            throttle.failed(&i.to_string(), None, i as u64);
+        // A few fingerprints may be equal.
+        assert!((75..=80).contains(&log_in(&throttle, |n| n.to_string()).await));
+        assert!(throttle.begin("bob", None, "").now_or_never().is_some());
+        assert!(throttle.begin("ann", Some([127, 0, 0, 2].into()), "").now_or_never().is_some());
+        assert!(log_in(&throttle, |_| "right".into()).await <= 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outdated_password_delays_no_login() {
+        let password = |n| if n % 10 == 9 { "right".into() } else { "old".into() };
+        assert_eq!(log_in(&Throttle::default(), password).await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_table_is_bounded() {
+        let throttle = Throttle::default();
+        for user in 0..MAX_ENTRIES + 10 {
+            throttle.begin(&user.to_string(), None, "").await.fail();
         }
-        assert!(throttle.clear_at.lock().unwrap().len() <= MAX_ENTRIES);
+        assert_eq!(lock(&throttle.limits).len(), MAX_ENTRIES);
     }
 }

@@ -44,14 +44,13 @@ impl Directory {
         self: Arc<Self>,
         password: Option<String>,
         passwords: &Passwords,
-        now_ms: u64,
     ) -> Result<(), String> {
         let hash = blocking(move || self.recovery.root_hash(&*self.disk)).await;
         let Some(hash) = hash.map_err(|why| format!("cannot read the users: {why}"))? else {
             return Ok(());
         };
         let password = password.ok_or(NEEDS_PASSWORD)?;
-        match passwords.matches("root", None, password, Some(hash), now_ms).await {
+        match passwords.matches("root", None, password, Some(hash)).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(etch_api::Error::AuthFailed.message().into()),
             Err(why) => Err(why.to_string()),

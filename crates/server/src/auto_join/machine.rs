@@ -146,10 +146,7 @@ impl Machine for Process {
             Request::CheckRoot(password) => {
                 let directory = Arc::clone(&self.directory);
                 self.answer(
-                    directory
-                        .check_root(password, &self.passwords, self.now_ms())
-                        .await
-                        .map_err(Into::into),
+                    directory.check_root(password, &self.passwords).await.map_err(Into::into),
                 );
                 return None;
             }

@@ -213,12 +213,10 @@ async fn change_password(
 }
 
 /// `Authenticate`. Retries if the auth revision changes between the password check and applying the entry.
-pub async fn authenticate(
-    net: &Rc<Net>,
-    info: &CallInfo,
-    message: &Bytes,
-) -> Result<Reply, Status> {
-    let request: pb::AuthenticateRequest = decode(message)?;
+pub async fn authenticate(net: &Rc<Net>, info: &CallInfo, message: Bytes) -> Result<Reply, Status> {
+    let request: pb::AuthenticateRequest = decode(&message)?;
+    // The message may be large, and many logins wait concurrently.
+    drop(message);
     let from = info.peer().remote.map(|address| address.ip());
     net.member.linearize().await?;
     loop {
@@ -289,9 +287,8 @@ pub async fn check_password(
     }
     let hashed = user.map(|user| user.password_hash().to_vec());
     let (name, password) = (&request.name, request.password.clone());
-    let now_ms = net.member.clock.now_ms();
     let passwords = &net.shared.guard.passwords;
-    match passwords.matches(name, from, password, hashed, now_ms).await {
+    match passwords.matches(name, from, password, hashed).await {
         Ok(true) => Ok(view.revision()),
         Ok(false) => {
             failed(&Error::AuthFailed);

@@ -213,10 +213,13 @@ fn serve_in_task(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) 
     });
 }
 
-/// Resolves when the client cancels a call that can block (Lock, Campaign) or scan all keys (Usage, HashKV). Other calls
-/// always run to completion.
+/// Resolves when the client cancels a call that can block (Lock, Campaign, Authenticate) or scan all keys (Usage,
+/// HashKV). Other calls always run to completion.
 async fn cancellation(method: Method, info: &CallInfo, reply: &mut Responder) {
-    if !matches!(method, Method::Lock | Method::Campaign | Method::Usage | Method::HashKv) {
+    if !matches!(
+        method,
+        Method::Lock | Method::Campaign | Method::Authenticate | Method::Usage | Method::HashKv
+    ) {
         return std::future::pending().await;
     }
     match info.deadline() {
@@ -231,9 +234,9 @@ async fn answer(
     method: Method,
     claim: &Claim,
     info: &CallInfo,
-    message: Bytes,
+    body: Bytes,
 ) -> Result<Answer, Status> {
-    let message = &message;
+    let message = &body;
     let caller = || Caller::new(net, claim, info);
     Ok(match method {
         Method::Alarm => maintenance::alarm(net, claim, message).await?.into(),
@@ -247,7 +250,7 @@ async fn answer(
         Method::MemberRemove => cluster::remove(net, claim, message).await?.into(),
         Method::MemberUpdate => cluster::update(net, claim, message).await?.into(),
         Method::MemberPromote => cluster::promote(net, claim, info, message).await?.into(),
-        Method::Authenticate => auth::authenticate(net, info, message).await?.into(),
+        Method::Authenticate => auth::authenticate(net, info, body).await?.into(),
         Method::AuthEnable
         | Method::AuthDisable
         | Method::AuthStatus
