@@ -1,7 +1,8 @@
-//! Back pressure for large requests: each waits for permits for its length before its stream's window is opened, and holds
-//! them until it is answered. Not here: the frames (`codec::window`), refusing clients that ignore them (`shared`).
+//! Back pressure for large requests. A request must acquire one permit for each of its bytes before
+//! its stream's flow-control window is opened. It holds the permits until it is answered.
 //!
-//! An admitted request needs nothing more in order to complete, so requests cannot deadlock each other.
+//! An admitted request needs no further permits to complete, so requests cannot deadlock each
+//! other. Clients that ignore flow control are refused in `shared`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,15 +22,18 @@ use crate::shared::Shared;
 pub(crate) const SMALL: usize = MAX_FRAME;
 /// Bytes of small requests that a throttled connection admits at a time.
 const SMALL_BYTES: usize = 4 << 20;
-/// Waiting large requests from which a connection is throttled: each holds up to an initial window of data.
+/// The number of large requests waiting for permits at which a connection is throttled. Each
+/// waiting request buffers up to one initial stream window of data.
 const THROTTLE_FROM: usize = 16;
-/// A request that brings less than a frame in this time returns its permits of the process, so that a stopped client does
-/// not block the others.
+/// If less than one full frame of a request arrives in this time, the request releases its
+/// process-wide permits, so that a stalled client does not block other clients.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a complete request holds its permits at most. A write has timed out by then, and a campaign may wait for days.
+/// The longest time that a fully received request holds its permits. A write has timed out by then,
+/// but an election's `Campaign` call may stay unanswered for days.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of requests that may be in progress at a time. Clones share the permits, also between threads.
+/// A semaphore that limits the total bytes of the requests in progress. Clones share the permits,
+/// also between threads.
 #[derive(Clone, Debug)]
 pub struct Permits {
     free: Arc<Semaphore>,
@@ -37,7 +41,8 @@ pub struct Permits {
 }
 
 impl Permits {
-    /// Permits for this many bytes. A larger request takes all of them.
+    /// Creates a semaphore with one permit for each of `bytes`. A request larger than `bytes` takes
+    /// all permits.
     pub fn new(bytes: usize) -> Permits {
         let total = u32::try_from(bytes).unwrap_or(u32::MAX);
         Permits { free: Arc::new(Semaphore::new(total as usize)), total }
@@ -51,17 +56,18 @@ impl Permits {
         Arc::clone(&self.free).try_acquire_many_owned(self.count(bytes)).ok()
     }
 
-    /// Waits in the order of arrival. The semaphore is never closed, so the result is never `None`.
+    /// Waits for permits for `bytes`, in FIFO order. The semaphore is never closed, so the result
+    /// is never `None`.
     async fn acquire(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free).acquire_many_owned(self.count(bytes)).await.ok()
     }
 }
 
-/// The permits of one connection.
+/// The semaphores that limit the bytes of one connection's small and large requests.
 pub(crate) struct Admission {
     small: Permits,
     large: Permits,
-    /// Large requests that wait for permits.
+    /// The number of large requests that are waiting for permits.
     waiting: Cell<usize>,
 }
 
@@ -75,7 +81,8 @@ impl Admission {
     }
 }
 
-/// A request's place in the queue, and later its permits. Dropping it gives them up.
+/// A handle to the task that acquires and holds a request's permits. Dropping the ticket cancels
+/// the wait or releases the permits.
 pub(crate) struct Ticket(AbortHandle);
 
 impl Drop for Ticket {
@@ -84,7 +91,8 @@ impl Drop for Ticket {
     }
 }
 
-/// Lets the client send the first `len` bytes of this stream, now or when there are permits for them.
+/// Opens the stream's flow-control window for the first `len` bytes of the request, as soon as
+/// permits are available. Returns `None` if the request needs no permits.
 pub(crate) fn admit(shared: &Rc<Shared>, key: Key, len: usize) -> Option<Ticket> {
     let request = Request { shared: Rc::clone(shared), key, len };
     if len <= SMALL && !shared.mux_no_wake(|mux| mux.is_throttled()) {
@@ -121,7 +129,8 @@ struct Acquired {
 }
 
 impl Request {
-    /// The permits that it needs: of its connection, and of the process if it is large.
+    /// Returns the semaphores that the request needs permits from: the connection's, and for a
+    /// large request also the process-wide semaphore.
     fn needs(&self) -> (&Permits, Option<&Permits>) {
         let Shared { admission, limits, .. } = &*self.shared;
         if self.len <= SMALL {
@@ -140,7 +149,8 @@ impl Request {
         Some(Acquired { _connection: Some(connection), process })
     }
 
-    /// The connection's permits come first, so that one connection cannot fill the queue of the process.
+    /// Waits for the connection's permits and then for the process-wide permits. This order keeps
+    /// one connection from filling the queue of the process-wide semaphore.
     async fn acquire(&self) -> Acquired {
         let (connection, process) = self.needs();
         let connection = connection.acquire(self.len).await;
@@ -155,14 +165,15 @@ impl Request {
         self.shared.mux(|mux| mux.allow(self.key, self.len));
     }
 
-    /// The bytes that have arrived; `None` once the request is complete.
+    /// Returns how many bytes of the request have arrived, or `None` once the request is complete.
     fn progress(&self) -> Option<u64> {
         self.shared
             .mux_no_wake(|mux| mux.received(self.key))
             .filter(|bytes| *bytes < self.len as u64)
     }
 
-    /// Keeps the permits. Nearly always the [`Ticket`] is dropped before the first timeout.
+    /// Holds the permits, subject to [`STALL_TIMEOUT`] and [`HOLD_TIMEOUT`]. Nearly always the
+    /// [`Ticket`] is dropped first, which aborts this task.
     async fn hold(self, mut acquired: Acquired) {
         while let Some(before) = self.progress() {
             sleep(STALL_TIMEOUT).await;
@@ -175,7 +186,8 @@ impl Request {
     }
 }
 
-/// Counts a large request while it waits. The connection is throttled from [`THROTTLE_FROM`] of them until none is left.
+/// A guard that counts a large request while it waits for permits. Throttling of the connection
+/// starts when the count reaches [`THROTTLE_FROM`] and ends when the count returns to zero.
 struct Waiting(Rc<Shared>);
 
 impl Waiting {

@@ -1,11 +1,16 @@
-//! How a member tells the gRPC proxy, within a watch stream, that permissions have changed. The proxy passes the events of
-//! one stream on to other users, whose own streams must have been checked first. Not here: either side.
+//! Notices with which a member tells the gRPC proxy, within a watch stream, that auth permissions
+//! have changed. The proxy forwards the events of one watch stream to other users too, so after a
+//! change it must wait until the member has rechecked those users' permissions.
 //!
-//! A notice is a watch response with one of these IDs. Its `compact_revision` is the member's count of such changes.
+//! A notice is a watch response whose watch ID is one of the constants below. Its
+//! `compact_revision` is the member's count of permission changes.
 
-/// The metadata with which a stream asks for notices. etcd ignores it.
+/// The gRPC metadata key with which a watch stream requests notices of permission changes. etcd
+/// ignores the key.
 pub const METADATA: &str = "etch-auth-notices";
-/// The responses after this one may have been read after the change.
+/// The watch ID of the notice that permissions have changed. Later responses on the stream may
+/// contain events that were read after the change.
 pub const CHANGED: i64 = -2;
-/// The stream's watchers that have lost their permission were canceled before this response.
+/// The watch ID of the notice that permissions have been rechecked. Watchers of the stream that
+/// lost their permission were canceled before this notice.
 pub const CHECKED: i64 = -3;

@@ -1,5 +1,5 @@
-//! The interface between this crate and a server: [`Handler`], which the server implements, and [`CallInfo`],
-//! which describes a call. Not here: parsing requests into calls (`http2`).
+//! The interface between this crate and a server: [`Handler`], which the server implements, and
+//! [`CallInfo`], which describes a call.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -18,15 +18,15 @@ use crate::stats::Stats;
 use crate::status::Status;
 use crate::stream::{MessageStream, StreamSender};
 
-/// A boxed future that stays on its thread.
+/// A boxed future that is not `Send`.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// The kind of method at a path.
+/// The result of looking up a request path among the server's gRPC methods.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// One message in, one out; the number is the server's own.
+    /// A unary method, identified by a number that the handler chooses.
     Unary(u16),
-    /// Messages in either direction or both.
+    /// A streaming method, identified by a number that the handler chooses.
     Stream(u16),
     /// The service is known, the method is not.
     UnknownMethod,
@@ -35,7 +35,8 @@ pub enum Route {
 }
 
 impl Route {
-    /// Looks a path up in etcd's API. The number is that of [`Method::from_number`].
+    /// Looks up a request path in etcd's API. [`Method::from_number`] converts the route's number
+    /// back to the method.
     pub fn in_api(path: &str) -> Route {
         match Method::at(path) {
             Ok(method) if method.streaming() == Streaming::Unary => Route::Unary(method as u16),
@@ -46,16 +47,17 @@ impl Route {
     }
 }
 
-/// The client of a connection, as the code that accepted it knows it.
+/// The addresses and TLS identity of a client connection, as determined when it was accepted.
 #[derive(Default)]
 pub struct Peer {
-    /// Its address; none on a Unix socket.
+    /// The client's address, or `None` on a Unix socket.
     pub remote: Option<SocketAddr>,
-    /// Our own address.
+    /// The server's address on this connection.
     pub local: Option<SocketAddr>,
     /// Common name of the client certificate that was verified; empty if it has none.
     pub common_name: Option<String>,
-    /// The common name for logs and limits only, where it authenticates no user: over JSON.
+    /// The client certificate's common name for calls through the JSON gateway. It is used only for
+    /// logs and limits, and does not authenticate a user.
     pub noted_name: Option<String>,
 }
 
@@ -68,34 +70,33 @@ pub struct CallInfo {
 }
 
 impl CallInfo {
-    /// A call from elsewhere than a connection of this crate (the gateway for
-    /// JSON, tests).
+    /// Describes an in-process call, such as a call from the JSON gateway or a test.
     pub fn new(headers: HeaderMap, peer: Rc<Peer>, deadline: Option<Instant>) -> CallInfo {
         CallInfo { head: Rc::new(Head::local(headers)), peer, deadline }
     }
 
-    /// The first value under a name (in lower case).
+    /// Returns the first value of the metadata key `name`, which must be in lower case.
     pub fn metadata(&self, name: &str) -> Option<&[u8]> {
         self.head.headers.get(name).map(http::HeaderValue::as_bytes)
     }
 
-    /// The first value under a name, where it is visible ASCII.
+    /// Returns the first value of the metadata key `name`, if the value is visible ASCII.
     pub fn metadata_str(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).and_then(|v| v.to_str().ok())
     }
 
-    /// The server's parsed form of the request headers, made once for all calls of a connection
-    /// with the same headers.
+    /// Returns the value that `make` derives from the request headers. The value is cached, and
+    /// shared by the calls of a connection that have the same headers.
     ///
     /// # Panics
     ///
-    /// If another type of it was requested before.
+    /// Panics if a value of a type other than `T` is already cached.
     pub fn note<T: 'static>(&self, make: impl FnOnce(&HeaderMap) -> T) -> &T {
         let note = self.head.note.get_or_init(|| Box::new(make(&self.head.headers)));
         note.downcast_ref().expect("one type of notes")
     }
 
-    /// All request headers but the pseudo-headers and the deadline.
+    /// Returns all request headers except the pseudo-headers and `grpc-timeout`.
     pub fn headers(&self) -> &HeaderMap {
         &self.head.headers
     }
@@ -108,7 +109,7 @@ impl CallInfo {
         }
     }
 
-    /// The peer of the connection.
+    /// Returns the addresses and TLS identity of the client's connection.
     pub fn peer(&self) -> &Rc<Peer> {
         &self.peer
     }
@@ -120,7 +121,7 @@ impl CallInfo {
     }
 }
 
-/// The server behind the connections of one thread.
+/// Handles the requests of the connections on one thread.
 pub trait Handler: 'static {
     /// Looks up a path (`/package.Service/Method`).
     fn route(&self, path: &str) -> Route;
@@ -129,18 +130,21 @@ pub trait Handler: 'static {
     /// `Internal`.
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder);
 
-    /// Whether a stream of this method only waits for something to happen, as a watch does: it does not hold up the end of
-    /// a drain.
+    /// Returns whether streams of this method only wait for events, as watches do. A graceful
+    /// shutdown gives such streams a shorter grace period than other calls.
     fn only_waits(&self, _method: u16) -> bool {
         false
     }
 
-    /// Called after all unary calls of one turn of a connection have been dispatched.
+    /// Called after a connection has dispatched all unary calls that it read in one iteration of
+    /// its event loop.
     fn batch_end(&self) {}
 
-    /// A streaming call. The future runs as a local task of its own, and its result is the status that the client gets
-    /// after all messages. It is dropped when the client resets the stream, the deadline passes, or the connection is
-    /// lost: clean up by `Drop`.
+    /// Handles a streaming call. The returned future runs as its own local task, and its output is
+    /// the status that the client gets after all messages.
+    ///
+    /// The future is dropped when the client resets the stream, the deadline passes, or the
+    /// connection is lost, so cleanup belongs in `Drop`.
     fn stream(
         self: Rc<Self>,
         method: u16,
@@ -149,8 +153,9 @@ pub trait Handler: 'static {
         sender: StreamSender,
     ) -> LocalFuture<Status>;
 
-    /// A request that is not gRPC. By default it is refused as Go's gRPC server refuses it. The body is complete, and
-    /// at most twice `max_recv_message`.
+    /// Handles an HTTP/2 request that is not gRPC. The body has been read completely, and is at
+    /// most twice `max_recv_message` long. The default implementation refuses the request as Go's
+    /// gRPC server does.
     fn plain(
         self: Rc<Self>,
         request: http::Request<Bytes>,
@@ -160,7 +165,7 @@ pub trait Handler: 'static {
         Box::pin(async move { answer })
     }
 
-    /// The counters of this thread.
+    /// Returns the metrics counters for this thread's connections.
     fn stats(&self) -> &Stats;
 }
 

@@ -1,5 +1,5 @@
-//! The periodic work of a connection: keep-alive pings, closing clients that do not read, the time limit of a
-//! drain. Not here: pings of the client (`flood`), deadlines of calls (`deadline`, `stream`).
+//! The timeouts of a connection: sends keep-alive pings, disconnects clients that do not read, and
+//! limits the duration of a graceful shutdown.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,23 +11,23 @@ use tokio::time::Sleep;
 use crate::connection::Closed;
 use crate::shared::Shared;
 
-/// The time of tokio's timers, which tests can pause.
+/// Returns the current time on tokio's clock, which tests can pause.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// The times from which the connection's next timeout follows.
+/// The inputs for computing the connection's next timeout.
 pub(crate) struct Due {
-    /// Since when writes to the socket are blocked.
+    /// When writes to the socket became blocked, if they are blocked now.
     pub(crate) blocked: Option<Instant>,
-    /// The end of the drain.
+    /// The deadline of the graceful shutdown, if one has begun.
     pub(crate) drain_ends: Option<Instant>,
     /// The next check of call deadlines.
     pub(crate) deadline: Option<Instant>,
 }
 
-/// The connection's timer, for keep-alive pings, write stalls and the end of a drain. It is rearmed when it fires, not
-/// at each turn.
+/// The connection's timer, for keep-alive pings, write stalls and the deadline of a graceful
+/// shutdown. A later deadline rearms the timer only after it has fired, not on every poll.
 pub(crate) struct Clock {
     heard: Instant,
     pinged: Option<Instant>,

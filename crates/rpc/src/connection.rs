@@ -1,6 +1,5 @@
-//! The event loop of one connection: reads all calls that have arrived, passes them to the handler, and
-//! writes all finished responses. Not here: frames (`codec`), the meaning of headers (`http2`), limits
-//! against floods (`flood`).
+//! The event loop of one connection: reads all calls that have arrived, passes them to the handler,
+//! and writes all finished responses.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -27,7 +26,7 @@ use crate::wire::Wire;
 
 /// How long a client may take to read the last bytes and close its side.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bytes written in one turn before other tasks run.
+/// The number of bytes that a connection writes before it yields to other tasks.
 const TURN_BYTES: usize = 1024 * 1024;
 
 thread_local! {
@@ -38,9 +37,10 @@ thread_local! {
 /// Why a connection ended.
 #[derive(Debug)]
 pub enum Closed {
-    /// The client closed it, or it was drained.
+    /// The client closed the connection, or a graceful shutdown completed.
     Done,
-    /// No HTTP/2 preface and settings in time, or none at all.
+    /// The client did not send a valid HTTP/2 preface (`Some`), or the handshake timed out
+    /// (`None`).
     Handshake(Option<ProtocolError>),
     /// The client broke the rules of HTTP/2.
     Error(ProtocolError),
@@ -54,16 +54,17 @@ pub enum Closed {
     WriteStall,
     /// Our ping was not answered in time.
     KeepaliveTimeout,
-    /// Calls were still open when the grace of the drain was over.
+    /// Calls were still open when the grace period of a graceful shutdown ended.
     DrainTimeout,
 }
 
-/// Serves one connection until it ends. `drain` is a future that completes
-/// when the server wants to stop: the client is told to go elsewhere, calls
-/// may end within the grace (those that only wait have a shorter one), and then
-/// the connection is closed.
+/// Serves one connection until it ends.
 ///
-/// To be run where `spawn_local` works: on a `LocalRuntime`, or inside a `LocalSet`.
+/// A graceful shutdown begins when the future `drain` completes: the client gets a GOAWAY, running
+/// calls get a grace period to finish, and then the connection is closed. Streams that only wait
+/// for events, such as watches, get a shorter grace period.
+///
+/// Must run where `spawn_local` works: on a `LocalRuntime`, or inside a `LocalSet`.
 pub async fn serve_connection<IO, H>(
     io: IO,
     handler: Rc<H>,
@@ -159,20 +160,21 @@ struct Connection<IO, H> {
     flood: FloodDetector,
     /// Reading is paused, because the client does not read our responses.
     paused: bool,
-    /// Bytes read in this turn.
+    /// The number of bytes read in this iteration of the event loop.
     turn_read: usize,
     clock: Clock,
     drain: Option<Pin<Box<dyn Future<Output = ()>>>>,
     ending: Option<DrainDeadlines>,
 }
 
-/// A drain that has begun.
+/// The deadlines of a graceful shutdown in progress.
 struct DrainDeadlines {
-    /// Its final deadline.
+    /// When the connection is closed even if calls are still running.
     latest: Instant,
-    /// Its deadline if only waiting calls, such as watches, remain.
+    /// When the connection is closed if only waiting streams, such as watches, remain.
     idle: Instant,
-    /// Whether other calls were running at the last check.
+    /// Whether any requests other than waiting streams, such as watches, were open at the last
+    /// check.
     was_busy: bool,
 }
 
@@ -181,7 +183,7 @@ impl DrainDeadlines {
         DrainDeadlines { latest: now + limits.drain_grace, idle: now, was_busy: true }
     }
 
-    /// Its current deadline.
+    /// Updates and returns the deadline of the graceful shutdown.
     fn ends(&mut self, now: Instant, is_busy: bool, limits: &Limits) -> Instant {
         if std::mem::replace(&mut self.was_busy, is_busy) {
             self.idle = now + limits.drain_idle_grace;
@@ -195,7 +197,8 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
 {
-    /// One turn: read, dispatch, write, check the limits.
+    /// Runs one iteration of the event loop: reads, dispatches calls, writes, and checks the
+    /// limits.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
         self.shared.run(cx.waker());
         self.poll_drain(cx);
@@ -276,8 +279,9 @@ where
         })
     }
 
-    /// Back pressure: pauses reading while the socket is blocked with much output. Large responses alone stay below
-    /// that bound, so their client's frames are still read.
+    /// Pauses reading while writes to the socket are blocked and the output buffer is full. Large
+    /// responses alone never fill the buffer, so frames are still read from a client that is slowly
+    /// receiving one.
     fn apply_back_pressure(&mut self, written: bool, cx: &mut Context<'_>) {
         let full = self.shared.mux_no_wake(|mux| {
             let waits = mux.out.pending();
@@ -345,7 +349,8 @@ where
         closed
     }
 
-    /// Closes the connection so that the last bytes arrive. The caller sets a timeout.
+    /// Flushes the output, shuts down the write side and waits for the client to close, so that the
+    /// client receives the last bytes. The caller must apply a timeout.
     async fn linger(&mut self) -> io::Result<()> {
         let (wire, shared) = (&mut self.wire, &self.shared);
         poll_fn(|cx| shared.mux_no_wake(|mux| wire.poll_write(&mut mux.out, cx))).await?;
@@ -371,7 +376,8 @@ where
             Poll::Ready(Err(e)) => return Err(e),
             _ if mux.sent.is_broken => return Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => {
-                // Frames that are built now leave as soon as the socket has room.
+                // Encode more frames now, so that they can be written as soon as the socket has
+                // room.
                 let room =
                     if mux.wants_to_send_large() { LONG_QUANTUM_BYTES } else { mux.send_buffer() };
                 mux.pump(room, &mut large, cx);

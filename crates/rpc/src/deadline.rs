@@ -1,5 +1,6 @@
-//! Deadlines of unary calls: a call that is not answered in time is answered here. One timer serves the whole
-//! connection, and it looks at the calls at most every [`CHECK_INTERVAL`]. Not here: deadlines of streams (`stream`).
+//! Deadlines of unary calls. A call that the handler does not answer in time is ended here. One
+//! timer serves the whole connection, and checks the calls at most once per [`CHECK_INTERVAL`].
+//! Streaming calls have their own timers, in `stream`.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,10 +11,10 @@ use crate::responder::Inner;
 use crate::shared::Shared;
 use crate::status::{Code, Status};
 
-/// The least time between two checks.
+/// The minimum time between two scans for expired calls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The calls with a deadline of one connection.
+/// Tracks the deadlines of one connection's unary calls.
 #[derive(Default)]
 pub(crate) struct Deadlines {
     slots: Vec<Slot>,
@@ -26,17 +27,17 @@ pub(crate) struct Deadlines {
 enum Slot {
     Free,
     Open(Waits),
-    /// Expired and answered here; its responder still holds the slot.
+    /// The call has expired and was ended. The slot stays reserved until its owner releases it.
     Over,
-    /// Its response is being sent.
+    /// The call's response is being sent.
     Sending(Instant, Rc<Shared>, Key),
 }
 
 /// An expired call.
 pub(crate) enum Open {
-    /// It is not answered, and its request may be incomplete.
+    /// The call has not been answered yet, and its request may be incomplete.
     Waits(Waits),
-    /// Its response is partly sent.
+    /// The call's response is partly sent.
     Sending(Rc<Shared>, Key),
 }
 
@@ -109,7 +110,7 @@ impl Deadlines {
         }
     }
 
-    /// The time of the next check.
+    /// Returns when to scan for expired calls next.
     pub(crate) fn next(&self) -> Option<Instant> {
         let next = self.next?;
         Some(self.looked.map_or(next, |looked| next.max(looked + CHECK_INTERVAL)))
@@ -144,8 +145,8 @@ impl Deadlines {
 }
 
 impl Open {
-    /// Ends the call as Go's server does. A call with an incomplete request is reset, and its stream is returned so
-    /// that its buffers can be freed.
+    /// Ends the expired call as Go's server does. If the request is incomplete, resets the stream
+    /// and returns its key, so that the caller can free the request's buffers.
     pub(crate) fn end(self) -> Option<Key> {
         match self {
             Open::Waits(Waits { whole: true, inner, .. }) => {

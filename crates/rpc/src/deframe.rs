@@ -1,4 +1,4 @@
-//! Splits received DATA into gRPC messages, and decompresses them. Not here: HTTP/2, flow control.
+//! Splits received DATA into gRPC messages, and decompresses them.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -9,14 +9,15 @@ use flate2::bufread::MultiGzDecoder;
 use crate::payload::PREFIX;
 use crate::status::{Code, Status};
 
-/// Chunks below this are copied if they have to wait.
+/// A chunk of an incomplete message is copied if it is shorter than this many bytes, so that it
+/// does not keep the whole read buffer alive.
 const COPY_THRESHOLD: usize = 8 * 1024;
 
 /// Reassembles messages from chunks. A message within one chunk is sliced, not copied.
 pub(crate) struct Deframer {
     max: usize,
     chunks: VecDeque<Bytes>,
-    /// Data after the chunks, coalesced.
+    /// Small chunks, copied into one buffer. This data follows `chunks`.
     tail: BytesMut,
     held: usize,
     /// Messages may be compressed with gzip.
@@ -55,7 +56,7 @@ impl Deframer {
         }
     }
 
-    /// Bytes held that are not yet a message.
+    /// Returns the number of buffered bytes that have not yet been returned as a message.
     pub(crate) fn held(&self) -> usize {
         self.held
     }

@@ -1,26 +1,27 @@
-//! Rate limits for frames that cost the server work and the client nothing: pings by the policy of Go's
-//! server, resets and control frames, window updates. Not here: counting the frames, endless header blocks,
-//! invalid frames (`codec`).
+//! Rate limits for frames that are cheap for a client to send but cost the server work: pings,
+//! resets, control frames and window updates. Pings follow the policy of Go's gRPC server. The
+//! limits on CONTINUATION frames and protocol errors are in `codec`.
 
 use std::time::{Duration, Instant};
 
 use crate::limits::Limits;
 
-/// The frames received since the last check.
+/// The numbers of frames received since the last flood check, by type.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub(crate) struct Counts {
     /// PING frames without ACK.
     pub(crate) pings: u32,
-    /// RST_STREAM frames, and those that the client has made us send.
+    /// RST_STREAM frames that the client has sent, or has caused the server to send.
     pub(crate) resets: u32,
-    /// PRIORITY, GOAWAY, unknown frames, and DATA that is empty or
-    /// padded, which no gRPC client's is.
+    /// PRIORITY, GOAWAY and unknown frames, and empty or padded DATA frames. gRPC clients do not
+    /// send such DATA frames.
     pub(crate) control: u32,
-    /// SETTINGS frames. One may move the window of every stream there is.
+    /// SETTINGS frames. A single frame can change the flow-control window of every open stream.
     pub(crate) settings: u32,
     /// WINDOW_UPDATE frames.
     pub(crate) windows: u32,
-    /// HEADERS frames. A new stream may come with an update of its window.
+    /// HEADERS frames. They earn the client credit for the WINDOW_UPDATE frames that may accompany
+    /// a new stream.
     pub(crate) headers: u32,
     /// The streams that are open now.
     pub(crate) open: u32,
@@ -46,19 +47,22 @@ impl Bucket {
     }
 }
 
-/// Resets that do not count: a client may cancel all its open calls at once, and their deadlines may pass at the same time.
-/// A stream that is reset as soon as it is opened earns none.
+/// The allowance of stream resets that are exempt from the rate limit. A client may legitimately
+/// cancel all its open calls at once, and their deadlines may expire at the same time. A stream
+/// that is reset as soon as it is opened adds nothing to the allowance.
 struct FreeResets {
     since: Instant,
-    /// The most streams that were open at a time, and the resets that were free, since then.
+    /// The peak number of open streams in the current one-second period. `used` counts the resets
+    /// that were exempted in that period.
     peak: u32,
     used: u32,
-    /// The streams that were open at the last turn.
+    /// The number of streams that were open at the previous check.
     open: u32,
 }
 
 impl FreeResets {
-    /// Returns the resets of a turn that count. Each second, two are free for each stream of the peak.
+    /// Returns the number of resets above the allowance. The allowance for each second is twice the
+    /// peak number of open streams.
     fn deduct(&mut self, counts: &Counts, now: Instant) -> u32 {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
             (self.since, self.peak, self.used) = (now, 0, 0);
@@ -70,16 +74,18 @@ impl FreeResets {
     }
 }
 
-/// The output to a client since the last check.
+/// What the server has sent to the client since the last flood check.
 #[derive(Default)]
 pub(crate) struct Sent {
-    /// Headers or data since the last ping, which forgives earlier strikes.
+    /// Whether headers or data were sent since the client's last ping. If so, the count of too
+    /// early pings is reset.
     pub(crate) any: bool,
-    /// Bytes of data.
+    /// The number of bytes sent in DATA frames.
     pub(crate) bytes: u64,
-    /// Messages.
+    /// The number of gRPC messages sent.
     pub(crate) messages: u64,
-    /// A message has broken off, and the connection must end: see [`PayloadSource::next`](crate::PayloadSource::next).
+    /// A payload source failed in the middle of a message, and the connection must be closed: see
+    /// [`PayloadSource::next`](crate::PayloadSource::next).
     pub(crate) is_broken: bool,
 }
 
@@ -101,16 +107,20 @@ pub(crate) struct FloodDetector {
     free_resets: FreeResets,
     control: Bucket,
     windows: Bucket,
-    /// The client's credit of window updates, for data that we sent.
+    /// How many more WINDOW_UPDATE frames are exempt from the rate limit. The client earns this
+    /// credit by receiving data and opening streams.
     earned: u64,
-    /// Bytes sent that do not make a KiB yet.
+    /// Sent bytes below a whole KiB, which carry over to the next computation of window update
+    /// credit.
     odd_bytes: u64,
 }
 
-/// The least time between pings without open calls, unless such pings are permitted.
+/// The minimum interval between a client's pings while it has no open calls, unless
+/// `keepalive_permit_without_stream` is set.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const MAX_STRIKES: u32 = 2;
-/// A SETTINGS frame counts once more per this number of open calls, whose windows it may change.
+/// A SETTINGS frame counts as one additional control frame for every this many open calls, because
+/// it may change all their windows.
 const STREAMS_PER_SETTING: u32 = 100;
 /// The largest credit of window updates: enough for a GiB in flight.
 const MAX_EARNED: u64 = 1 << 21;
@@ -132,7 +142,8 @@ impl FloodDetector {
         }
     }
 
-    /// Checks one turn: the frames that came in, the number of open calls, and what we have sent.
+    /// Checks the frames received since the last check against the ping policy and the rate limits.
+    /// `calls` is the number of open calls.
     pub(crate) fn check_limits(
         &mut self,
         counts: &Counts,
@@ -157,8 +168,8 @@ impl FloodDetector {
         if fine { Verdict::Fine } else { Verdict::Flood }
     }
 
-    /// Two window updates are free for each message and KiB that we send, and for each stream. Further ones count
-    /// against the rate.
+    /// Returns whether the client's WINDOW_UPDATE frames are within the rate limit. Two frames are
+    /// exempt for each message sent, each KiB sent and each new stream.
     fn allows_window_updates(&mut self, counts: &Counts, sent: &mut Sent, now: Instant) -> bool {
         let bytes = std::mem::take(&mut sent.bytes) + self.odd_bytes;
         self.odd_bytes = bytes % 1024;
@@ -200,7 +211,7 @@ mod tests {
         let at = |s| start + Duration::from_secs(s);
         let mut sent = Sent::default();
         let mut flood = FloodDetector::new(&limits, start);
-        // The first ping is allowed, and so are those that keep the interval.
+        // The first ping is allowed, and so are pings that respect the minimum interval.
         for s in [1, 6, 11, 16] {
             assert_eq!(flood.check_limits(&pings(1), 1, &mut sent, at(s)), Verdict::Fine);
         }

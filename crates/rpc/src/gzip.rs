@@ -1,5 +1,5 @@
-//! Compresses with gzip for clients that accept it: the responses to compressed calls, and pages. Not here:
-//! decompression (`deframe`).
+//! gzip compression of responses to compressed gRPC calls, and of plain HTTP responses for clients
+//! that accept it. Requests are decompressed in `deframe`.
 
 use std::io::{self, Write};
 
@@ -21,7 +21,8 @@ pub(crate) fn compress<'a>(
     encoder.finish()
 }
 
-/// The compressed page, or `None` if it should be sent uncompressed.
+/// Compresses the HTTP response body `page` if the request's `Accept-Encoding` prefers gzip.
+/// Returns `None` if the body should be sent uncompressed.
 pub fn packed_page(request: &HeaderMap, page: &Bytes) -> Option<Bytes> {
     if !prefers_gzip(request) {
         return None;

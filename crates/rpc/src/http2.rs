@@ -1,5 +1,5 @@
-//! Turns an HTTP/2 request into a gRPC call, and checks its headers in the order and with the error texts of
-//! Go's server. Not here: bodies and responses.
+//! Turns an HTTP/2 request into a gRPC call, and checks its headers in the order and with the error
+//! texts of Go's server.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use crate::clock::now;
 use crate::status::{Code, Status};
 
-/// The response's content type: the request's, as Go's server mirrors it.
+/// The content type of a gRPC response. It mirrors the request's content type, as in Go's server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ContentType {
     Grpc,
     With(HeaderValue),
-    /// This content type, with compressed messages like the request's.
+    /// The content type of a call that uses gzip. The response messages are compressed too.
     Compressed(HeaderValue),
 }
 
@@ -103,7 +103,8 @@ pub(crate) fn check_metadata(headers: &HeaderMap) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether a value of binary metadata is base64, padded or not; the error is Go's.
+/// Checks that a binary metadata value is base64, padded or not. The error text is the same as
+/// Go's.
 pub fn check_binary(value: &[u8]) -> Result<(), String> {
     let engine = if value.len().is_multiple_of(4) { STANDARD } else { STANDARD_NO_PAD };
     let at = match engine.decode(value) {
@@ -143,7 +144,7 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<bool, Status> {
     }
 }
 
-/// `grpc-timeout`: up to eight digits and a unit.
+/// Parses a `grpc-timeout` value: up to eight digits and a unit.
 fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
     let text = String::from_utf8_lossy(value);
     if value.len() < 2 {

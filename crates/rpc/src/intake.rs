@@ -1,5 +1,4 @@
-//! Collects the received messages of each request, and passes a complete call to the handler. Not here:
-//! frames (`codec`), the meaning of headers (`http2`).
+//! Collects the received messages of each request, and passes a complete call to the handler.
 
 use std::rc::Rc;
 
@@ -21,7 +20,7 @@ use crate::shared::{Held, Shared};
 use crate::status::{Code, Status};
 use crate::stream::{MessageStream, StreamTask};
 
-/// The requests of one connection, on their way to the handler.
+/// Assembles the requests of one connection and dispatches them to the handler.
 pub(crate) struct Intake<H> {
     handler: Rc<H>,
     shared: Rc<Shared>,
@@ -51,7 +50,7 @@ struct Parts {
     is_sized: bool,
 }
 
-/// The most slots that are kept while no call waits.
+/// The maximum number of slots in `Intake::waiting` that stay allocated when all slots are empty.
 const KEPT: usize = 256;
 
 impl<H: Handler> Intake<H> {
@@ -76,7 +75,8 @@ impl<H: Handler> Intake<H> {
         }
     }
 
-    /// Ends the batch of this turn.
+    /// Ends an iteration of the event loop. Calls `Handler::batch_end` if any unary call was
+    /// dispatched.
     pub(crate) fn end_turn(&mut self) {
         if std::mem::take(&mut self.handed_over) {
             self.handler.batch_end();
@@ -88,7 +88,7 @@ impl<H: Handler> Intake<H> {
 
     fn request(&mut self, key: Key, head: Rc<Head>, timeout: Option<HeaderValue>, ended: bool) {
         let shared = self.shared.clone();
-        // It may have been reset since.
+        // A later frame of the same read may already have reset the stream.
         if !shared.mux(|mux| mux.is_open(key)) {
             return;
         }
@@ -190,7 +190,8 @@ impl<H: Handler> Intake<H> {
     fn data(&mut self, key: Key, data: Bytes, ended: bool) {
         let len = data.len() as u32;
         let Some(mut call) = self.waits(key) else {
-            // The stream was attached meanwhile, or has no reader any more.
+            // No unary call is waiting for this data. Buffer it for the stream's reader, or discard
+            // it if there is no reader.
             return self.shared.mux(|mux| mux.put_unread(key, data, ended));
         };
         self.used += len;
@@ -211,7 +212,7 @@ impl<H: Handler> Intake<H> {
         self.handler.unary(method, info, message, reply);
     }
 
-    /// The client has cancelled this call.
+    /// Discards the incomplete unary request of a stream that was reset.
     pub(crate) fn gone(&mut self, key: Key) {
         if let Some(call) = self.waits(key) {
             call.reply.abandon();
@@ -266,7 +267,8 @@ fn whole(data: &[u8], max: usize) -> Option<usize> {
     (len <= max && data.len() - PREFIX >= len).then_some(len)
 }
 
-/// The client has ended its side without a message.
+/// Returns the error for a request that ended without a complete message. `held` is the number of
+/// bytes received.
 fn no_message(held: usize) -> Status {
     Status::new(Code::Unknown, if held > 0 { "unexpected EOF" } else { "EOF" })
 }

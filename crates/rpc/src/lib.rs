@@ -1,13 +1,15 @@
-//! A gRPC server over HTTP/2 that does not interpret messages: calls go to a [`Handler`] as bytes, responses
-//! come back as bytes. [`client`] is the other side, for the gRPC proxy.
+//! A gRPC server over HTTP/2 that does not interpret messages: a [`Handler`] receives requests as
+//! bytes and returns responses as bytes. [`client`] is the matching client, for the gRPC proxy.
 //!
-//! What lives here: framing, flow control, the error texts and codes of Go's gRPC server, and limits against
-//! abuse. What does not: etcd's messages, permissions, TLS, listening sockets.
+//! This crate implements framing, flow control, the error texts and codes of Go's gRPC server, and
+//! limits against abuse. The caller is responsible for etcd's messages, permissions, TLS and
+//! listening sockets.
 //!
-//! Everything runs on one thread: a connection is a future for a tokio `LocalRuntime` (or a `LocalSet`), and
-//! is not `Send`. A unary call needs no task of its own. The connection passes all calls that have arrived to
-//! [`Handler::unary`], then calls [`Handler::batch_end`]. Each [`Responder`] is completed when its response
-//! is ready, and all that are complete when the connection runs again leave in one write.
+//! Everything runs on one thread: a connection is a future for a tokio `LocalRuntime` (or a
+//! `LocalSet`), and is not `Send`. A unary call needs no task of its own. The connection passes all
+//! calls that have arrived to [`Handler::unary`], then calls [`Handler::batch_end`]. The handler
+//! completes each [`Responder`] when the response is ready. All responses that are ready when the
+//! connection's task next runs are sent in one write.
 
 mod admission;
 pub mod auth_notice;

@@ -4,77 +4,87 @@ use std::time::Duration;
 
 use crate::admission::Permits;
 
-/// Bounds on one connection. Every queue in this crate is bounded by a field
-/// of this, and the field says what happens when it is full.
+/// The limits of one connection. Every queue in this crate is bounded by one of these fields, whose
+/// documentation says what happens when the queue is full.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Calls at a time; more are refused with `REFUSED_STREAM`, which clients retry. A call counts
-    /// until its response has ended, even after the client has reset it, so frequent resets do not
-    /// let a client start more work.
+    /// The maximum number of concurrent calls. Further calls are refused with `REFUSED_STREAM`,
+    /// which clients retry. A call counts until its response has ended, even after the client has
+    /// reset it, so frequent resets do not let a client start more work.
     pub max_concurrent_streams: u32,
-    /// Size of a request's header list as HTTP/2 counts it; more is 431.
+    /// The maximum HTTP/2 header list size of a request. Larger headers are answered with
+    /// status 431.
     pub max_header_bytes: u32,
-    /// The largest message received; a larger one ends its call with
-    /// `ResourceExhausted`. etcd: max-request-bytes + 512 KiB.
+    /// The maximum size of a received message. A larger message ends its call with
+    /// `ResourceExhausted`. etcd uses `--max-request-bytes` plus 512 KiB.
     pub max_recv_message: usize,
-    /// The largest message sent.
+    /// The maximum size of a sent message, in bytes.
     pub max_send_message: usize,
-    /// Flow-control window of a stream, for what we receive; at least 65,535. A request can send this much before it is
-    /// admitted.
+    /// The initial receive window of a stream, at least 65,535 bytes. A client can send this much
+    /// of a request before the request has acquired [`Permits`].
     pub initial_stream_window: u32,
-    /// Flow-control window of the connection, for what we receive. This much can still arrive after the connection has
-    /// been throttled.
+    /// The receive window of the connection. This many bytes can still arrive after the server has
+    /// lowered the streams' windows to throttle the client.
     pub initial_connection_window: u32,
-    /// Bytes of large requests of one connection that are being received or wait for their answer. Further ones wait:
-    /// their flow-control windows are not opened.
+    /// The maximum total size of one connection's large requests that are being received or await
+    /// their response. Further large requests wait, because their flow-control windows are not
+    /// opened.
     pub admitted_bytes: usize,
-    /// The same for all connections with clones of these limits.
+    /// Limits the total size of the large requests in progress, across all connections that use a
+    /// clone of these limits.
     pub admitted_in_process: Permits,
-    /// Bytes of incomplete messages, on one connection; beyond it a call that brings more ends with
-    /// `ResourceExhausted`. It is above the sum of what flow control lets in: the admitted requests, the connection's
-    /// window, and 256 bytes for each stream.
+    /// The maximum buffered bytes of incomplete messages on one connection. A call whose data
+    /// exceeds the limit ends with `ResourceExhausted`. The limit is above the total that flow
+    /// control allows: the admitted requests, the connection's window, and 256 bytes for each
+    /// stream.
     pub max_partial_bytes: usize,
-    /// The same for all connections of a thread. Beyond it, connections that hold more than
-    /// `fair_partial_bytes` are refused more; beyond twice this limit all are.
+    /// The maximum buffered bytes of incomplete messages across all connections of a thread. Above
+    /// this limit, further data is refused on connections that buffer more than
+    /// `fair_partial_bytes`. Above twice this limit, further data is refused on all connections.
     pub max_partial_bytes_all: usize,
-    /// A connection's share while the thread is above that limit: room for a few of the largest requests.
+    /// The bytes of incomplete messages that a connection may still buffer while its thread exceeds
+    /// `max_partial_bytes_all`. This is enough for a few of the largest requests.
     pub fair_partial_bytes: usize,
-    /// Bytes handed to HTTP/2 and not yet taken by the socket. Beyond it
-    /// large replies and streams wait, and while the socket takes nothing no
-    /// further requests are read.
+    /// The maximum bytes of encoded frames that wait to be written to the socket. At the limit,
+    /// large responses and streams wait, and no further requests are read while the socket is
+    /// blocked.
     pub send_buffer: usize,
     /// Bytes queued on one stream before [`crate::StreamSender::send`] waits.
     pub stream_send_buffer: usize,
-    /// Bytes read before calls are dispatched and responses written.
+    /// The number of bytes that a connection reads before it ends the batch of calls, writes
+    /// responses and yields to other tasks.
     pub read_per_turn: usize,
     /// The shortest time between a client's pings while it has calls; the third ping that comes too
     /// early ends the connection with `too_many_pings`.
     pub keepalive_min_time: Duration,
-    /// Whether that interval also applies without open calls, instead of two hours.
+    /// Whether `keepalive_min_time` also applies to a client without open calls. Otherwise such a
+    /// client may ping only every two hours.
     pub keepalive_permit_without_stream: bool,
-    /// Silence after which we ping the client; `None` never.
+    /// How long a client may be silent before the server sends a keep-alive ping. `None` disables
+    /// these pings.
     pub keepalive_interval: Option<Duration>,
-    /// How long after that ping without any byte the connection is closed.
+    /// The connection is closed if nothing is received for this long after a keep-alive ping.
     pub keepalive_timeout: Duration,
     /// Time for the HTTP/2 preface and settings to arrive.
     pub handshake_timeout: Duration,
     /// How long writes to the socket may be blocked; `None` is unlimited, as in etcd.
     pub write_stall_timeout: Option<Duration>,
-    /// How long calls may go on after the drain signal.
+    /// How long calls may continue after a graceful shutdown has begun.
     pub drain_grace: Duration,
-    /// The same for streams that only wait ([`crate::Handler::only_waits`]) once no other call is left, and the time for
-    /// the last answer to get out.
+    /// How long a graceful shutdown continues once only waiting streams such as watches remain
+    /// ([`crate::Handler::only_waits`]). This also leaves time to send the last response.
     pub drain_idle_grace: Duration,
-    /// Streams reset by us for the client's errors, in a connection's life.
+    /// How many streams the server may reset for the client's protocol errors, over the lifetime of
+    /// a connection. One more error closes the connection.
     pub max_local_error_reset: usize,
-    /// RST_STREAM frames a second (twice as many at once), those that the
-    /// client makes us send among them, beyond two for each stream that was open.
+    /// The rate limit for RST_STREAM frames, including those that the client causes the server to
+    /// send. The burst is twice the rate. Each second, two resets per open stream are exempt.
     pub max_resets_per_second: u32,
-    /// PING, SETTINGS, PRIORITY, empty or padded DATA and unknown frames a
-    /// second (twice as many at once).
+    /// The rate limit for PING, SETTINGS, PRIORITY, empty or padded DATA, and unknown frames. The
+    /// burst is twice the rate.
     pub max_control_per_second: u32,
-    /// WINDOW_UPDATE frames a second (twice as many at once) beyond two for
-    /// each stream, for each message sent and for each KiB of them.
+    /// The rate limit for WINDOW_UPDATE frames. The burst is twice the rate. Two frames are exempt
+    /// for each new stream, each message sent and each KiB sent.
     pub max_window_updates_per_second: u32,
     /// How many streams that we closed first are remembered, so that their frames in flight are no error.
     pub max_ended_early: usize,
@@ -94,7 +104,8 @@ impl Limits {
         }
     }
 
-    /// The same without gRPC's ping policy, for other clients. The flood limits still apply.
+    /// Returns these limits without gRPC's minimum ping interval, for HTTP/2 clients that do not
+    /// use gRPC. The flood limits still apply.
     pub fn without_ping_policy(&self) -> Limits {
         Limits {
             keepalive_min_time: Duration::ZERO,
@@ -103,7 +114,8 @@ impl Limits {
         }
     }
 
-    /// How long calls that do not use HTTP/2 may run after the drain signal. It leaves time to send their responses.
+    /// Returns how long calls that do not use HTTP/2 may run after a graceful shutdown has begun.
+    /// This is less than `drain_grace`, to leave time for sending their responses.
     pub fn call_grace(&self) -> Duration {
         self.drain_grace.saturating_sub(self.drain_idle_grace)
     }

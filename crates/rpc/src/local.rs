@@ -1,5 +1,5 @@
-//! A streaming call from within the process, through the same types as one over HTTP/2. Not here: unary calls
-//! (`Responder::local`).
+//! In-process streaming calls. The handler sees the same types as for a call over HTTP/2. For
+//! in-process unary calls, see `Responder::local`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use crate::call::LocalFuture;
 use crate::payload::Payload;
 use crate::status::Status;
 
-/// Bytes that may wait for the reader; the handler waits while there are more.
+/// The handler's sends wait while this many response bytes are queued for the reader.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
 
 /// The queue from the handler to the reader.
@@ -72,8 +72,8 @@ impl Outlet {
     }
 }
 
-/// The reading end of a streaming call from within the process. It drives the
-/// handler while it is read; dropped, it drops the handler.
+/// The receiver for the responses of an in-process streaming call. Reading from the stream polls
+/// the handler's future, and dropping the stream drops that future.
 pub struct LocalStream {
     outlet: Rc<Outlet>,
     handler: Option<LocalFuture<Status>>,

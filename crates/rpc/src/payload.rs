@@ -1,5 +1,4 @@
-//! A message to send, as a list of pieces, so that encoded data need not be copied together. Not here:
-//! sending it (`codec`).
+//! A message to send, as a list of pieces, so that encoded data need not be copied together.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -10,13 +9,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::gzip;
 use crate::status::{Code, Status};
 
-/// Compression flag and length, in front of each message.
+/// The length of the gRPC prefix before each message: a compression flag and the message length.
 pub(crate) const PREFIX: usize = 5;
 
 /// The largest message that is compressed.
 const COMPRESSED_BYTES_MAX: usize = 256 * 1024;
 
-/// Bytes of a large message that are produced at a time, if it is not sent over HTTP/2.
+/// How many bytes of a lazy message are produced between yields, for an in-process call.
 const TURN_BYTES: usize = 128 * 1024;
 
 pub(crate) fn prefix(len: usize) -> [u8; PREFIX] {
@@ -29,23 +28,24 @@ pub trait PayloadSource {
     /// Length of the whole message; it is announced before the first byte.
     fn total_len(&self) -> usize;
 
-    /// The next piece, of at most `max` bytes if that is practical; `None`
-    /// when all is out. An error, or an end that does not agree with
-    /// `total_len`, ends the call with an error.
+    /// Returns the next piece, of at most `max` bytes if that is practical, or `None` after the
+    /// last piece. The call fails if this returns an error, or if the pieces do not add up to
+    /// `total_len`.
     ///
-    /// Go's client ignores the status after half a message, and retries only if the connection breaks. So
-    /// [`Status::NOT_PROCESSED`] closes the connection.
+    /// Go's client ignores a status that follows a partial message, and retries only if the
+    /// connection breaks. So returning [`Status::NOT_PROCESSED`] closes the connection.
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>>;
 
-    /// Ready when `next` will not block the thread. Once it was pending, `next` must not be called before it is ready.
+    /// Returns `Ready` when `next` will not block the thread. After `Pending`, `next` must not be
+    /// called until this method has returned `Ready`.
     fn poll_ready(&mut self, _max: usize, _cx: &Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 }
 
-/// A message in one piece.
+/// A response message that has been collected into one contiguous buffer.
 pub struct Made {
-    /// The message.
+    /// The encoded message, without the gRPC prefix.
     pub message: Bytes,
     /// The source of a lazy message. It may hold resources until the message has been sent.
     pub source: Option<Box<dyn PayloadSource>>,
@@ -55,11 +55,11 @@ pub struct Made {
 pub struct Payload(pub(crate) Kind);
 
 pub(crate) enum Kind {
-    /// Message without its prefix.
+    /// A message without the gRPC prefix.
     One(Bytes),
     /// Prefix and message, as [`MessageBuf`] makes them.
     Framed(Bytes),
-    /// Several messages, each behind its prefix.
+    /// Several messages, each preceded by its gRPC prefix.
     Run(Run),
     Pieces(Vec<Bytes>),
     Lazy(Box<dyn PayloadSource>),
@@ -73,7 +73,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Bytes of all of it, prefixes included.
+    /// Returns the total length of the messages in bytes, including their gRPC prefixes.
     #[expect(clippy::len_without_is_empty, reason = "nobody makes a run of nothing")]
     pub fn len(&self) -> usize {
         self.bytes.len()
@@ -101,7 +101,7 @@ impl RunBuf {
     /// The framing overhead of a message.
     pub const LEAST: usize = PREFIX;
 
-    /// With room for `n` bytes, including [`RunBuf::LEAST`] for each message.
+    /// Creates a builder with room for `n` bytes, including [`RunBuf::LEAST`] for each message.
     pub fn with_capacity(n: usize) -> RunBuf {
         RunBuf { bytes: BytesMut::with_capacity(n), messages: 0 }
     }
@@ -113,7 +113,7 @@ impl RunBuf {
         &mut self.bytes
     }
 
-    /// Finishes the run.
+    /// Returns the appended messages as a [`Run`].
     pub fn end(self) -> Run {
         Run { bytes: self.bytes.freeze(), messages: self.messages }
     }
@@ -125,7 +125,7 @@ impl Payload {
         Payload(Kind::One(Bytes::new()))
     }
 
-    /// A message of these pieces, one after the other, none of them copied.
+    /// Creates a message that is the concatenation of `pieces`, without copying them.
     pub fn pieces(pieces: Vec<Bytes>) -> Payload {
         Payload(Kind::Pieces(pieces))
     }
@@ -146,7 +146,8 @@ impl Payload {
         }
     }
 
-    /// The message as contiguous bytes, copied if needed; `None` for a run or a lazy message.
+    /// The message as contiguous bytes, copied if needed; `None` for a [`Run`] of several messages
+    /// or a lazy message.
     pub fn message(&self) -> Option<Bytes> {
         match &self.0 {
             Kind::One(message) => Some(message.clone()),
@@ -156,7 +157,7 @@ impl Payload {
         }
     }
 
-    /// How many messages this is.
+    /// Returns the number of gRPC messages in the payload.
     pub fn messages(&self) -> usize {
         match &self.0 {
             Kind::Run(run) => run.messages,
@@ -164,7 +165,7 @@ impl Payload {
         }
     }
 
-    /// Splits a run into its messages.
+    /// Splits the payload into one payload for each gRPC message.
     pub fn split(self) -> impl Iterator<Item = Payload> {
         let (mut run, mut one) = match self.0 {
             Kind::Run(run) => (run.bytes, None),
@@ -199,7 +200,8 @@ impl Payload {
         }
     }
 
-    /// The same, with its source. It yields between the pieces of a large message.
+    /// Collects the message into one buffer, and returns it with its source if it is lazy. Yields
+    /// to other tasks between the pieces of a lazy message.
     pub(crate) async fn made(self) -> Result<Made, Status> {
         let mut source = match self.0 {
             Kind::Lazy(source) => source,
@@ -300,7 +302,7 @@ impl MessageBuf {
     }
 }
 
-/// Data for DATA frames: an optional prefix, and pieces.
+/// Outgoing bytes for DATA frames: an optional gRPC prefix, followed by a list of buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     head: [u8; PREFIX],
@@ -311,13 +313,13 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Pieces without a prefix.
+    /// Creates a chunk from buffers, without adding a gRPC prefix.
     pub(crate) fn new(first: Bytes, rest: VecDeque<Bytes>) -> Chunk {
         let left = first.len() + rest.iter().map(Bytes::len).sum::<usize>();
         Chunk { head: [0; PREFIX], head_at: PREFIX as u8, first, rest, left }
     }
 
-    /// A message's prefix and its pieces.
+    /// Creates a chunk from the buffers of a message of `len` bytes, and adds the gRPC prefix.
     pub(crate) fn message(len: usize, first: Bytes, rest: VecDeque<Bytes>) -> Chunk {
         let mut chunk = Chunk::new(first, rest);
         chunk.head = prefix(len);

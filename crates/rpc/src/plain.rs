@@ -69,7 +69,7 @@ pub(crate) struct Plain {
 
 impl Drop for Plain {
     fn drop(&mut self) {
-        // No task is left to end the stream.
+        // Reset the stream if it is still open, because no task is left to end it.
         self.shared.mux(|mux| mux.reset(self.key, Reason::CANCEL));
         self.shared.page_ended();
     }
@@ -102,7 +102,8 @@ impl Plain {
         let wants_body = head.method != Method::HEAD;
         let mut request = request(&head, body);
         if let Some(timeout) = timeout {
-            // Outside of gRPC it is an ordinary header.
+            // The codec has removed `grpc-timeout`. Put it back, since outside of gRPC it is an
+            // ordinary header.
             request.headers_mut().insert("grpc-timeout", timeout);
         }
         let mut answer = handler.plain(request, self.shared.peer.clone());
@@ -126,11 +127,14 @@ impl Plain {
         poll_fn(|cx| self.shared.mux(|mux| mux.poll_gone(self.key, cx))).await;
     }
 
-    /// Reads the body. If its length is not announced, it is admitted as small at first, and then as the largest.
+    /// Reads the whole request body. Without a `content-length`, the request is first admitted as a
+    /// small request. If the body outgrows that size, the request acquires permits for the maximum
+    /// body size.
     async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), Unread> {
         let most = self.shared.limits.max_recv_message.saturating_mul(INFLATION);
         let (mut whole, mut held) = (BytesMut::new(), Held::new(self.shared.clone()));
-        // One byte more: some clients need an open window to end their stream.
+        // Allow one byte more than `content-length`, because some clients need an open flow-control
+        // window to end their stream.
         let mut admitted = length.map_or(SMALL, |length| length.min(most as u64) as usize + 1);
         let mut ticket = admit(&self.shared, self.key, admitted);
         loop {
@@ -189,7 +193,7 @@ impl Plain {
 enum Unread {
     /// The client has canceled the request.
     Gone,
-    /// It is refused with this status.
+    /// The request is refused with this HTTP status.
     Refused(StatusCode),
 }
 

@@ -1,9 +1,10 @@
-//! How the TCP gateway asks a client port whether its member serves. The gateway has no certificates, so these exact
-//! bytes are answered before any TLS handshake. To other servers they are an ordinary request. Not here: either side.
+//! The health probe with which the TCP gateway asks a member's client port whether the member is
+//! serving. The gateway has no certificates, so the member answers these exact bytes before any TLS
+//! handshake. Other servers see an ordinary HTTP request.
 
-/// The question.
+/// The probe request that the gateway sends.
 pub const REQUEST: &[u8] = b"GET /etch/serving HTTP/1.0\r\n\r\n";
-/// The answer of a member that should get clients.
+/// The response of a member that can serve clients.
 pub const SERVING: &[u8] = b"HTTP/1.0 200 Serving\r\n\r\n";
-/// The answer of one that should not.
+/// The response of a member that cannot serve clients.
 pub const NOT_SERVING: &[u8] = b"HTTP/1.0 503 Not Serving\r\n\r\n";

@@ -1,28 +1,36 @@
-//! The quantum of large responses: how many bytes a connection writes before the thread's other tasks run. It is short
-//! while the thread also sends small responses, which wait for its end. Not here: which responses are large (`codec`).
+//! The quantum of large responses: how many bytes a connection writes before it yields to the
+//! thread's other tasks. The quantum is short while the thread also sends small responses, because
+//! they have to wait until it ends.
 
 use std::cell::RefCell;
 use std::mem;
 use std::time::{Duration, Instant};
 
-/// The quantum while there is nothing else to send. Each write ends in a partial packet and wakes the client, which
-/// costs more than copying many packets, so writes should be few. More than this would not stay in the processor's
-/// caches until the kernel copies it.
+/// How many bytes of large responses a connection writes before it yields, while the thread sends
+/// no small responses.
+///
+/// Each write ends in a partial packet and wakes the client, which costs more than copying many
+/// packets, so writes should be few. A larger amount would not stay in the processor's caches until
+/// the kernel copies it.
 pub(crate) const LONG_QUANTUM_BYTES: usize = 512 << 10;
-/// The quantum while the thread also sends small responses.
+/// How many bytes of large responses a connection writes before it yields, while the thread also
+/// sends small responses.
 const SHORT_QUANTUM_BYTES: usize = 64 << 10;
-/// How long the quantum stays short after a small response.
+/// How long [`SHORT_QUANTUM_BYTES`] applies after a small response was sent.
 const SHORT_QUANTUM_PERIOD: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// Per thread, because its connections compete for the same event loop.
+    /// The write budget is chosen per thread, because a thread's connections compete for the same
+    /// event loop.
     pub(crate) static QUANTUM: RefCell<Quantum> = RefCell::default();
 }
 
-/// Chooses the quantum from the small responses that a thread has sent recently.
+/// Chooses how many bytes of large responses a connection may write before it yields, depending on
+/// whether the thread has recently sent small responses.
 #[derive(Default)]
 pub(crate) struct Quantum {
-    /// A small response was sent since the last quantum. A flag, so that small responses need not read the clock.
+    /// Whether a small response was sent since the last call of `begin`. This is a flag and not a
+    /// timestamp, so that small responses need not read the clock.
     has_sent_small: bool,
     short_until: Option<Instant>,
 }

@@ -35,16 +35,17 @@ pub struct Responder {
 pub struct Asked {
     /// When the request arrived.
     pub began: Instant,
-    /// The client.
+    /// The client that sent the request.
     pub peer: Rc<Peer>,
-    /// The request.
+    /// The encoded request message.
     pub message: Bytes,
 }
 
 /// The state of a call until it is answered.
 enum CallState {
     Here(Inner),
-    /// Stored with the connection's deadlines, which may end it first.
+    /// A call with a deadline. It is stored in this slot of the connection's `Deadlines`, which
+    /// ends the call if it expires.
     Kept(Rc<Shared>, usize),
     /// An in-process caller.
     Local(oneshot::Sender<Result<Payload, Status>>),
@@ -57,7 +58,7 @@ impl From<CallState> for Responder {
     }
 }
 
-/// A call of a connection. It counts as open until this is dropped.
+/// A call that arrived over HTTP/2. The call counts as open until this value is dropped.
 pub(crate) struct Inner {
     pub(crate) shared: Rc<Shared>,
     pub(crate) key: Key,
@@ -65,7 +66,7 @@ pub(crate) struct Inner {
     pub(crate) deadline: Option<Instant>,
     /// The call's place in the list of deadlines while its response is being sent.
     pub(crate) sending: Option<usize>,
-    /// It is a stream that only waits for something to happen.
+    /// Whether the call is a stream that only waits for events, such as a watch.
     pub(crate) only_waits: bool,
 }
 
@@ -86,12 +87,12 @@ impl Responder {
         CallState::Kept(shared, slot).into()
     }
 
-    /// Keeps the request until it is answered.
+    /// Stores the request until it is answered, for the log of slow calls.
     pub fn remember(&mut self, asked: Asked) {
         self.asked = Some(asked);
     }
 
-    /// The request, if it was kept.
+    /// Returns the request that was stored with [`Self::remember`], if any.
     pub fn asked(&self) -> Option<&Asked> {
         self.asked.as_ref()
     }
@@ -147,15 +148,15 @@ impl Responder {
         }
     }
 
-    /// Whether the client has gone or has reset the call, or its deadline is
-    /// over, so that no answer can reach it. Costs a lock; ask before
-    /// expensive work, not always.
+    /// Returns whether a response can no longer be delivered, because the client has disconnected
+    /// or reset the call, or the deadline has expired. The check is not free, so use it only before
+    /// expensive work.
     pub fn is_cancelled(&mut self) -> bool {
         self.poll_cancelled(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
-    /// The status that the client sees, if no response can reach it any more. It costs as much as
-    /// [`Self::is_cancelled`].
+    /// Returns `DeadlineExceeded` or `Canceled` if a response can no longer reach the client. The
+    /// check costs as much as [`Self::is_cancelled`].
     pub fn lost(&mut self) -> Option<Status> {
         let is_late = match &self.state {
             CallState::Kept(shared, slot) => shared.deadlines.borrow().is_over(*slot),
@@ -199,7 +200,6 @@ impl Drop for Responder {
     }
 }
 
-/// The recipient of a response.
 enum Recipient {
     Remote(Inner),
     Local(oneshot::Sender<Result<Payload, Status>>),
@@ -209,7 +209,7 @@ enum Recipient {
 pub struct LocalReply(oneshot::Receiver<Result<Payload, Status>>);
 
 impl LocalReply {
-    /// Waits for the answer: the message, in one piece.
+    /// Waits for the response, and collects its message into one buffer.
     pub async fn answer(self) -> Result<Made, Status> {
         let gone = || Err(Status::internal("the call was dropped without an answer"));
         self.0.await.unwrap_or_else(|_| gone())?.made().await
@@ -227,7 +227,7 @@ impl Inner {
         self.shared.mux(|mux| mux.poll_gone(self.key, cx))
     }
 
-    /// Ends the stream in both directions.
+    /// Closes the call's stream in both directions with RST_STREAM.
     pub(crate) fn reset(&self, reason: Reason) {
         self.shared.mux(|mux| mux.reset(self.key, reason));
     }
@@ -237,7 +237,8 @@ impl Inner {
         self.refuse_with(StatusCode::OK, status);
     }
 
-    /// The same with an HTTP status, for a call that never reached the handler.
+    /// Sends an error as a trailers-only response with the HTTP status `http`, for a call that
+    /// never reached the handler.
     pub(crate) fn refuse_with(&self, http: StatusCode, status: &Status) {
         self.shared.mux(|mux| mux.refuse(self.key, http.as_u16(), status, self.content()));
     }

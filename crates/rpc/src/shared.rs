@@ -26,7 +26,7 @@ pub(crate) struct Shared {
     calls: Cell<u32>,
     /// The number of calls that only wait, such as watches.
     waiting: Cell<u32>,
-    /// Requests that are not gRPC and whose answer has not ended.
+    /// The number of open HTTP requests that are not gRPC.
     pages: Cell<u32>,
     partial: Cell<usize>,
     /// A graceful shutdown has begun.
@@ -71,7 +71,7 @@ impl Shared {
         answer
     }
 
-    /// The same without a wake-up, for the connection's own task.
+    /// Runs `ask` on the codec without waking the connection's task, for use by that task itself.
     pub(crate) fn mux_no_wake<T>(&self, ask: impl FnOnce(&mut Mux) -> T) -> T {
         ask(&mut self.mux.borrow_mut())
     }
@@ -82,17 +82,19 @@ impl Shared {
         self.awake.set(true);
     }
 
-    /// Called before the connection writes: later output must wake it.
+    /// Marks the connection's task as idle, so that new output wakes it. Called just before the
+    /// task writes.
     pub(crate) fn sleep(&self) {
         self.awake.set(false);
     }
 
-    /// Calls whose answer has not ended.
+    /// Returns the number of gRPC calls whose response is not finished.
     pub(crate) fn calls(&self) -> u32 {
         self.calls.get()
     }
 
-    /// Whether any request is open, not counting calls that only wait.
+    /// Returns whether any request is open, not counting streams that only wait for events, such as
+    /// watches.
     pub(crate) fn is_busy(&self) -> bool {
         self.calls.get() > self.waiting.get() || self.pages.get() > 0
     }
@@ -115,7 +117,7 @@ impl Shared {
         self.stats().calls_in_flight.add(1);
     }
 
-    /// One of the calls only waits from now on.
+    /// Records that an open call is a stream that only waits for events, such as a watch.
     pub(crate) fn call_waits(&self) {
         self.waiting.set(self.waiting.get() + 1);
     }
@@ -142,7 +144,8 @@ impl Shared {
         self.mux(|mux| mux.drain());
     }
 
-    /// Wakes the connection if its drain may now end earlier. A canceled call produces no output that would wake it.
+    /// Wakes the connection's task during a graceful shutdown if the last running request has
+    /// ended. A canceled call produces no output that would wake the task.
     fn wake_for_drain(&self) {
         if self.is_draining.get()
             && !self.is_busy()
@@ -162,7 +165,8 @@ impl Shared {
     }
 }
 
-/// The buffered bytes of one call's incomplete message.
+/// A guard that counts the buffered bytes of one call's incomplete message against the memory
+/// limits.
 pub(crate) struct Held {
     shared: Rc<Shared>,
     bytes: usize,
@@ -199,7 +203,8 @@ impl Drop for Held {
     }
 }
 
-/// Counts the connection while it is open, and wakes all tasks that wait for it when it closes.
+/// A guard that counts the connection as open in the metrics. Dropping the guard closes all streams
+/// and wakes the tasks that wait for them.
 pub(crate) struct Open(Rc<Shared>);
 
 impl Open {

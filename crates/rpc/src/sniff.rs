@@ -1,4 +1,4 @@
-//! Detects HTTP/2, HTTP/1.1 and TLS on one port by the first bytes. Not here: TLS itself.
+//! Detects HTTP/2, HTTP/1.1 and TLS on one port by the first bytes.
 
 use std::fmt::Debug;
 use std::io;
@@ -24,7 +24,7 @@ const HANDSHAKE: u8 = 0x16;
 pub enum Protocol {
     /// HTTP/2 with prior knowledge.
     Http2,
-    /// TLS, whatever is inside.
+    /// TLS. The protocol inside is not known yet.
     Tls,
     /// Anything else, which can only be HTTP/1.
     Http1,
@@ -41,7 +41,7 @@ pub struct Rewind<IO> {
 }
 
 impl<IO> Rewind<IO> {
-    /// The connection below, for its addresses and options.
+    /// Returns the underlying connection, for access to its addresses and socket options.
     pub fn get_ref(&self) -> &IO {
         &self.io
     }
@@ -53,7 +53,8 @@ impl<IO> Rewind<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> Rewind<IO> {
-    /// Completes when a client of HTTP/2 begins a request, hangs up, or has sent too much else. It consumes nothing.
+    /// Waits until an HTTP/2 client starts its first request, disconnects, or fills the read-ahead
+    /// buffer with other frames. Later reads still return all bytes.
     pub async fn read_ahead_to_request(&mut self) {
         self.seen.resize(READ_AHEAD, 0);
         let mut frame = PREFACE.len();

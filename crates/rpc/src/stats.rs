@@ -18,7 +18,7 @@ impl Counter {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_sub(n), Ordering::Relaxed);
     }
 
-    /// The value now.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -45,9 +45,9 @@ pub struct Stats {
     pub message_bytes_in: Counter,
     /// Bytes of the messages sent, without framing.
     pub message_bytes_out: Counter,
-    /// Bytes read from sockets (above TLS).
+    /// Bytes read from sockets, after TLS decryption.
     pub wire_bytes_in: Counter,
-    /// Bytes written to sockets (above TLS).
+    /// Bytes written to sockets, before TLS encryption.
     pub wire_bytes_out: Counter,
     /// Connections closed for breaking a limit (pings, floods, stalls).
     pub connections_cut: Counter,

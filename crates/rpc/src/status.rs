@@ -1,5 +1,4 @@
-//! How the outcome of a call, a gRPC code and a text, is written into trailers. Not here: the codes, and which error
-//! has which (`etch_api`).
+//! Encodes a call's status as the `grpc-status` and `grpc-message` trailers.
 
 use std::borrow::Cow;
 
@@ -18,12 +17,12 @@ pub(crate) fn encoded_code(status: &Status) -> &'static str {
     TEXT[status.code as usize]
 }
 
-/// The text as `grpc-message` carries it.
+/// Returns the status message, percent-encoded for `grpc-message`.
 pub(crate) fn encoded_message(status: &Status) -> Cow<'_, str> {
     percent_encode(&status.message)
 }
 
-/// Adds the headers that say how the call ended.
+/// Inserts the `grpc-status` and `grpc-message` headers.
 pub(crate) fn write_to(status: &Status, map: &mut HeaderMap) {
     map.insert(GRPC_STATUS, HeaderValue::from_static(encoded_code(status)));
     let message = HeaderValue::from_str(&encoded_message(status));

@@ -1,5 +1,5 @@
-//! A streaming call: received messages, the sender for responses, and the task that runs the handler's
-//! future. Not here: framing (`codec`), calls from within the process (`local`).
+//! A streaming call: received messages, the sender for responses, and the task that runs the
+//! handler's future.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -23,8 +23,8 @@ use crate::responder::{Inner, into_item};
 use crate::shared::{Held, Shared};
 use crate::status::{Code, Status};
 
-/// The messages of one streaming call. Nothing is read ahead of the message
-/// asked for, so a slow consumer holds the client back by its window.
+/// The request messages of one streaming call. There is no read-ahead beyond the next message, so a
+/// slow consumer slows the client down through flow control.
 pub struct MessageStream(Source);
 
 enum Source {
@@ -32,7 +32,7 @@ enum Source {
     Local(mpsc::Receiver<Bytes>),
 }
 
-/// The request's body, as it comes in.
+/// Reads request messages from an HTTP/2 stream.
 struct Received {
     key: Key,
     deframer: Deframer,
@@ -78,8 +78,8 @@ impl MessageStream {
     }
 }
 
-/// A streaming call from within the process: `messages` are the client's, and
-/// dropping their other end ends its side.
+/// Starts an in-process streaming call. `messages` supplies the requests, and dropping that
+/// channel's sender ends the request stream.
 pub fn local_stream(
     messages: mpsc::Receiver<Bytes>,
     handler: impl FnOnce(MessageStream, StreamSender) -> LocalFuture<Status>,
@@ -135,7 +135,7 @@ enum To {
     Local(Rc<Outlet>),
 }
 
-/// A streaming call of a connection.
+/// The state of a streaming call over HTTP/2, shared by its task and its senders.
 struct Link {
     call: Inner,
     /// The handler has finished.
@@ -143,16 +143,15 @@ struct Link {
 }
 
 impl StreamSender {
-    /// Queues a message once there is room for it; what has been queued leaves
-    /// in the connection's next write. An error says that the stream is closed
-    /// or the message too large.
+    /// Waits for room in the stream's send queue, and queues a message for the connection's next
+    /// write. Fails if the stream is closed or the message is too large.
     pub async fn send(&self, payload: impl Into<Payload>) -> Result<(), Status> {
         self.ready().await?;
         self.queue([payload.into()])
     }
 
-    /// Queues messages, waiting before each one that finds no room; those that
-    /// leave together share DATA frames.
+    /// Queues several messages, and waits whenever the stream's send queue is full. Messages that
+    /// are written together share DATA frames.
     pub async fn send_batch(
         &self,
         payloads: impl IntoIterator<Item = Payload>,
@@ -312,7 +311,8 @@ pub(crate) struct StreamTask {
 }
 
 impl StreamTask {
-    /// The task, to be spawned once it has the handler's future, and the sender for the handler.
+    /// Creates the call's task and the sender for the handler. The caller then spawns `run` with
+    /// the handler's future.
     pub(crate) fn new(call: Inner, deadline: Option<Instant>) -> (StreamTask, StreamSender) {
         let link = Rc::new(Link { call, closed: Cell::new(false) });
         let deadline = deadline.map(|at| Box::pin(tokio::time::sleep_until(at.into())));

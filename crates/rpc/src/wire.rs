@@ -1,5 +1,5 @@
-//! Socket input and output of a connection: large reads, batched writes, and how long no data has moved. Not here: the
-//! meaning of the bytes.
+//! Socket input and output of a connection: reads into large buffers, batches writes, and tracks
+//! how long writes have been blocked.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -17,7 +17,8 @@ use crate::stats::Stats;
 
 /// The size of the read buffer. It is replaced when less than half is free.
 const READ_BUFFER_BYTES: usize = 32 * 1024;
-/// A shorter remainder of a read is copied, so that it does not keep the buffer alive.
+/// Unconsumed input of up to this many bytes is copied out of the read buffer, so that other
+/// connections can reuse the buffer.
 const COPY_THRESHOLD: usize = 4 * 1024;
 
 thread_local! {
@@ -25,17 +26,17 @@ thread_local! {
     static INPUT: RefCell<BytesMut> = RefCell::default();
 }
 
-/// A socket.
+/// A socket with its read buffer and byte counters.
 pub(crate) struct Wire<IO> {
     io: IO,
     /// Unconsumed input.
     input: BytesMut,
-    /// `input` is the thread's buffer.
+    /// Whether `input` is borrowed from the thread's shared read buffer, `INPUT`.
     lent: bool,
     /// Bytes read and written that are not in the counters yet.
     read: u64,
     written: u64,
-    /// Since when writes are blocked.
+    /// When writes to the socket became blocked, if they are blocked now.
     blocked: Option<Instant>,
     /// A flush is due: TLS buffers writes that it cannot send yet.
     unflushed: bool,
@@ -54,7 +55,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         }
     }
 
-    /// Since when writes are blocked.
+    /// Returns when writes to the socket became blocked, if they are blocked now.
     pub(crate) fn blocked_since(&self) -> Option<Instant> {
         self.blocked
     }
@@ -85,7 +86,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         if self.input.len() <= COPY_THRESHOLD {
             let mut buffer = INPUT.take();
             buffer.clear();
-            // Requests in flight keep their read buffer alive. Fill it up first, or each would pin a buffer of its own.
+            // Requests in flight keep their read buffer alive. Use the buffer's remaining capacity
+            // before allocating, or each request would pin a buffer of its own.
             if !buffer.try_reclaim(READ_BUFFER_BYTES) && buffer.capacity() < READ_BUFFER_BYTES / 2 {
                 buffer.reserve(READ_BUFFER_BYTES);
             }
@@ -136,8 +138,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         stats.wire_bytes_out.add(std::mem::take(&mut self.written));
     }
 
-    /// Closes our side, and drops what the client still sends until it closes
-    /// too, so that the last bytes arrive. To be run under a timeout.
+    /// Shuts down the write side, and discards input until the client closes too, so that the
+    /// client receives the last bytes. The caller must apply a timeout.
     pub(crate) async fn linger(&mut self) -> io::Result<()> {
         self.io.shutdown().await?;
         loop {

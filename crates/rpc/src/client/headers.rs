@@ -1,4 +1,5 @@
-//! Header blocks of a client: those of requests, which use no dynamic table, and the status in those of responses.
+//! HPACK header blocks of the gRPC client: encodes request headers without the dynamic table, and
+//! decodes the gRPC status from response headers and trailers.
 
 use std::io::Write as _;
 use std::rc::Rc;
@@ -11,18 +12,19 @@ use crate::status::{Code, Status};
 
 /// The largest header block of a response.
 pub(super) const BLOCK_MAX: usize = 1 << 20;
-/// The `:method` POST, and names of HPACK's static table for literal values.
+/// The HPACK encoding of `:method: POST`. The next three constants each start a literal field whose
+/// name is in the static table.
 const POST: u8 = 0x83;
 const AUTHORITY: u8 = 1;
 const PATH: u8 = 4;
 const CONTENT_TYPE: [u8; 2] = [0x0f, 0x10];
 
-/// The metadata of calls, encoded once.
+/// gRPC metadata that is HPACK-encoded once and can be reused for many calls.
 #[derive(Clone, Default)]
 pub struct Metadata(Rc<[u8]>);
 
 impl Metadata {
-    /// These fields, with names in lower case.
+    /// Encodes pairs of name and value. The names must be in lower case.
     pub fn new<'a>(fields: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Self {
         let mut block = Vec::new();
         fields.into_iter().for_each(|(name, value)| field(&mut block, name, value));
@@ -36,7 +38,7 @@ fn field(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     string(block, value);
 }
 
-/// The fields that all calls of a connection have.
+/// Encodes the request headers that are the same for all calls of a connection.
 pub(super) fn common(authority: &str, tls: bool) -> Vec<u8> {
     let scheme = if tls { 0x87 } else { 0x86 };
     let mut block = vec![POST, scheme, AUTHORITY];
@@ -47,7 +49,8 @@ pub(super) fn common(authority: &str, tls: bool) -> Vec<u8> {
     block
 }
 
-/// Appends the fields of a request.
+/// Appends the encoded headers of a request to `block`. `left` is the time until the call's
+/// deadline.
 pub(super) fn request(
     block: &mut Vec<u8>,
     path: &str,
@@ -60,7 +63,8 @@ pub(super) fn request(
     block.extend_from_slice(common);
     block.extend_from_slice(&metadata.0);
     let Some(left) = left else { return };
-    // At most eight digits. Rounded up, so that the server does not give up first.
+    // `grpc-timeout` allows at most eight digits. Round up, so that the call does not time out on
+    // the server before it does on the client.
     let (count, unit) = match left.as_micros() {
         micros @ ..99_999_999 => (micros as u64 + 1, 'u'),
         _ => (left.as_secs().min(99_999_998) + 1, 'S'),
@@ -73,8 +77,9 @@ pub(super) fn request(
 /// Reads the header blocks of responses.
 pub(super) struct Responses {
     decoder: Decoder,
-    /// A cache of the last headers and trailers, with the HPACK table's generation before them. They nearly always
-    /// repeat.
+    /// A cache of the last header block and the last trailer block, which nearly always repeat.
+    /// Each entry has the block, the HPACK table's generation before decoding, and the decoded
+    /// status.
     last: [(Vec<u8>, u64, Option<Status>); 2],
 }
 
@@ -83,7 +88,7 @@ impl Responses {
         Self { decoder: Decoder::new(), last: <_>::default() }
     }
 
-    /// The status with which this block ends its call, if it does.
+    /// Decodes a header block, and returns the call's final status if the block contains one.
     pub(super) fn status(&mut self, block: &[u8], is_last: bool) -> Result<Option<Status>, Broken> {
         let (last, generation) = (&mut self.last[usize::from(is_last)], self.decoder.generation());
         if last.1 != generation || last.0 != block {

@@ -1,7 +1,9 @@
-//! The client side of gRPC over HTTP/2, for forwarding messages as bytes. Not here: dialing, retries.
+//! The client side of gRPC over HTTP/2, which forwards messages as bytes. The caller is responsible
+//! for dialing and retries.
 //!
-//! Calls of many clients share a connection, so none may hold up another: only streams have receive windows that can
-//! fill up. A call that is dropped before the socket has room for it is never sent.
+//! Calls of many clients share a connection, so no call may block another. Therefore only the
+//! receive windows of streams can fill up, never the connection's window. A call that is dropped
+//! before the socket has room for it is never sent.
 
 mod headers;
 mod receive;
@@ -27,20 +29,21 @@ use crate::wire::Wire;
 pub use headers::Metadata;
 use state::{State, Stream};
 
-/// Bytes that are read before other tasks run.
+/// The number of bytes that a connection reads before it yields to other tasks.
 const READ_PER_TURN: usize = 256 << 10;
-/// Resets are sent at a limited rate, since a server closes a connection with too many.
+/// The maximum number of RST_STREAM frames sent per `RESET_PERIOD`. Servers close connections that
+/// reset streams too often.
 const RESETS_PER_PERIOD: usize = 500;
 const RESET_PERIOD: Duration = Duration::from_millis(100);
-/// The bytes of a large response that are buffered before it is returned.
+/// How many leading bytes of a large response must arrive before [`Call::answer`] returns.
 const PREVIEW: usize = 64;
 
 /// How a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failed {
-    /// The server has certainly not processed it.
+    /// The server has certainly not processed the call.
     Unseen(String),
-    /// Its outcome is unknown.
+    /// The server may or may not have processed the call.
     Lost(String),
     /// The server answered with an error.
     Refused(Status),
@@ -55,7 +58,7 @@ impl From<Failed> for Status {
     }
 }
 
-/// A handle of one connection.
+/// A handle for making gRPC calls on one HTTP/2 connection.
 #[derive(Clone)]
 pub struct Channel(Rc<RefCell<State>>);
 
@@ -77,7 +80,8 @@ impl Channel {
         Self::start(State::new(headers::common(authority, tls)), std::future::ready(Ok(io)))
     }
 
-    /// The same for another connection to this server. Calls wait for `dial`.
+    /// Like [`Channel::new`], but for an additional connection to the same server. Calls wait until
+    /// `dial` has connected.
     pub fn sibling<IO, D>(&self, dial: D) -> (Self, impl Future<Output = ()> + use<IO, D>)
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -118,13 +122,14 @@ impl Channel {
         .await;
     }
 
-    /// Begins a call. The server is told the time that is left when the call is sent.
+    /// Starts a call. Its `grpc-timeout` is computed from `deadline` when the request headers are
+    /// sent.
     pub fn call(&self, path: &'static str, metadata: &Metadata, deadline: Option<Instant>) -> Call {
         let slot = self.0.borrow_mut().add(Stream::new(path, metadata.clone(), deadline));
         Call { channel: self.clone(), slot }
     }
 
-    /// Whether it takes new calls.
+    /// Returns whether the channel accepts new calls.
     pub fn is_open(&self) -> bool {
         !self.0.borrow().is_spent
     }
@@ -134,18 +139,19 @@ impl Channel {
         self.0.borrow().calls() > 0
     }
 
-    /// How many more calls the server takes at a time. Further ones wait.
+    /// Returns how many more calls fit under the server's limit of concurrent streams. Calls beyond
+    /// the limit are queued.
     pub fn room(&self) -> usize {
         let state = self.0.borrow();
         state.max_streams.saturating_sub(state.calls() + state.resets.len())
     }
 
-    /// Takes no more calls, and closes the connection after the running ones.
+    /// Stops accepting calls, and closes the connection once the calls already sent have ended.
     pub fn retire(&self) {
         self.0.borrow_mut().refuse_after(u32::MAX);
     }
 
-    /// Completes when it takes no more calls.
+    /// Waits until the channel no longer accepts new calls.
     pub async fn spent(&self) {
         self.until(|state| state.is_spent).await;
     }
@@ -196,9 +202,10 @@ pub struct Call {
 
 /// The response to a unary call.
 pub enum Answer {
-    /// All of it.
+    /// The complete response message.
     Whole(Bytes),
-    /// Its first bytes, and all of it as it arrives.
+    /// A large message: a preview of its first bytes, and a payload that streams the whole message
+    /// as it arrives.
     Large(Bytes, Payload),
 }
 
@@ -209,13 +216,14 @@ impl Drop for Call {
 }
 
 impl Call {
-    /// Queues a message. The caller limits how many are unanswered.
+    /// Queues a request message. The queue is unbounded, so the caller must limit the number of
+    /// unanswered messages.
     pub fn send(&self, message: Bytes) {
         let chunk = Chunk::message(message.len(), message, VecDeque::new());
         self.channel.0.borrow_mut().send(self.slot, Some(chunk));
     }
 
-    /// Ends the requests.
+    /// Closes the sending side of the call after the queued messages.
     pub fn finish(&self) {
         self.channel.0.borrow_mut().send(self.slot, None);
     }
@@ -227,7 +235,8 @@ impl Call {
         Ok(Some(self.take(PREFIX, len)))
     }
 
-    /// The only message, of at most `max` bytes. One of more than `whole` bytes is streamed.
+    /// Receives the response of a unary call, of at most `max` bytes. A response longer than
+    /// `whole` bytes is streamed as [`Answer::Large`].
     pub async fn answer(self, whole: usize, max: usize) -> Result<Answer, Failed> {
         let len = self.length(max).await?.ok_or_else(|| broken("an answer without a message"))?;
         if len > whole.max(PREVIEW) {
@@ -236,7 +245,7 @@ impl Call {
             let source = Rest { call: self, first: Some(first.clone()), len, left: len - PREVIEW };
             return Ok(Answer::Large(first, Payload::lazy(Box::new(source))));
         }
-        // One byte more, to wait for the status.
+        // Ask for one byte more than the message has, in order to wait for the call's final status.
         if poll_fn(|cx| self.poll_fill(PREFIX + len + 1, cx)).await? != PREFIX + len {
             return Err(broken("an answer that is no message"));
         }
@@ -261,7 +270,8 @@ impl Call {
         if held < len { Err(broken("unexpected EOF")) } else { Ok(()) }
     }
 
-    /// Waits for `len` bytes or the end of the call, and returns how many there are.
+    /// Waits until `len` response bytes are buffered or the call has ended, and returns the number
+    /// of buffered bytes.
     fn poll_fill(&self, len: usize, cx: &Context<'_>) -> Poll<Result<usize, Failed>> {
         let state = &mut *self.channel.0.borrow_mut();
         let stream = state.stream(self.slot);
@@ -308,7 +318,7 @@ fn broken(why: &'static str) -> Failed {
     Failed::Refused(Status::internal(why))
 }
 
-/// A large message that is passed on while it arrives.
+/// A payload source that forwards a large response message while it is still arriving.
 struct Rest {
     call: Call,
     first: Option<Bytes>,
@@ -334,7 +344,8 @@ impl PayloadSource for Rest {
             let stream = state.stream(self.call.slot);
             match (stream.inbox.len(), &stream.end) {
                 (0, Some(Err(Failed::Refused(status)))) => return Some(Err(status.clone())),
-                // This closes the client's connection, the only failure within a message that it retries.
+                // `NOT_PROCESSED` closes the downstream client's connection. After a partial
+                // message, that is the only failure that Go's client retries.
                 (0, _) => return Some(Err(Status::NOT_PROCESSED)),
                 (held, _) => held.min(self.left),
             }

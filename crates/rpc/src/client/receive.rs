@@ -13,9 +13,11 @@ use crate::codec::frame::{
 type Received = Result<(), &'static str>;
 
 const MALFORMED: &str = "a malformed frame";
-/// Received bytes after which the connection's window is refilled, whether or not they were read.
+/// The connection's receive window is refilled after this many bytes have arrived, whether or not
+/// the calls have consumed them.
 const REFILL: u32 = 16 << 20;
-/// More output than this can only be answers to a server that sends pings and does not read.
+/// The maximum number of unsent bytes. Only acknowledgements can exceed it, when a server keeps
+/// sending pings but does not read.
 const BACKLOG_MAX: usize = 16 << 20;
 /// HPACK's instruction for a dynamic table of size 0.
 const NO_TABLE: u8 = 0x20;
@@ -111,7 +113,8 @@ impl State {
     }
 
     fn reset(&mut self, id: u32, reason: Reason) {
-        // Servers follow an early answer with a reset of their own.
+        // A server that answers before the request has ended also resets the stream, which makes
+        // our queued RST_STREAM unnecessary.
         self.resets.pop_back_if(|last| *last == id);
         let Some(&slot) = self.by_id.get(&id) else { return };
         let why = format!("stream terminated by RST_STREAM with error code: {reason:?}");

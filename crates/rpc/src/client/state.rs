@@ -1,4 +1,4 @@
-//! The streams of a client's connection, and the frames that it sends. Not here: received frames (`receive`).
+//! The streams of a client's connection, and the frames that it sends.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -20,16 +20,18 @@ use crate::payload::Chunk;
 use crate::sniff::PREFACE;
 use crate::status::{Code, Status};
 
-/// The receive window of a stream at first, and at most. It grows with what its reader has taken.
+/// The initial receive window of a stream. The window grows up to `WINDOW_MAX` with the number of
+/// bytes that the stream's reader has consumed.
 const WINDOW_MIN: usize = 256 << 10;
 const WINDOW_MAX: usize = 1 << 20;
-/// Bytes that wait for the socket before further frames are made.
+/// No further HEADERS or DATA frames are encoded while this many bytes are waiting to be written to
+/// the socket.
 const OUTPUT_MAX: usize = 128 << 10;
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
 
-/// One call.
+/// The state of one call's HTTP/2 stream.
 pub(super) struct Stream {
-    /// 0 until its headers are sent.
+    /// The HTTP/2 stream ID, or 0 until the request headers are sent.
     id: u32,
     path: &'static str,
     metadata: Metadata,
@@ -38,7 +40,8 @@ pub(super) struct Stream {
     unsent: usize,
     is_finished: bool,
     pub(super) has_sent_end: bool,
-    /// Whether it is in `opening` or `ready`. Its slot is not reused until it has left them.
+    /// Whether the stream is in the connection's `opening` or `ready` queue. The stream's slot is
+    /// not reused while it is queued.
     is_queued: bool,
     pub(super) send_window: i64,
     pub(super) receive_window: usize,
@@ -81,7 +84,8 @@ impl Stream {
     }
 }
 
-/// Stream IDs are our own, so their hash need not resist attacks.
+/// A fast hasher for stream IDs. This client chooses the IDs, so the hash need not resist collision
+/// attacks.
 #[derive(Default)]
 pub(super) struct IdHasher(u64);
 
@@ -95,11 +99,11 @@ impl Hasher for IdHasher {
     }
 }
 
-/// One connection.
+/// The HTTP/2 state of one client connection.
 pub(super) struct State {
     slots: Vec<Option<Stream>>,
     free: Vec<usize>,
-    /// The slots of the streams that were sent and have not ended.
+    /// Maps the ID of each open stream to its index in `slots`.
     pub(super) by_id: HashMap<u32, usize, BuildHasherDefault<IdHasher>>,
     opening: VecDeque<usize>,
     ready: VecDeque<usize>,
@@ -107,7 +111,8 @@ pub(super) struct State {
     pub(super) resets_left: usize,
     next_id: u32,
     common: Vec<u8>,
-    /// The beginning of the next header block.
+    /// The buffer for the next request's header block. It may already hold an HPACK table size
+    /// update.
     pub(super) block: Vec<u8>,
     pub(super) out: Output,
     pub(super) send_window: i64,
@@ -187,7 +192,7 @@ impl State {
         }
     }
 
-    /// Sends a ping, and returns the number of answers so far.
+    /// Queues a PING frame, and returns the number of ping acknowledgements received so far.
     pub(super) fn ping(&mut self) -> u64 {
         self.put(kind::PING, 0, 0, &[0; 8]);
         self.pongs
@@ -219,7 +224,7 @@ impl State {
         }
     }
 
-    /// Queues a message, or the end of the requests.
+    /// Queues a request message. `None` closes the sending side of the stream.
     pub(super) fn send(&mut self, slot: usize, message: Option<Chunk>) {
         let stream = self.stream(slot);
         match message {
@@ -266,7 +271,7 @@ impl State {
         self.by_id.remove(&id);
     }
 
-    /// Takes no more calls, and fails those that are unsent or have an ID above `last`.
+    /// Stops accepting calls, and fails the calls that are unsent or have a stream ID above `last`.
     pub(super) fn refuse_after(&mut self, last: u32) {
         self.is_spent = true;
         self.changed.notify_waiters();
@@ -289,7 +294,8 @@ impl State {
         self.is_spent && self.by_id.is_empty()
     }
 
-    /// Makes frames, one of each stream in turn. Returns whether it has stopped for lack of room.
+    /// Encodes queued frames into the output buffer, round-robin over the streams. Returns `true`
+    /// if it stopped because the output buffer is full.
     pub(super) fn pump(&mut self) -> bool {
         while self.resets_left > 0
             && let Some(id) = self.resets.pop_front()

@@ -1,19 +1,18 @@
-//! HTTP/2 frames (RFC 9113, 4 and 6) as bytes: headers, types, flags and error codes. Not here: what a frame
-//! does to a connection.
+//! HTTP/2 frames (RFC 9113, 4 and 6) as bytes: headers, types, flags and error codes.
 
 use std::fmt;
 
-/// Length of a frame's head.
+/// The length of an HTTP/2 frame header.
 pub(crate) const HEAD: usize = 9;
-/// The largest payload that we accept, and what we send at most unless the client accepts less. It
-/// is the default, which a client cannot refuse.
+/// The largest frame payload that we accept or send. This is HTTP/2's default, which the other side
+/// cannot lower.
 pub(crate) const MAX_FRAME: usize = 16_384;
-/// The largest window there may be.
+/// The largest flow-control window that HTTP/2 allows.
 pub(crate) const MAX_WINDOW: i64 = (1 << 31) - 1;
 /// Initial flow-control windows, before any setting changes them.
 pub(crate) const DEFAULT_WINDOW: u32 = 65_535;
 
-/// The kinds of frames.
+/// HTTP/2 frame types.
 pub(crate) mod kind {
     pub(crate) const DATA: u8 = 0;
     pub(crate) const HEADERS: u8 = 1;
@@ -27,7 +26,7 @@ pub(crate) mod kind {
     pub(crate) const CONTINUATION: u8 = 9;
 }
 
-/// The flags of frames; the first has two names.
+/// HTTP/2 frame flags. `END_STREAM` and `ACK` are the same bit, in different frame types.
 pub(crate) mod flag {
     pub(crate) const END_STREAM: u8 = 1;
     pub(crate) const ACK: u8 = 1;
@@ -36,7 +35,7 @@ pub(crate) mod flag {
     pub(crate) const PRIORITY: u8 = 32;
 }
 
-/// The settings.
+/// The identifiers of the parameters in a SETTINGS frame.
 pub(crate) mod setting {
     pub(crate) const HEADER_TABLE_SIZE: u16 = 1;
     pub(crate) const ENABLE_PUSH: u16 = 2;
@@ -46,7 +45,7 @@ pub(crate) mod setting {
     pub(crate) const MAX_HEADER_LIST_SIZE: u16 = 6;
 }
 
-/// The head of a frame.
+/// A parsed HTTP/2 frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHead {
     pub(crate) len: usize,

@@ -1,5 +1,5 @@
-//! Request headers, validated by RFC 9113, 8.2 and 8.3. Requests with the same header bytes share one parsed
-//! value. Not here: the gRPC meaning of headers (`crate::http2`).
+//! Request headers, validated by RFC 9113, 8.2 and 8.3. Requests with the same header bytes share
+//! one parsed value.
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell};
@@ -19,13 +19,13 @@ pub(crate) struct Head {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
-    /// None where it is not gRPC.
+    /// The gRPC content type, or `None` if the request is not gRPC.
     pub(crate) content: Option<ContentType>,
-    /// The length that is announced for the body.
+    /// The value of the `content-length` header.
     pub(crate) length: Option<u64>,
     /// Cached after validation: the route, and whether messages may be compressed.
     pub(crate) validated: Cell<Option<(Route, bool)>>,
-    /// The server's parsed form of the headers.
+    /// The value that the handler has derived from the headers, cached by `CallInfo::note`.
     pub(crate) note: OnceCell<Box<dyn Any>>,
 }
 
@@ -52,7 +52,7 @@ struct Pseudo<'a> {
 }
 
 impl Head {
-    /// A call from within the process.
+    /// Wraps the headers of an in-process call.
     pub(crate) fn local(headers: HeaderMap) -> Head {
         Head {
             method: Method::POST,
@@ -94,7 +94,8 @@ impl Head {
         let authority = pseudo.authority.filter(|authority| !authority.is_empty());
         let parsed = authority.and_then(|authority| authority.as_bytes().try_into().ok());
         if let (Some(text), None) = (authority, &parsed) {
-            // Go's server takes any text, and etcd's clients of 3.5.0 send `#initially=[host:2379]`.
+            // Keep an invalid `:authority` as the `host` header. Go's server accepts any text
+            // there, and etcd 3.5.0 clients send `#initially=[host:2379]`.
             headers.insert(HOST, text.clone());
         }
         let uri = uri(&method, &pseudo, parsed)?;
@@ -141,7 +142,7 @@ fn length(headers: &HeaderMap) -> Result<Option<u64>, Malformed> {
     Ok(found)
 }
 
-/// Whether these fields are allowed after a body.
+/// Returns whether all `fields` are allowed in trailers.
 pub(crate) fn are_trailers(fields: &[Field]) -> bool {
     fields.iter().all(|field| {
         matches!(&field.name, Name::Field(name) if !is_connection_specific(name, &field.value))
@@ -160,7 +161,7 @@ pub(crate) fn take_timeout(fields: &mut Vec<Field>) -> Option<HeaderValue> {
 
 /// Cached header sets per connection. Most clients have one or two.
 const KEPT: usize = 4;
-/// Larger blocks are not cached.
+/// The size in bytes of the largest header block that is cached.
 const MAX_BLOCK: usize = 512;
 const MAX_FIELDS: usize = 16;
 
@@ -181,13 +182,15 @@ struct Kept {
 }
 
 impl Heads {
-    /// The cached headers of this block, if the table has not changed.
+    /// Looks up the parsed headers for an encoded block that was cached at this generation of the
+    /// HPACK table.
     pub(crate) fn by_block(&self, block: &[u8], generation: u64) -> Option<Rc<Head>> {
         let same = |kept: &&Kept| kept.generation == Some(generation) && kept.block == block;
         self.kept.iter().find(same).map(|kept| Rc::clone(&kept.head))
     }
 
-    /// The parsed headers of these fields, cached or new. `block` is their encoding, if decoding it again would give
+    /// Returns the parsed headers for `fields`, from the cache if possible. `block` is the encoded
+    /// block and the HPACK table's generation; pass it only if decoding the block again would give
     /// the same fields.
     pub(crate) fn of(
         &mut self,

@@ -10,10 +10,11 @@ use super::output::{LARGE, Output};
 use crate::payload::{Chunk, PREFIX, PayloadSource, prefix};
 use crate::status::Status;
 
-/// The most bytes that a stream sends in one turn, or requests from a source at once.
+/// The maximum number of bytes that a stream sends before the next stream's turn, or requests from
+/// a payload source at once.
 pub(crate) const STEP: usize = 64 * 1024;
 
-/// One message, or what is left of it.
+/// The unsent part of an outgoing message.
 pub(crate) enum Item {
     Chunk(Chunk),
     Lazy(Lazy),
@@ -24,7 +25,7 @@ pub(crate) struct Lazy {
     source: Box<dyn PayloadSource>,
     /// The gRPC prefix, until it is sent.
     head: Option<[u8; PREFIX]>,
-    /// The unsent rest of the last piece.
+    /// The unsent part of the last piece that the source produced.
     carry: Bytes,
     /// Bytes that the source has yet to produce.
     left: usize,
@@ -48,12 +49,13 @@ impl Lazy {
         self.head.map_or(0, |head| head.len()) + self.carry.len() + self.left
     }
 
-    /// Nothing of it is left to send.
+    /// Returns whether the whole message has been written.
     pub(crate) fn is_done(&self) -> bool {
         self.remaining() == 0
     }
 
-    /// Writes one frame within the window, and returns its length. `None` if the source is not ready: it wakes `cx`.
+    /// Writes one DATA frame of at most `window` bytes, and returns its payload length. Returns 0
+    /// if the source is not ready; the source then wakes `cx` later.
     pub(crate) fn write(
         &mut self,
         stream: u32,
@@ -70,7 +72,8 @@ impl Lazy {
         let room = window.min(frame::MAX_FRAME);
         let head = self.head.map_or(0, |head| head.len());
         if room < head {
-            // A window of a few bytes: the prefix goes out by itself.
+            // The flow-control window is smaller than the gRPC prefix, so send only part of the
+            // prefix.
             return Ok(self.write_part_of_head(stream, room, out));
         }
         let n = self.carry.len().min(room - head);
@@ -102,13 +105,14 @@ impl Lazy {
         let Some(head) = self.head.take() else { return 0 };
         out.put(&frame::head(room, frame::kind::DATA, 0, stream));
         out.put(&head[..room]);
-        // The rest of the prefix goes before the piece.
+        // Prepend the unsent part of the gRPC prefix to the pending message data.
         self.carry = [&head[room..], &self.carry[..]].concat().into();
         room
     }
 }
 
-/// Writes one frame of the first `n` bytes of these chunks, which must have at least `n`.
+/// Moves the first `n` bytes of `items` into one DATA frame. `items` must begin with chunks of at
+/// least `n` bytes in total.
 pub(crate) fn write_chunks(items: &mut VecDeque<Item>, stream: u32, n: usize, out: &mut Output) {
     out.put(&frame::head(n, frame::kind::DATA, 0, stream));
     let mut left = n;

@@ -1,9 +1,9 @@
 //! The server side of HTTP/2 (RFC 9113) as a state machine without sockets. Input: received bytes
-//! ([`Mux::receive`]) and responses. Output: requests and data as events, and bytes to send ([`Mux::out`]).
+//! ([`Mux::receive`]) and responses. Output: requests and data as events, and bytes to send
+//! ([`Mux::out`]).
 //!
-//! It is optimised for many small calls: a header block that was seen before is not parsed again, and a small
-//! response is appended to the output at once. Not here: sockets and time (`crate::connection`), the meaning
-//! of a request (`crate::http2`), limits against floods (`crate::flood`).
+//! It is optimised for many small calls: a header block that was seen before is not parsed again,
+//! and a small response is appended to the output at once.
 
 pub(crate) mod frame;
 pub(crate) mod head;
@@ -37,9 +37,9 @@ use crate::limits::Limits;
 pub(crate) enum Event {
     /// The headers of a new request.
     Request { key: Key, head: Rc<Head>, timeout: Option<HeaderValue>, ended: bool },
-    /// A part of a body.
+    /// A part of a request body.
     Data { key: Key, data: Bytes, ended: bool },
-    /// The stream was reset, by the client or for its error.
+    /// The stream was reset, either by the client or by us because of a protocol error.
     Gone { key: Key },
 }
 
@@ -58,7 +58,7 @@ const DRAIN_PING: [u8; 8] = *b"the end?";
 /// The payload of keep-alive pings.
 const ALIVE_PING: [u8; 8] = *b"at home?";
 
-/// One connection.
+/// The HTTP/2 state machine of one server connection, which multiplexes its streams.
 pub(crate) struct Mux {
     limits: Rc<Limits>,
     pub(crate) out: Output,
@@ -66,11 +66,11 @@ pub(crate) struct Mux {
     pub(crate) counts: Counts,
     /// Sent data, for flood detection.
     pub(crate) sent: Sent,
-    /// A small message was sent since the connection last reset this.
+    /// Set when a small message is queued. The connection clears this flag before each write.
     pub(crate) has_sent_small: bool,
     streams: Streams,
     early: EndedEarly,
-    /// The highest stream that the client has opened.
+    /// The highest stream ID that the client has used.
     last: u32,
     decoder: Decoder,
     fields: Fields,
@@ -81,27 +81,27 @@ pub(crate) struct Mux {
     scratch: Vec<u8>,
     /// The round-robin queue of streams that have data and a window for it.
     ring: VecDeque<Key>,
-    /// The same for large responses.
+    /// The round-robin queue of streams with large responses, which have a lower priority.
     large_ring: VecDeque<Key>,
-    /// Streams whose source was not ready.
+    /// Streams that cannot send because their payload source was not ready.
     waiting: Vec<Key>,
     /// The send window of a new stream.
     initial_window: i64,
-    /// The connection's windows.
+    /// The connection-level flow-control window for sending.
     send_window: i64,
     recv_window: i64,
     unreleased: u32,
-    /// The client's first settings have come.
+    /// Whether the client's first SETTINGS frame has arrived.
     has_settings: bool,
     /// The initial window of streams is lowered: see [`Mux::throttle`].
     is_throttled: bool,
-    /// Streams that we had to reset for the client's errors.
+    /// The number of streams that we have reset because of the client's protocol errors.
     errors: usize,
     drain: Drain,
 }
 
 impl Mux {
-    /// A connection whose preface is yet to come. Our own settings go first.
+    /// Creates the state of a new connection, and queues the server's SETTINGS frame.
     pub(crate) fn new(limits: Rc<Limits>) -> Mux {
         let mut mux = Mux {
             out: Output::default(),
@@ -151,17 +151,16 @@ impl Mux {
         }
     }
 
-    /// The highest stream that the client has opened.
+    /// Returns the highest stream ID that the client has used.
     pub(crate) fn last_stream(&self) -> u32 {
         self.last
     }
 
-    /// The frames that came in since the last call.
+    /// Returns the counts of received frames, and resets them.
     pub(crate) fn take_counts(&mut self) -> Counts {
         Counts { open: self.streams.len() as u32, ..std::mem::take(&mut self.counts) }
     }
 
-    /// Whether a stream has not ended.
     pub(crate) fn is_open(&self, key: Key) -> bool {
         self.streams.contains(key)
     }
@@ -171,17 +170,18 @@ impl Mux {
         !self.ring.is_empty() && self.send_window > 0
     }
 
-    /// The same for large answers.
+    /// Returns whether any stream with a large response has data and a flow-control window for it.
     pub(crate) fn wants_to_send_large(&self) -> bool {
         !self.large_ring.is_empty() && self.send_window > 0
     }
 
-    /// A measure of the pending output. If it grows, the connection must be woken.
+    /// Returns the number of buffered output bytes and the number of streams that are ready to
+    /// send. If either grows, the connection's task must be woken.
     pub(crate) fn work(&self) -> (usize, usize) {
         (self.out.pending(), self.ring.len() + self.large_ring.len())
     }
 
-    /// Bytes that may wait for the socket.
+    /// Returns the limit on the bytes that are buffered for writing to the socket.
     pub(crate) fn send_buffer(&self) -> usize {
         self.limits.send_buffer
     }
@@ -217,7 +217,7 @@ impl Mux {
         self.out.put(text);
     }
 
-    /// Ends a stream in both directions.
+    /// Closes a stream in both directions with RST_STREAM.
     pub(crate) fn reset(&mut self, key: Key, reason: Reason) {
         if let Some(stream) = self.remove(key) {
             self.put_reset(key.id, reason);

@@ -24,12 +24,13 @@ const POOLED: usize = 16;
 const CAPACITY: usize = 16 * 1024;
 const POOLED_CAPACITY_MAX: usize = 128 * 1024;
 
-/// Bytes on their way to the socket.
+/// The queue of bytes that have yet to be written to the socket.
 #[derive(Default)]
 pub(crate) struct Output {
-    /// The buffers that are sent first.
+    /// Immutable buffers, which are written before `tail`.
     pieces: VecDeque<Bytes>,
-    /// The buffer that is sent last, without its first `written` bytes.
+    /// The buffer that small items are appended to. It is written after `pieces`, and its first
+    /// `written` bytes are already sent.
     tail: BytesMut,
     written: usize,
     pending: usize,
@@ -41,7 +42,7 @@ impl Output {
         self.pending
     }
 
-    /// Adds bytes, copied.
+    /// Copies `bytes` to the end of the queue.
     pub(crate) fn put(&mut self, bytes: &[u8]) {
         if self.tail.capacity() == 0 {
             self.tail = lend();

@@ -1,5 +1,5 @@
-//! Handles received frames. A protocol error ends its stream, or the connection if later frames cannot be
-//! trusted, with the codes of RFC 9113. Not here: header blocks (`hpack`, `head`).
+//! Handles received frames. A protocol error ends its stream, or the connection if later frames
+//! cannot be trusted, with the codes of RFC 9113.
 
 use std::rc::Rc;
 
@@ -16,7 +16,7 @@ use super::{DRAIN_PING, Drain, Event, Mux, frame};
 
 type Done = Result<(), ProtocolError>;
 
-/// A header block in more than one frame.
+/// An incomplete header block that continues in CONTINUATION frames.
 pub(super) struct Block {
     stream: u32,
     ended: bool,
@@ -139,7 +139,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Data of a stream that is not open.
+    /// Handles a DATA frame for a stream that is not open.
     fn data_without_stream(&mut self, head: &FrameHead, events: &mut Vec<Event>) -> Done {
         self.not_idle(head.stream)?;
         if !self.early.contains(head.stream) {
@@ -151,7 +151,8 @@ impl Mux {
         Ok(())
     }
 
-    /// Fails for an idle stream, on which this frame is not allowed.
+    /// Returns a connection error if the stream is idle, which means that the client has not opened
+    /// it yet.
     fn not_idle(&self, stream: u32) -> Done {
         if stream.is_multiple_of(2) || stream > self.last {
             return fatal(Reason::PROTOCOL_ERROR, "a frame of a stream that is not open");
@@ -435,7 +436,8 @@ impl Mux {
                 setting::MAX_FRAME_SIZE if !(MAX_FRAME as u32..1 << 24).contains(&value) => {
                     return fatal(Reason::PROTOCOL_ERROR, "MAX_FRAME_SIZE is out of bounds");
                 }
-                // Larger frames would win nothing, and lose fairness between streams.
+                // Ignore a larger MAX_FRAME_SIZE: larger frames would gain nothing, and would
+                // reduce fairness between streams.
                 _ => {}
             }
         }
@@ -462,7 +464,8 @@ impl Mux {
 }
 
 impl Stream {
-    /// Accounts for a DATA frame of `len` bytes, `part` without padding.
+    /// Checks a DATA frame against the stream's receive window and `content-length`, and updates
+    /// both. `len` is the payload length with padding, and `part` is the length without padding.
     fn take_data(&mut self, len: i64, part: u64, ended: bool) -> Result<(), Reason> {
         if self.recv_ended {
             return Err(Reason::STREAM_CLOSED);

@@ -1,6 +1,6 @@
-//! Sends responses. Small ones are written at once if flow control allows it; others wait for the client's
-//! windows and send one frame a stream in turn, large ones behind the rest. Not here: writing to the socket, how much
-//! of a large answer is sent at a time (`crate::quantum`).
+//! Encodes responses into frames. A small response is encoded at once if flow control allows it.
+//! Other responses are queued, and their streams send round-robin as the client's windows open.
+//! Large responses have the lowest priority, and `crate::quantum` sets their budget.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
@@ -22,19 +22,19 @@ use crate::status::{Code, Status, encoded_code, encoded_message};
 /// The result of reading a request body.
 pub(crate) enum Read {
     Data(Bytes),
-    /// The client has ended its side.
+    /// The client has finished sending the request body.
     End,
-    /// The stream is gone.
+    /// The stream was closed or reset.
     Gone,
 }
 
 /// The result of a stream's turn to send.
 enum Visit {
-    /// It has more.
+    /// The stream has more data to send.
     Again,
-    /// It has nothing more to send now, or is gone.
+    /// The stream is closed, or has no more data or no send window.
     Over,
-    /// Its source is not ready, and will wake the connection.
+    /// The stream's payload source is not ready, and will wake the connection when it is.
     Waits,
     /// The connection's window is used up.
     Full,
@@ -96,7 +96,8 @@ impl Mux {
         if let Some(more) = self.more(key) {
             more.call = Some(call);
             more.end = End::Status(Status::OK);
-            // It takes several turns, even if it is all in memory.
+            // A response that needs several turns to send counts as large, even if it is all in
+            // memory.
             more.is_large = item.remaining() > STEP;
         }
         self.push(key, item);
@@ -142,7 +143,7 @@ impl Mux {
         }
     }
 
-    /// Queues a message. It leaves when the connection runs.
+    /// Queues a message on a stream. The message is sent when the connection's task next runs.
     pub(crate) fn push(&mut self, key: Key, item: Item) {
         let n = item.remaining();
         if n == 0 {
@@ -157,7 +158,7 @@ impl Mux {
         self.enter_ring(key);
     }
 
-    /// Marks the stream as one with a large response, of any number of messages.
+    /// Marks the stream's response as large, which lowers the priority of all its messages.
     pub(crate) fn send_large(&mut self, key: Key) {
         if let Some(more) = self.more(key) {
             more.is_large = true;
@@ -196,7 +197,7 @@ impl Mux {
         Poll::Pending
     }
 
-    /// Wakes this when there is room on the stream, or it is gone.
+    /// Registers `waker` to be woken when the stream's send queue has room or the stream closes.
     pub(crate) fn wait_for_room(&mut self, key: Key, waker: &Waker) {
         let Some(more) = self.more(key) else { return waker.wake_by_ref() };
         add(&mut more.room, waker);
@@ -220,7 +221,8 @@ impl Mux {
         }
     }
 
-    /// Data that came in before the stream was attached.
+    /// Buffers data for the stream's reader that was emitted as an event before [`Mux::attach`] was
+    /// called.
     pub(crate) fn put_unread(&mut self, key: Key, data: Bytes, ended: bool) {
         let stream = self.streams.get(key).filter(|stream| stream.attached);
         let Some(more) = stream.and_then(|stream| stream.more.as_mut()) else {
@@ -246,7 +248,8 @@ impl Mux {
         Poll::Ready(Read::Data(data))
     }
 
-    /// Requeues the streams whose source was not ready. Call it whenever the connection runs.
+    /// Requeues the streams whose payload source was not ready. Must be called on every poll of the
+    /// connection.
     pub(crate) fn resume_waiting(&mut self) {
         for key in std::mem::take(&mut self.waiting) {
             if let Some(stream) = self.streams.get(key) {
@@ -256,8 +259,9 @@ impl Mux {
         }
     }
 
-    /// Writes the streams' data round-robin until `most` bytes wait for the socket. Large responses come last and use
-    /// up the budget `large`, but are never starved.
+    /// Encodes the streams' data round-robin until the output buffer holds `most` bytes. Large
+    /// responses come last, and their bytes are deducted from the budget `large`. While budget
+    /// remains, one large response gets a turn even if small responses have just filled the buffer.
     pub(crate) fn pump(&mut self, most: usize, large: &mut usize, cx: &Context<'_>) {
         if self.out.pending() >= most {
             return;
@@ -275,7 +279,8 @@ impl Mux {
         }
     }
 
-    /// Lets the next stream of a ring send; false if there is none, or no window.
+    /// Lets the next stream in a round-robin queue send. Returns `false` if the queue is empty or
+    /// the connection's send window is used up.
     fn send_next(
         &mut self,
         ring: impl Fn(&mut Mux) -> &mut VecDeque<Key>,
@@ -318,7 +323,8 @@ impl Mux {
                 (self.sent.is_broken, more.queued) = (true, 0);
                 return Visit::Over;
             }
-            // A source failed in the middle of its message: the status says so.
+            // The payload source failed in the middle of a message. Discard the queued data and end
+            // the call with the error.
             more.outbox.clear();
             more.queued = 0;
             more.end = End::Status(status);

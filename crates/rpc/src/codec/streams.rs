@@ -1,5 +1,4 @@
-//! The streams of a connection, their states, and how they are found. Not here: state changes (`recv`,
-//! `send`).
+//! The table of a connection's HTTP/2 streams, and the state of each stream.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -13,35 +12,37 @@ use super::window::Refill;
 use crate::responder::Inner;
 use crate::status::Status;
 
-/// A handle of a stream. After the stream is closed it matches no other.
+/// A handle to a stream. The key of a closed stream never matches another stream, even if the slot
+/// is reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Key {
     pub(crate) slot: u32,
     pub(crate) id: u32,
 }
 
-/// One stream. It is gone as soon as both sides have ended it, or one has reset it.
+/// The state of one HTTP/2 stream. It is removed as soon as both sides have ended the stream, or
+/// one side has reset it.
 #[derive(Default)]
 pub(crate) struct Stream {
-    /// 0 while the slot is free.
+    /// The HTTP/2 stream ID, or 0 while the slot is free.
     pub(crate) id: u32,
-    /// The client has ended its side.
+    /// Whether the client has sent END_STREAM.
     pub(crate) recv_ended: bool,
-    /// Its data is buffered for a reader, not emitted as events.
+    /// Whether received data is buffered for a reader instead of being emitted as events.
     pub(crate) attached: bool,
     /// The response headers were sent.
     pub(crate) opened: bool,
-    /// Whether the stream is in a ring of those that have data to send.
+    /// Whether the stream is in one of the round-robin send queues.
     pub(crate) in_ring: bool,
     /// Bytes that we may send.
     pub(crate) send_window: i64,
     /// Bytes that the client may send while the connection is not throttled.
     pub(crate) recv_window: i64,
-    /// When that window is opened.
+    /// The policy for refilling the stream's receive window.
     pub(super) refill: Refill,
     /// Bytes of the body that have arrived.
     pub(crate) received: u64,
-    /// Bytes that were used but not yet returned to the client's window.
+    /// Received bytes that were consumed but not yet returned to the client by WINDOW_UPDATE.
     pub(crate) unreleased: u32,
     /// Bytes still to come, if the request has a `content-length`.
     pub(crate) length: Option<u64>,
@@ -54,12 +55,12 @@ pub(crate) struct Stream {
 pub(crate) struct Buffers {
     /// Received data that is not read yet.
     inbox: VecDeque<Bytes>,
-    /// Small pieces after `inbox`, coalesced.
+    /// Small pieces of received data, copied into one buffer. They are read after `inbox`.
     small: BytesMut,
     /// No more data will arrive.
     pub(crate) inbox_ended: bool,
     pub(crate) reader: Option<Waker>,
-    /// Messages that are not sent yet, and their bytes.
+    /// The messages that are not sent yet. `queued` is their total size in bytes.
     pub(crate) outbox: VecDeque<Item>,
     pub(crate) queued: usize,
     /// The response is large, and has a lower priority.
@@ -69,11 +70,12 @@ pub(crate) struct Buffers {
     pub(crate) room: Vec<Waker>,
     /// Tasks that wait for the stream to close.
     pub(crate) gone: Vec<Waker>,
-    /// The unary call whose answer this is.
+    /// The unary call whose response is being sent. Holding it keeps the call counted as open.
     pub(crate) call: Option<Inner>,
 }
 
-/// Pieces below this are copied if they have to wait.
+/// Received data shorter than this many bytes is copied when it is buffered, so that it does not
+/// keep the whole read buffer alive.
 const COPY_THRESHOLD: usize = 8 * 1024;
 
 /// How a stream ends after its last message.
@@ -82,7 +84,7 @@ pub(crate) enum End {
     /// More messages may follow.
     #[default]
     Open,
-    /// The status of a call.
+    /// Trailers with this gRPC status.
     Status(Status),
     /// The trailers of a response that is not gRPC.
     Trailers(HeaderMap),
@@ -131,7 +133,8 @@ pub(crate) fn remember(place: &mut Option<Waker>, waker: &Waker) {
     }
 }
 
-/// Hashes stream numbers: by one multiplication, with a factor that no client knows.
+/// Hashes stream IDs with one multiplication. The factor is random, so that a client cannot choose
+/// IDs that collide.
 #[derive(Clone)]
 pub(crate) struct ByNumber(u64);
 
@@ -216,7 +219,6 @@ impl Streams {
         self.slots.get(key.slot as usize).is_some_and(|stream| stream.id == key.id)
     }
 
-    /// Takes a stream out.
     pub(crate) fn remove(&mut self, key: Key) -> Option<Stream> {
         let stream = std::mem::take(self.get(key)?);
         self.ids.remove(&key.id);
@@ -266,7 +268,7 @@ impl EndedEarly {
         !self.ids.is_empty() && self.ids.contains(&id)
     }
 
-    /// The client has ended it now.
+    /// Forgets a stream once the client has ended it too.
     pub(crate) fn remove(&mut self, id: u32) {
         if self.ids.remove(&id) && self.ids.is_empty() {
             self.order.clear();

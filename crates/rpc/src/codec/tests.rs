@@ -19,7 +19,7 @@ fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&frame::head(payload.len(), kind, flags, stream)[..], payload].concat()
 }
 
-/// POST, http, `/a.B/C`, and these as literals.
+/// Encodes the header block of a gRPC request for `/a.B/C`, with `others` as additional headers.
 fn block(others: &[(&str, &str)]) -> Vec<u8> {
     let mut block = b"\x83\x86\x04\x06/a.B/C".to_vec();
     for (name, value) in [("content-type", "application/grpc")].iter().chain(others) {
@@ -205,7 +205,7 @@ fn streams_that_have_ended() {
     // The client has ended its side; ours is open.
     resets(closed, &[open(1, END), raw(kind::DATA, 0, 1, b"x")]);
     resets(closed, &[open(1, END), open(1, END)]);
-    // Both are closed.
+    // Both sides have ended the stream.
     let over = |frames: &[Vec<u8>]| {
         let mut test = Test::new(Limits::default());
         test.feed(&open(1, END)).expect("a request");
@@ -217,11 +217,11 @@ fn streams_that_have_ended() {
     assert_eq!(over(&[open(1, END)]), (Err(closed), None));
     assert_eq!(over(&[window(1, 9), raw(kind::RST_STREAM, 0, 1, &[0; 4])]), (Ok(()), None));
     assert_eq!(over(&[raw(kind::PRIORITY, 0, 1, &[0; 5])]), (Ok(()), None));
-    // Reset by the client, who sends more.
+    // The client resets the stream and then sends more frames on it.
     let gone = [open(1, 0), raw(kind::RST_STREAM, 0, 1, &[0; 4])].concat();
     resets(closed, &[gone.clone(), raw(kind::DATA, 0, 1, b"x")]);
     ends(closed, &[gone, open(1, END)]);
-    // A number lower than the last.
+    // A new stream has a lower ID than the previous stream.
     ends(closed, &[open(5, 0), open(3, 0)]);
 }
 
@@ -235,7 +235,7 @@ fn what_is_on_its_way_when_we_end_first_is_no_fault() {
     let late = [raw(kind::DATA, 0, 1, b"x"), window(1, 1), trailers];
     assert_eq!(test.feed(&late.concat()), Ok(()));
     assert_eq!(test.out(), []);
-    // And now it has ended.
+    // The trailers ended the client's side, so further DATA is a stream error.
     test.feed(&raw(kind::DATA, 0, 1, b"x")).expect("a stream's error");
     assert_eq!(test.reset(1), Some(Reason::STREAM_CLOSED));
 }
@@ -404,7 +404,7 @@ fn large_answers_come_behind_small_ones_and_get_on() {
         }
         test.mux.push(key, chunk(1_000_000, id as u8));
     }
-    // The SETTINGS acknowledgement.
+    // Discard the SETTINGS acknowledgement.
     test.mux.out.take();
     let mut pump = |most, mut large| {
         test.mux.pump(most, &mut large, &Context::from_waker(Waker::noop()));
@@ -418,7 +418,8 @@ fn large_answers_come_behind_small_ones_and_get_on() {
     assert_eq!(pump(usize::MAX, usize::MAX), [12, 0]);
 }
 
-/// Gives 1,000 bytes for each piece that the test allows.
+/// A payload source that produces pieces of 1,000 bytes. The shared counter says how many pieces
+/// are ready.
 struct Gated(Rc<Cell<usize>>);
 
 impl PayloadSource for Gated {
@@ -526,7 +527,7 @@ fn an_orderly_end() {
     let out = test.out();
     assert_eq!((out[0].kind, out[1].kind, out.len()), (kind::GOAWAY, kind::PING, 2));
     assert_eq!(out[0].payload, [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
-    // A call that was on its way is served.
+    // A call that the client sent before it saw the GOAWAY is still served.
     test.feed(&open(3, END)).expect("a request");
     assert_eq!(test.events.len(), 2);
     test.feed(&raw(kind::PING, flag::ACK, 0, &out[1].payload)).expect("it has heard");

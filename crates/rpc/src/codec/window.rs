@@ -1,9 +1,10 @@
-//! Flow control for received data: the windows of the connection and of its streams. Not here: which request may send
-//! next (`crate::admission`), the windows for what we send (`send`).
+//! Flow control for received data: the windows of the connection and of its streams.
+//! `crate::admission` decides which request may send next.
 //!
-//! A client may open any number of streams, and each begins with the initial window. Withholding the connection's window
-//! would deadlock a client that spreads it over all its streams. So a connection with many waiting requests is
-//! *throttled*: a SETTINGS frame lowers the initial window of all streams, and each gets what it needs by WINDOW_UPDATE.
+//! A client may open any number of streams, and each begins with the initial window. Withholding
+//! the connection's window would deadlock a client that spreads it over all its streams. So a
+//! connection with many waiting requests is *throttled*: a SETTINGS frame lowers the initial window
+//! of all streams, and each gets what it needs by WINDOW_UPDATE.
 
 use super::Mux;
 use super::frame::{self, DEFAULT_WINDOW, MAX_WINDOW, kind, setting};
@@ -12,12 +13,14 @@ use super::streams::Key;
 /// The initial window of a stream on a throttled connection: room for a message's length, and for most small requests.
 const THROTTLED_WINDOW: u32 = 256;
 
-/// When a stream's window is opened.
+/// The policy for refilling a stream's receive window.
 #[derive(Clone, Copy)]
 pub(crate) enum Refill {
-    /// A single request: as far as needed for this many bytes from the beginning of the body.
+    /// For a single request: open the window just far enough for the body to reach this many bytes.
     UpTo(u64),
-    /// A streaming call: as its data is read. Throttling is compensated once, and that lasts.
+    /// For a streaming call: refill the window as the handler reads. When throttling lowers the
+    /// initial window, one WINDOW_UPDATE makes up the difference permanently, and `is_compensated`
+    /// is set.
     AsRead { is_compensated: bool },
 }
 
@@ -68,7 +71,7 @@ impl Mux {
         self.set_refill(key, Refill::UpTo(total as u64));
     }
 
-    /// Makes the window of a streaming call follow its reader.
+    /// Makes a streaming call's receive window refill as the handler reads the data.
     pub(crate) fn refill_as_read(&mut self, key: Key) {
         self.set_refill(key, Refill::AsRead { is_compensated: false });
     }
@@ -105,7 +108,8 @@ impl Mux {
         }
     }
 
-    /// Sends the WINDOW_UPDATE that a stream needs for its [`Refill`] to hold.
+    /// Sends a WINDOW_UPDATE if the stream's receive window is smaller than its [`Refill`] policy
+    /// requires.
     fn top_up(&mut self, key: Key) {
         let lowered = if self.is_throttled { self.stream_window() - THROTTLED_WINDOW } else { 0 };
         let Some(stream) = self.streams.get(key).filter(|stream| !stream.recv_ended) else {
@@ -113,7 +117,8 @@ impl Mux {
         };
         let by = match &mut stream.refill {
             Refill::UpTo(total) => {
-                // A body that is larger than any window gets the rest when more of it has arrived.
+                // Stay below HTTP/2's maximum window. For a larger body, the window is opened again
+                // as the data arrives.
                 let missing = total.saturating_sub(stream.received).min(MAX_WINDOW as u64 / 2);
                 let window = stream.recv_window - i64::from(lowered);
                 if missing == 0 { 0 } else { missing as i64 - window }

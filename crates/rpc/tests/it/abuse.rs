@@ -165,7 +165,7 @@ fn unfinished_requests_are_bounded() {
     let all =
         Limits { max_partial_bytes_all: 150_000, fair_partial_bytes: fair, ..Limits::default() };
     unfinished("Bidi", all);
-    // Above twice that limit, it gets nothing.
+    // Above twice the thread's limit, a connection does not even get its fair share.
     let all = Limits { max_partial_bytes_all: 100_000, ..Limits::default() };
     unfinished("Echo", all);
 }

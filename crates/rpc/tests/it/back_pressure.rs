@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 const LEN: usize = 100_000;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Room for four requests of [`LEN`], and a refusal if flow control lets in more than it should.
+/// Returns limits that admit four requests of [`LEN`] bytes at a time, and that fail requests if
+/// flow control lets in too much data.
 fn tight() -> Limits {
     Limits {
         admitted_bytes: 4 * (LEN + 5),
@@ -22,7 +23,7 @@ fn tight() -> Limits {
     }
 }
 
-/// Answers the calls that the server has by now, and counts them.
+/// Answers all pending `Later` calls, and returns their number.
 async fn answer_all(server: &Server) -> usize {
     // The paused clock advances only when all tasks are idle.
     sleep(Duration::from_millis(1)).await;
@@ -57,7 +58,7 @@ fn large_requests_wait_for_earlier_answers_and_small_ones_pass() {
         }
         sleep(SECOND).await;
         assert_eq!(served.server.received.get(), 3, "a streaming call goes on");
-        // Unread, they would use up the client's own window.
+        // The unread echo responses would otherwise use up the client's receive window.
         drop((echoes, stream));
         for _ in 0..100 {
             assert_eq!(answer_all(&served.server).await, 4);
@@ -102,7 +103,7 @@ fn calls_that_wait_for_long_do_not_block_other_large_ones() {
     });
 }
 
-/// Announces a request of [`LEN`] bytes.
+/// Sends only the headers and the gRPC length prefix of a request of [`LEN`] bytes.
 async fn announce(io: &mut DuplexStream) {
     greet(io).await;
     let frames = [raw(1, 4, 1, &head("Echo", &[])), raw(0, 0, 1, &frame(&[7; LEN])[..5])];

@@ -107,7 +107,7 @@ fn half_a_request_ends_at_its_deadline() {
     });
 }
 
-/// An answer that the client takes too slowly is broken off.
+/// The stream is reset if the client has not read the whole response by the deadline.
 #[test]
 fn a_large_answer_ends_at_its_deadline() {
     run(async {

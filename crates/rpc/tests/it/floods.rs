@@ -1,4 +1,5 @@
-//! The known attacks on HTTP/2 servers that `abuse` does not have, and normal clients that look similar.
+//! Tests against known attacks on HTTP/2 servers, in addition to those in `abuse`, and with
+//! legitimate clients whose traffic resembles an attack.
 
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ fn window_update_flood() {
     calms(Limits::default(), std::iter::once(open).chain((0..1_000_000).map(|_| window(1, 1))));
 }
 
-/// CVE-2019-9511: a large answer, asked for byte by byte.
+/// CVE-2019-9511: the client opens its window for a large response one byte at a time.
 #[test]
 fn data_dribble() {
     let tiny = raw(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
@@ -61,8 +62,8 @@ fn data_dribble() {
     calms(Limits::default(), [tiny, open].into_iter().chain((0..1_000_000).map(|_| window(1, 1))));
 }
 
-/// CVE-2019-9513 and 9515: priorities shuffled, settings changed; the latter
-/// with many streams whose windows they move.
+/// CVE-2019-9513 and CVE-2019-9515: floods of PRIORITY frames, and of SETTINGS frames that change
+/// the windows of many open streams.
 #[test]
 fn priorities_and_settings() {
     calms(Limits::default(), (0..1_000_000).map(|_| raw(2, 0, 1, &[0, 0, 0, 3, 9])));
@@ -71,7 +72,7 @@ fn priorities_and_settings() {
     calms(Limits::default(), calls.chain(settings));
 }
 
-/// CVE-2019-9518: frames with nothing in them, padded ones too.
+/// CVE-2019-9518: a flood of empty DATA frames, with and without padding.
 #[test]
 fn empty_and_padded_data() {
     for frame in [raw(0, 0, 1, b""), raw(0, 8, 1, &[3, 0, 0, 0])] {
@@ -95,7 +96,7 @@ fn continuation_flood() {
     }
 }
 
-/// CVE-2025-8671: the client makes the server reset, by frames that are errors.
+/// CVE-2025-8671: the client sends invalid frames to make the server reset streams.
 #[test]
 fn resets_of_our_own_making() {
     let mistakes: [fn(u32) -> Vec<u8>; 4] = [
@@ -123,7 +124,8 @@ fn resets_of_our_own_making() {
     }
 }
 
-/// Streams beyond what may be open are refused, and that is a reset too.
+/// Streams that are refused for exceeding `max_concurrent_streams` count against the rate limit for
+/// resets.
 #[test]
 fn refusals_are_counted() {
     let limits =
@@ -141,7 +143,8 @@ fn refusals_are_counted() {
     });
 }
 
-/// Calls that expire at once count as resets too.
+/// Streams that the server resets because of a very short deadline count against the rate limit for
+/// resets.
 #[test]
 fn streams_that_end_by_their_deadline_are_counted() {
     run(async {
@@ -195,7 +198,7 @@ fn a_client_with_a_small_window_is_no_flood() {
     });
 }
 
-/// Thousands of small messages, each of which is acknowledged twice.
+/// The client receives thousands of small messages, and sends two WINDOW_UPDATE frames for each.
 #[test]
 fn acknowledging_many_small_messages_is_no_flood() {
     run(async {
@@ -254,8 +257,8 @@ fn late_ends_are_forgiven() {
     });
 }
 
-/// While a client takes nothing, its requests wait; when it has taken all, they
-/// are read, even though nothing else happens.
+/// The server stops reading requests while the client does not read responses. The server resumes
+/// when the client has caught up, without needing another event.
 #[test]
 fn reading_goes_on_once_the_client_has_caught_up() {
     run(async {
@@ -264,7 +267,7 @@ fn reading_goes_on_once_the_client_has_caught_up() {
         greet_with_huge_windows(&mut io).await;
         let large = vec![7; 200_000];
         let first = call_frames(1, "Echo", &large, true);
-        // The server's window is there once its settings are acknowledged.
+        // Acknowledge the server's SETTINGS before using its flow-control window.
         while next_frame(&mut io).await.expect("settings").kind != 4 {}
         io.write_all(&raw(4, 1, 0, b"")).await.expect("acknowledged");
         let (mut read, mut write) = tokio::io::split(&mut io);

@@ -14,7 +14,7 @@ use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
 
-/// Answers after a while with what it was sent.
+/// A handler that echoes the body of a plain HTTP request after 2 s.
 #[derive(Default)]
 struct Pages(Stats);
 
@@ -104,7 +104,7 @@ fn a_client_is_heard_while_it_takes_a_large_page_slowly() {
         const FRAMES: usize = 192;
         let (_closed, mut io) = serve(Limits::default(), Rc::default());
         greet_with_huge_windows(&mut io).await;
-        // POST, http, `/`.
+        // The HPACK bytes mean `:method: POST`, `:scheme: http` and `:path: /`.
         io.write_all(&raw(1, 4, 1, &[0x83, 0x86, 0x84])).await.expect("a head");
         for frame in 1..=FRAMES {
             let data = raw(0, u8::from(frame == FRAMES), 1, &[b'x'; 16_384]);

@@ -1,4 +1,4 @@
-//! When pings are acknowledged.
+//! Tests that pings are acknowledged without waiting for running calls.
 
 use etch_rpc::Limits;
 use tokio::io::{AsyncWriteExt, DuplexStream};
@@ -8,7 +8,7 @@ use crate::common::{run, serve};
 
 const DATA: u8 = 0;
 const PING: u8 = 6;
-/// Go's gRPC clients measure the connection with this one.
+/// The payload of the pings with which Go's gRPC clients estimate the bandwidth-delay product.
 const BDP: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
 const KEEPALIVE: [u8; 8] = [0; 8];
 

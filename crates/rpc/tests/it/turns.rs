@@ -47,7 +47,7 @@ impl AsyncWrite for Greedy {
     }
 }
 
-/// Serves a connection, and gives it back where others can go on with it.
+/// Spawns a local task that serves the connection `io`.
 fn begin(server: &Rc<Server>, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
     let limits = Rc::new(Limits::default());
     let never = std::future::pending();
@@ -64,7 +64,8 @@ fn a_large_answer_lets_requests_go_first_that_come_meanwhile() {
         next_frame(&mut client).await.expect("settings");
         let call = call_frames(1, "Lazy", b"", true);
         begin(&server, Greedy([greeting_with_huge_windows(), call].concat()));
-        // Both connections are ready now; the thread has only to look at the socket.
+        // After this write both connections have a request, but the runtime notices this one only
+        // when it polls the socket.
         client.write_all(&call_frames(1, "Later", b"", true)).await.expect("a call");
         server.changed.notified().await;
         let made = server.made.get();

@@ -81,7 +81,7 @@ fn bodies_in_parts_and_large() {
         let message = vec![9; 1_500_000];
         let got = call(&client, "Echo", frame(&message)).await;
         assert_eq!(got.body, frame(&message));
-        // A byte at a time, other calls in between.
+        // Send a request one byte at a time, with other calls in between.
         let mut ready = client.clone().ready().await.expect("ready");
         let head = request("Echo").body(()).expect("request");
         let (response, mut stream) = ready.send_request(head, false).expect("send");
@@ -91,7 +91,7 @@ fn bodies_in_parts_and_large() {
             stream.send_data(body.slice(n..n + 1), false).expect("data");
             assert_eq!(call(&client, "Echo", frame(b"x")).await.code, "0");
         }
-        // The end of the stream is not waited for.
+        // The server responds without waiting for the client's END_STREAM.
         assert_eq!(response.await.expect("response").status(), 200);
     });
 }

@@ -14,7 +14,7 @@ const TABLE: usize = 4096;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Broken;
 
-/// The fields of a block, up to a size as HTTP/2 counts it.
+/// The decoded fields of a header block, limited to a maximum header list size.
 #[derive(Debug)]
 pub(crate) struct Fields {
     pub(crate) list: Vec<Field>,
@@ -52,7 +52,7 @@ pub(crate) struct Decoder {
     text: Vec<u8>,
 }
 
-/// A name that was read, and its length.
+/// A decoded header name and its length in bytes.
 struct Named(Name, usize);
 
 impl Decoder {
@@ -60,7 +60,8 @@ impl Decoder {
         Decoder { table: Table::new(TABLE), text: Vec::new() }
     }
 
-    /// Changes with the table. Within one generation, equal bytes decode to equal fields.
+    /// Returns a counter that increases whenever the dynamic table changes. Within one generation,
+    /// equal bytes decode to equal fields.
     pub(crate) fn generation(&self) -> u64 {
         self.table.generation()
     }
@@ -246,8 +247,8 @@ mod tests {
         ]);
     }
 
-    /// The responses of C.5 and C.6, whose table of 256 bytes causes evictions. `:status` is invalid in requests, so it
-    /// shows as bad.
+    /// Decodes the example responses of RFC 7541, C.5 and C.6, whose table of 256 bytes causes
+    /// evictions. `:status` is invalid in requests, so it is decoded as `Name::Bad`.
     #[test]
     fn eviction_c5_and_c6() {
         let date = "Mon, 21 Oct 2013 20:13:21 GMT";
@@ -286,14 +287,14 @@ mod tests {
     #[test]
     fn broken_blocks() {
         for hex in [
-            "80",                // number 0
+            "80",                // index 0
             "be",                // an index beyond the table
-            "7f",                // the same, cut short
-            "3fe2 1f",           // a table of more than 4096
-            "82 20",             // a size behind a field
+            "7f",                // a truncated index
+            "3fe2 1f",           // a table size above 4096
+            "82 20",             // a table size update after a field
             "4005 6162",         // a string longer than the block
             "0081 ff81 ff",      // a name of nothing but padding
-            "0001 6183 ffff ff", // the end of all strings in one
+            "0001 6183 ffff ff", // a Huffman-coded value of only 1 bits
         ] {
             let mut fields = Fields::new(1 << 20);
             assert_eq!(
@@ -321,7 +322,8 @@ mod tests {
     fn what_is_too_much_is_read_and_not_kept() {
         let mut decoder = Decoder::new();
         let mut fields = Fields::new(100);
-        // 55 each, and the second is put into the table all the same.
+        // Each field counts as 55 bytes. The second field exceeds the limit, but still enters the
+        // dynamic table.
         let literal = bytes("400a 6375 7374 6f6d 2d6b 6579 0d63 7573 746f 6d2d 6865 6164 6572");
         assert_eq!(decoder.decode(&[&literal[..], &literal].concat(), &mut fields), Ok(()));
         assert!(fields.too_large());

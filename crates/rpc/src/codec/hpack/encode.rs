@@ -1,28 +1,32 @@
 //! Encodes header blocks. The headers of a successful response enter the client's table once and are sent as
 //! indices from then on; all others are sent literally.
 
-/// The size of our three entries in the client's table (RFC 7541, 4.1). A smaller table is not used.
+/// The total size of the three entries that we insert into the client's dynamic table (RFC 7541,
+/// 4.1). If the table is smaller, we do not use it.
 const ENTRIES: u32 = 60 + 44 + 44;
-/// The default table size.
+/// The default size of HPACK's dynamic table, in bytes.
 const TABLE: u32 = 4096;
-/// The number of the newest entry of the client's table.
+/// The HPACK index of the newest entry in the dynamic table.
 const NEWEST: u8 = 62;
 
 const CONTENT_TYPE: (&str, &str) = ("content-type", "application/grpc");
 const STATUS_OK: (&str, &str) = ("grpc-status", "0");
-/// Go's server sends this with each OK status, and eetcd (Erlang) needs it to notice that it has won an election.
+/// Go's server sends an empty `grpc-message` with each OK status. The Erlang client eetcd needs
+/// that trailer to notice that it has won an election.
 const NO_MESSAGE: (&str, &str) = ("grpc-message", "");
 
 /// The HPACK encoder of one connection.
 #[derive(Debug)]
 pub(crate) struct Encoder {
-    /// Whether our entries fit into the table.
+    /// Whether the client's dynamic table is large enough for the headers that we index.
     keeps: bool,
-    /// The client has made its table smaller, which the next block has to confirm.
+    /// The table size update that the next header block must begin with, after the client has
+    /// reduced its dynamic table.
     confirm: Option<u32>,
     size: u32,
     entries: u8,
-    /// The order in which the entries were inserted, from 1; 0 if not yet.
+    /// The position of this header in the order of insertion into the dynamic table, from 1, or 0
+    /// if it is not inserted yet. The next two fields work the same way.
     content_type: u8,
     good: u8,
     no_message: u8,
@@ -43,7 +47,7 @@ impl Encoder {
 
     /// Applies the client's new limit of the table size.
     pub(crate) fn resize(&mut self, size: u32) {
-        // The table never grows again.
+        // Ignore increases: the encoder never enlarges the dynamic table.
         if size >= self.size {
             return;
         }
@@ -63,7 +67,7 @@ impl Encoder {
         }
     }
 
-    /// `:status`.
+    /// Encodes the `:status` pseudo-header.
     pub(crate) fn status(&mut self, status: u16, out: &mut Vec<u8>) {
         let index = match status {
             200 => 0x88,
@@ -81,14 +85,14 @@ impl Encoder {
         out.push(index);
     }
 
-    /// The content type of gRPC.
+    /// Encodes `content-type: application/grpc`.
     pub(crate) fn content_type(&mut self, out: &mut Vec<u8>) {
         if let Some(entry) = self.constant(self.content_type, CONTENT_TYPE, out) {
             self.content_type = entry;
         }
     }
 
-    /// The trailers of an OK status.
+    /// Encodes the trailers of an OK status.
     pub(crate) fn status_ok(&mut self, out: &mut Vec<u8>) {
         if let Some(entry) = self.constant(self.good, STATUS_OK, out) {
             self.good = entry;
@@ -98,7 +102,9 @@ impl Encoder {
         }
     }
 
-    /// Writes a field as an index if it is in the table as `entry`, or else inserts it. Returns its entry number.
+    /// Encodes a constant header as an index if it is already in the dynamic table (`entry` is not
+    /// 0), and otherwise as a literal. Returns the new entry number if the header was inserted into
+    /// the table.
     fn constant(&mut self, entry: u8, text: (&str, &str), out: &mut Vec<u8>) -> Option<u8> {
         if !self.keeps {
             self.field(text.0.as_bytes(), text.1.as_bytes(), out);
@@ -115,7 +121,7 @@ impl Encoder {
         Some(self.entries)
     }
 
-    /// Any field, its name in lower case.
+    /// Encodes a literal header field without indexing. `name` must be in lower case.
     pub(crate) fn field(&mut self, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
         out.push(0x00);
         string(out, name);

@@ -1,5 +1,6 @@
-//! Decodes HPACK's Huffman code (RFC 7541, 5.2 and Appendix B), four bits at a time, with a table that is
-//! built at compile time from the code lengths. Not here: encoding, since what we send is short.
+//! Decodes HPACK's Huffman code (RFC 7541, 5.2 and Appendix B), four bits at a time, with a table
+//! that is built at compile time from the code lengths. The headers that we send are short, so they
+//! are not Huffman-coded.
 
 /// The EOS symbol, which must not occur in a string.
 const END: usize = 256;
@@ -18,8 +19,8 @@ const LENGTHS: [u8; END + 1] = [
     22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 ];
 
-/// A transition on four bits: the next state and the decoded symbol. No code is shorter than five bits, so there is at
-/// most one.
+/// A transition on four bits: the next state and the decoded symbol. No code is shorter than five
+/// bits, so a transition decodes at most one symbol.
 #[derive(Clone, Copy)]
 struct Step {
     next: u8,
@@ -28,16 +29,18 @@ struct Step {
     dead: bool,
 }
 
-/// The states are the 256 inner nodes of the code tree.
+/// The state machine of the Huffman decoder. Its states are the 256 inner nodes of the code tree.
 struct Automaton {
     steps: [[Step; 16]; END],
-    /// Whether a string may end here: all that follows the last symbol are up to seven bits of ones.
+    /// For each state, whether a string may end in it. The last symbol may be followed only by
+    /// padding of up to seven 1 bits.
     may_end: [bool; END],
 }
 
 static AUTOMATON: Automaton = build();
 
-/// Marks a child as a leaf. Other children are node numbers; 0, the root, means none.
+/// The bit that marks a child in the Huffman tree as a leaf. A child without this bit is a node
+/// index, where 0 (the root) means that there is no child yet.
 const LEAF: u16 = 0x8000;
 
 const fn tree() -> [[u16; 2]; END] {

@@ -1,4 +1,4 @@
-//! HPACK (RFC 7541): header compression. Not here: the meaning of headers.
+//! HPACK (RFC 7541): header compression.
 
 pub(crate) mod decode;
 pub(crate) mod encode;

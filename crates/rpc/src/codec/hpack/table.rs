@@ -1,18 +1,17 @@
-//! HPACK's static table and the dynamic table that a client fills (RFC 7541, 2.3 and Appendix A). Not here:
-//! references to them.
+//! HPACK's static table and the dynamic table that a client fills (RFC 7541, 2.3 and Appendix A).
 
 use std::collections::VecDeque;
 
 use http::header::{self as h, HeaderName, HeaderValue};
 
-/// The name of a field.
+/// The name of a header field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Name {
     Method,
     Scheme,
     Authority,
     Path,
-    /// An ordinary one.
+    /// A regular header name, as opposed to a pseudo-header.
     Field(HeaderName),
     /// A name that is invalid in a request, or a field with an invalid value.
     Bad,
@@ -31,14 +30,14 @@ impl Name {
     }
 }
 
-/// A decoded field, validated without regard to the others.
+/// A decoded header field. Rules that involve several fields have not been checked yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Field {
     pub(crate) name: Name,
     pub(crate) value: HeaderValue,
 }
 
-/// What HTTP/2 counts for a field besides its bytes.
+/// The bytes that HPACK adds to the lengths of name and value when it computes a field's size.
 pub(crate) const OVERHEAD: usize = 32;
 
 /// The static table; its first index is 1.
@@ -114,7 +113,7 @@ pub(crate) struct Table {
     entries: VecDeque<Entry>,
     size: usize,
     max: usize,
-    /// Incremented at every change.
+    /// Incremented whenever the dynamic table changes.
     generation: u64,
 }
 
@@ -135,7 +134,7 @@ impl Table {
         self.generation
     }
 
-    /// The field of this number, and the length of its name.
+    /// Returns the header field at an HPACK index, and the length of its name.
     pub(crate) fn get(&self, index: usize) -> Option<(Field, usize)> {
         let index = index.checked_sub(1)?;
         if let Some((name, value)) = FIXED.get(index) {

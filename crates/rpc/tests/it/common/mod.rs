@@ -20,13 +20,13 @@ pub const LAZY_LEN: usize = 50 * 1024 * 1024;
 #[derive(Default)]
 pub struct Server {
     pub stats: Stats,
-    /// Unary calls since the last `batch_end`, and the sizes of batches.
+    /// The number of unary calls since the last `batch_end`.
     pub batch: Cell<usize>,
     pub batches: RefCell<Vec<usize>>,
-    /// Replies of `/t.S/Later`.
+    /// The responders of the unanswered `/t.S/Later` calls, which the test completes.
     pub later: RefCell<Vec<Responder>>,
     pub changed: Notify,
-    /// The progress of lazy replies and streams.
+    /// The number of bytes that lazy responses and streams have produced.
     pub made: Rc<Cell<usize>>,
     pub streams_dropped: Rc<Cell<usize>>,
     pub received: Rc<Cell<usize>>,
@@ -39,7 +39,7 @@ const STREAMS: [&str; 6] = ["Bidi", "Count", "Hang", "Slow", "Refuse", "Wait"];
 struct Zeros {
     made: Rc<Cell<usize>>,
     left: usize,
-    /// Bytes by which it falls short of its announced length.
+    /// The source produces this many bytes less than its `total_len`.
     short: usize,
 }
 
@@ -195,7 +195,7 @@ pub fn serve(limits: Limits) -> (Served, DuplexStream) {
     (Served { server, closed, drain }, client)
 }
 
-/// A server, and a client after its handshake.
+/// Starts a server, and connects an `h2` client to it.
 pub async fn connect(limits: Limits) -> (Served, SendRequest<Bytes>) {
     let (served, io) = serve(limits);
     let (client, connection) = h2::client::handshake(io).await.expect("handshake");
@@ -236,7 +236,7 @@ pub struct Outcome {
     pub body: Bytes,
     pub code: String,
     pub message: String,
-    /// Status in the head, without any trailers.
+    /// Whether the status came in the response headers, without separate trailers.
     pub trailers_only: bool,
 }
 
@@ -264,13 +264,13 @@ pub async fn outcome(response: Response<h2::RecvStream>) -> Outcome {
     }
 }
 
-/// One unary call from beginning to end.
+/// Makes a unary call and waits for its outcome.
 pub async fn call(client: &SendRequest<Bytes>, method: &str, body: Bytes) -> Outcome {
     let request = request(method).body(()).expect("request");
     outcome(send(client, request, body).await.await.expect("response")).await
 }
 
-/// Lets everything that can run without the clock run.
+/// Yields repeatedly, so that other tasks run without the paused clock advancing.
 pub async fn settle() {
     for _ in 0..200 {
         tokio::task::yield_now().await;

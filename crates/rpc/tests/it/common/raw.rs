@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// One frame.
+/// Encodes one HTTP/2 frame.
 pub fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     out.extend_from_slice(&[kind, flags]);
@@ -26,12 +26,13 @@ pub fn greeting_with_huge_windows() -> Vec<u8> {
     [PREFACE, &settings, &window].concat()
 }
 
-/// Sends those.
+/// Sends the preface and settings with very large flow-control windows.
 pub async fn greet_with_huge_windows(io: &mut DuplexStream) {
     io.write_all(&greeting_with_huge_windows()).await.expect("greeting");
 }
 
-/// POST, http, path, content type and others as literals without indexing.
+/// Encodes the header block of a gRPC request for `method`, with `others` as additional headers.
+/// Does not use the dynamic table.
 pub fn head(method: &str, others: &[(&str, &str)]) -> Vec<u8> {
     let mut block = vec![0x83, 0x86, 0x04, 5 + method.len() as u8];
     block.extend_from_slice(b"/t.S/");
@@ -46,8 +47,7 @@ pub fn head(method: &str, others: &[(&str, &str)]) -> Vec<u8> {
     block
 }
 
-/// A whole call in two frames, without the end of the stream if it is to be
-/// left open.
+/// Encodes the HEADERS and DATA frames of a call. The last frame has END_STREAM if `end` is set.
 pub fn call_frames(id: u32, method: &str, message: &[u8], end: bool) -> Vec<u8> {
     let mut out = raw(1, 4, id, &head(method, &[]));
     let message = super::frame(message);
@@ -58,7 +58,7 @@ pub fn call_frames(id: u32, method: &str, message: &[u8], end: bool) -> Vec<u8> 
     out
 }
 
-/// One frame that has come in.
+/// A received HTTP/2 frame.
 #[derive(Debug)]
 pub struct Frame {
     pub kind: u8,
