@@ -1,5 +1,5 @@
-//! A stream that a peer has opened: the endless response body that carries our messages to it, in batches. Not here:
-//! the queue, and who may open a stream.
+//! The sending side of a raft stream. A peer opens the stream with a GET request, and our endless
+//! response body carries batches of raft messages to that peer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -18,12 +18,14 @@ use crate::event::Event;
 use crate::peer::{Peer, StreamKind};
 use crate::transport::Transport;
 
-/// Bytes of messages that are encoded at a time; more only if one message has more.
+/// The target size of a batch of encoded messages. The last message of a batch may take it past
+/// this size.
 const BATCH_BYTES: usize = 256 * 1024;
-/// A buffer that has grown beyond this is not kept.
+/// The encoding buffer is freed instead of reused after a batch larger than this.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
-/// The stream. Dropped when its connection ends.
+/// The response body of a raft stream that a peer has opened. It is dropped when the connection
+/// ends.
 pub(crate) struct AttachedStream {
     transport: Arc<Transport>,
     peer: Arc<Peer>,
@@ -92,13 +94,14 @@ impl Drop for AttachedStream {
         if !self.peer.detach(self.kind, self.serial) {
             return;
         }
-        // At least the next heartbeat is lost.
+        // Count a lost stream as a send failure, because at least its next link heartbeat is lost.
         self.peer.counters.sent_failures.fetch_add(1, Relaxed);
         let (member, stream) = (self.peer.id, self.kind.name());
         let error = "the connection was closed".to_owned();
         self.transport.log(Event::StreamLost { member, stream, writes: true, error });
         self.transport.deactivate(&self.peer, "write", stream, "the connection was closed");
-        // Even with an empty queue: the last messages may not have arrived.
+        // Report the peer as unreachable even if the queue was empty, because the last messages may
+        // not have arrived.
         self.transport.owner().unreachable(member);
     }
 }

@@ -1,4 +1,4 @@
-//! HTTP bodies: buffered or streamed when sent, collected up to a limit when received. Not here: their content.
+//! HTTP bodies: buffered or streamed when sent, collected up to a limit when received.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,9 +10,9 @@ use http_body::{Body, Frame, SizeHint};
 
 use crate::{BoxError, PlainBody};
 
-/// A body that we send.
+/// The body of an outgoing HTTP request or response.
 pub(crate) enum Content {
-    /// Bytes; none once they are taken.
+    /// A body that is completely in memory. It is empty once it has been sent.
     Whole(Bytes),
     /// A streamed body.
     Streamed(Pin<Box<dyn Body<Data = Bytes, Error = BoxError> + Send>>),
@@ -48,7 +48,7 @@ impl Body for Content {
     }
 }
 
-/// The next chunk of an incoming body; an error after `idle` without one.
+/// Returns the next chunk of an incoming body. Fails if no chunk arrives within `idle`.
 pub(crate) async fn next(body: &mut PlainBody, idle: Duration) -> Result<Option<Bytes>, BoxError> {
     loop {
         let frame = poll_fn(|cx| body.as_mut().poll_frame(cx));
@@ -56,13 +56,13 @@ pub(crate) async fn next(body: &mut PlainBody, idle: Duration) -> Result<Option<
         match frame.transpose()?.map(Frame::into_data) {
             None => return Ok(None),
             Some(Ok(bytes)) if !bytes.is_empty() => return Ok(Some(bytes)),
-            // Trailers.
+            // Skip trailers and empty chunks.
             Some(_) => {}
         }
     }
 }
 
-/// All bytes of a body that has at most `max`.
+/// Reads a whole body. Fails if the body exceeds `max` bytes, or if no chunk arrives within `idle`.
 pub(crate) async fn whole(
     mut body: PlainBody,
     max: usize,
@@ -77,7 +77,7 @@ pub(crate) async fn whole(
     Ok(all.finish())
 }
 
-/// Concatenates chunks. A single one is not copied.
+/// Concatenates the chunks of a body, up to a size limit. A body of a single chunk is not copied.
 pub(crate) struct Collector {
     max: usize,
     first: Bytes,

@@ -1,5 +1,5 @@
-//! An HTTP client with buffered responses, for all requests between members except raft's streams and snapshots. Not
-//! here: the connection pool (`pool`).
+//! An HTTP client with buffered responses, for all requests between members except raft's streams
+//! and snapshots.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,12 +19,13 @@ use crate::duplex;
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
 
-/// The limits of a call.
+/// The time and size limits of one HTTP request to a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct CallLimits {
-    /// Time for each URL that is tried, from waiting for a connection to the response's end.
+    /// The timeout for each URL that is tried. It covers everything from waiting for a connection
+    /// to the end of the response.
     pub time: Duration,
-    /// Bytes of the response's body.
+    /// The maximum size of the response body, in bytes.
     pub body: usize,
 }
 
@@ -34,12 +35,12 @@ impl Default for CallLimits {
     }
 }
 
-/// Why there is no response. The texts name the URL.
+/// Why a request to a peer got no response. The error messages include the URL.
 #[derive(Debug)]
 pub enum CallError {
     /// The URL is missing or invalid.
     Url(String),
-    /// No connection was made.
+    /// The connection could not be established.
     Dial(std::io::Error),
     /// The connection to this URL broke before the end of the response.
     Broken(String, hyper::Error),
@@ -74,7 +75,8 @@ impl std::error::Error for CallError {
 /// A client for the requests between members. Follows no redirects.
 pub struct Client {
     dialer: Arc<dyn Dialer>,
-    /// By URL, so that a member that does not answer holds up no request to another.
+    /// One connection pool per URL, so that an unresponsive member does not delay requests to other
+    /// members.
     pools: Mutex<HashMap<String, Arc<Pool>>>,
 }
 
@@ -90,8 +92,8 @@ impl Client {
         Client { dialer, pools: Mutex::default() }
     }
 
-    /// Sends a request, whose URI is a path, to the first of the URLs that answers. Any response counts, whatever its
-    /// status is. The error is that of the last URL.
+    /// Tries the URLs in order and returns the first response, whatever its status is. The
+    /// request's URI must be only a path. If all URLs fail, returns the error of the last URL.
     pub async fn call(
         &self,
         urls: &[String],
@@ -112,7 +114,7 @@ impl Client {
         Err(error)
     }
 
-    /// The same with a single URL.
+    /// Sends a request with a buffered body to one URL.
     pub(crate) async fn ask(
         &self,
         url: &Address,

@@ -1,5 +1,5 @@
-//! A client's HTTP/1.1 connection. It has no task: the caller's future drives it, and dropping that closes it. Not
-//! here: pooling.
+//! An outgoing HTTP/1.1 connection. It has no background task: the caller's future drives the I/O,
+//! and dropping the connection closes the socket.
 
 use std::error::Error as _;
 use std::fmt;
@@ -22,11 +22,10 @@ use crate::body::Content;
 use crate::deadline::Deadline;
 use crate::dial::{Dialer, Stream};
 
-/// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
     pub connect: Duration,
-    /// Writes do not reset it.
+    /// How long a read may wait for data. Writes do not restart this timeout.
     pub read: Option<Duration>,
     pub write: Option<Duration>,
 }
@@ -35,7 +34,7 @@ type Driver = http1::Connection<TokioIo<Deadline<Box<dyn Stream>>>, Content>;
 
 pub(crate) struct Connection {
     sender: http1::SendRequest<Content>,
-    /// Reads and writes; gone when the connection has ended.
+    /// hyper's future that performs the socket I/O, or `None` once the connection has ended.
     driver: Option<Pin<Box<Driver>>>,
 }
 
@@ -101,7 +100,8 @@ impl Connection {
         .await
     }
 
-    /// Runs the rest of the request in a task, so that it is written while its response is not read.
+    /// Drives the connection in a background task, so that the request body is written even while
+    /// nobody polls the response body.
     pub(crate) fn spawn(self) -> tokio::task::AbortHandle {
         tokio::spawn(async { self.driver?.await.ok() }).abort_handle()
     }
@@ -115,24 +115,27 @@ async fn drive<T>(driver: &mut Option<Pin<Box<Driver>>>, future: impl Future<Out
             return Poll::Ready(result);
         }
         advance(driver, cx);
-        // What the driver has just read must not wait for another turn of the event loop.
+        // Poll again, so that data which the driver has just read is delivered without another
+        // iteration of the event loop.
         future.as_mut().poll(cx)
     })
     .await
 }
 
 fn advance(driver: &mut Option<Pin<Box<Driver>>>, cx: &mut Context<'_>) {
-    // The future of the response or its body gets the error.
+    // The driver's error can be ignored here: hyper also reports it through the response future or
+    // the response body.
     if driver.as_mut().is_some_and(|driver| driver.as_mut().poll(cx).is_ready()) {
         *driver = None;
     }
 }
 
-/// An error with its cause, which says more: `connection error: i/o timeout`.
+/// Formats a hyper error together with its more specific source, such as
+/// `connection error: i/o timeout`.
 pub(crate) fn explain(error: &hyper::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
-        // The text of such an error is advice for programmers.
+        // The message of an `UnexpectedEof` error is aimed at programmers, so report just "EOF".
         if error
             .downcast_ref::<io::Error>()
             .is_some_and(|e| e.kind() == io::ErrorKind::UnexpectedEof)

@@ -14,7 +14,7 @@ pub(crate) fn write(time: SystemTime) -> String {
     format!("{date}T{hour:02}:{minute:02}:{second:02}.{:09}Z", since.subsec_nanos())
 }
 
-/// Reads a time of any zone, between 1970 and 9999.
+/// Parses an RFC 3339 timestamp with any UTC offset, between the years 1970 and 9999.
 pub(crate) fn read(text: &str) -> Option<SystemTime> {
     let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
     UNIX_EPOCH.checked_add(Duration::new(time.unix_timestamp().try_into().ok()?, time.nanosecond()))

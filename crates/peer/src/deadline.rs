@@ -1,4 +1,5 @@
-//! Read and write timeouts for a connection. Not here: timeouts of whole requests.
+//! Timeouts for the individual reads and writes of a connection. They do not limit the duration of
+//! a whole request.
 
 use std::future::Future;
 use std::io;
@@ -11,8 +12,9 @@ use tokio::time::{Instant, Sleep};
 
 /// A stream with read and write timeouts.
 ///
-/// Each accepted peer connection needs the write timeout. Otherwise a peer that has stopped reading, or whose host is
-/// gone, holds it and its queue until TCP gives up after 15 minutes.
+/// Each accepted peer connection needs the write timeout. Otherwise a peer that has stopped
+/// reading, or whose host is gone, holds the connection and its send queue until TCP gives up after
+/// 15 minutes.
 #[derive(Debug)]
 pub struct Deadline<S> {
     stream: S,
@@ -27,13 +29,14 @@ impl<S> Deadline<S> {
     }
 }
 
-/// The timeout of one direction.
+/// The timeout state for either reads or writes.
 #[derive(Debug)]
 struct Wait {
     limit: Option<Duration>,
     /// When the pending operation began.
     since: Option<Instant>,
-    /// May be set for an earlier operation, since progress does not reset it.
+    /// The timer is not reset when an operation completes, so it may still have the deadline of an
+    /// earlier operation.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -42,7 +45,8 @@ impl Wait {
         Wait { limit, since: None, timer: None }
     }
 
-    /// Passes a result on, or fails if there has been none for too long.
+    /// Returns `result` unchanged, unless the operation has been pending for longer than the limit.
+    /// Then it returns a `TimedOut` error.
     fn check<T>(
         &mut self,
         result: Poll<io::Result<T>>,

@@ -1,4 +1,5 @@
-//! Connections to other members over TCP and Unix sockets. Not here: TLS, which the owner's [`Dialer`] adds.
+//! Connections to other members over TCP and Unix sockets. For TLS, the server supplies its own
+//! [`Dialer`].
 
 use std::future::Future;
 use std::io;
@@ -9,7 +10,7 @@ use etch_net::{Address, DialOptions, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
-/// A future that may move between threads.
+/// A boxed future that is `Send`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A byte stream.
@@ -17,27 +18,31 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Makes connections. Offers no HTTP/2: a peer port speaks HTTP/1.1 alone.
+/// Opens connections to peers. An implementation must not negotiate HTTP/2, because peer ports use
+/// only HTTP/1.1.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects. The timeout covers only the TCP connection: the lookup and the TLS handshake have their own.
+    /// Connects to `url`. `timeout` covers only the TCP connect; the DNS lookup and the TLS
+    /// handshake have their own timeouts.
     fn dial<'a>(
         &'a self,
         url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 
-    /// How many connections a [`Client`](crate::Client) may have to one URL. Further requests wait for one of them.
+    /// How many connections a [`Client`](crate::Client) may have to one URL. Further requests wait
+    /// for a free connection.
     fn max_connections(&self) -> usize {
         256
     }
 }
 
-/// Connections without TLS.
+/// A [`Dialer`] that connects without TLS.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain;
 
 impl Plain {
-    /// Opens the socket of a URL, whether or not TLS is to follow.
+    /// Opens the TCP or Unix socket of a URL. Performs no TLS handshake, even if the URL requires
+    /// TLS.
     pub async fn open(url: &Address, options: DialOptions) -> io::Result<Box<dyn Stream>> {
         Ok(match &url.target {
             Target::Tcp(host, port) => Box::new(etch_net::dial(host, *port, options).await?),

@@ -1,5 +1,5 @@
-//! A connection that carries frames in both directions: a POST whose request and response bodies both stay open. Each
-//! frame has its length in 8 bytes before it. Not here: what the frames mean.
+//! A connection that carries frames in both directions: a POST whose request and response bodies
+//! both stay open. Each frame has an 8-byte length prefix.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,14 +14,15 @@ use crate::codec::MessageDecoder;
 use crate::connection::explain;
 use crate::{BoxError, PlainBody, body};
 
-/// The sending half. A full queue is back pressure, and dropping it ends the body.
+/// The sending half of a duplex connection. Sending waits while the channel is full. Dropping the
+/// sender ends the HTTP body.
 pub type Sender = mpsc::Sender<Bytes>;
 
 /// The body that a [`Sender`] fills.
 #[derive(Debug)]
 pub struct Outgoing(mpsc::Receiver<Bytes>);
 
-/// A sending half and its body.
+/// Creates a [`Sender`] and the HTTP body that yields the bytes sent to it.
 pub fn outgoing() -> (Sender, Outgoing) {
     let (sender, receiver) = mpsc::channel(1);
     (sender, Outgoing(receiver))
@@ -39,7 +40,8 @@ impl Body for Outgoing {
     }
 }
 
-/// A response's body, with the task that runs its connection. Dropping it closes that.
+/// A response body with the task that drives its connection. Dropping the body aborts the task,
+/// which closes the connection.
 pub(crate) struct Driven(pub Incoming, pub tokio::task::AbortHandle);
 
 impl Drop for Driven {
@@ -60,7 +62,7 @@ impl Body for Driven {
     }
 }
 
-/// The receiving half.
+/// The receiving half of a duplex connection.
 pub struct Receiver {
     body: PlainBody,
     decoder: MessageDecoder,
@@ -72,10 +74,13 @@ impl Receiver {
         Self { body, decoder: MessageDecoder::default() }
     }
 
-    /// The next frame, of at most `max` bytes; none if only a part of it has arrived. The future may be dropped.
+    /// Returns the next frame, or `None` if the frame is still incomplete after one read. Cancel
+    /// safe.
     ///
     /// # Errors
-    /// The connection has ended, or was silent for `idle`.
+    ///
+    /// Fails if the connection has ended, no data arrives within `idle`, or the frame exceeds `max`
+    /// bytes.
     pub async fn next(&mut self, max: u64, idle: Duration) -> Result<Option<Bytes>, BoxError> {
         if let Some(frame) = self.decoder.frame(max)? {
             return Ok(Some(frame));

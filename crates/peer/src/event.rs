@@ -1,10 +1,10 @@
-//! The transport's log events, with etcd's lines for them. Not here: log output and rate limits.
+//! The transport's log events, and their conversion to the log lines that etcd writes.
 
 use std::time::Duration;
 
 use crate::header::{INCOMPATIBLE, OTHER_CLUSTER};
 
-/// The severity of a line.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Diagnostics.
@@ -15,12 +15,12 @@ pub enum Level {
     Warn,
 }
 
-/// A field's value.
+/// The value of a field in a log line.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// Text; ids are hexadecimal text.
+    /// A string. Member and cluster IDs are logged as hexadecimal strings.
     Text(String),
-    /// Several texts.
+    /// A list of strings.
     Texts(Vec<String>),
     /// A number.
     Number(u64),
@@ -35,9 +35,9 @@ pub enum Value {
 pub struct Line {
     /// The severity.
     pub level: Level,
-    /// The text, which is always the same for an event.
+    /// The log message, which is constant for each kind of event.
     pub message: &'static str,
-    /// Names and values, in order.
+    /// The structured fields as pairs of name and value, in output order.
     pub fields: Vec<(&'static str, Value)>,
 }
 
@@ -47,23 +47,26 @@ pub struct Line {
 pub enum Event {
     /// A peer was added.
     PeerAdded { member: u64, urls: Vec<String> },
-    /// Its URLs changed.
+    /// A peer's URLs have changed.
     PeerUpdated { member: u64, urls: Vec<String> },
     /// A peer was removed.
     PeerRemoved { member: u64 },
     /// A sender that is not a member yet was added, so that it can get responses.
     RemoteAdded { member: u64, urls: Vec<String> },
-    /// The first connection, or the first after a break.
+    /// A peer became reachable, for the first time or after a failure.
     Active { member: u64 },
-    /// A connection failed.
+    /// A peer became unreachable, because a connection failed.
     Inactive { member: u64, error: String },
-    /// A stream begins. We write on those that the peer has opened, and read from our own.
+    /// A raft stream was established. `writes` is true if the peer opened the stream and we write
+    /// to it, and false if we opened it and read from it.
     StreamOpened { member: u64, stream: &'static str, writes: bool },
-    /// A stream ended by itself.
+    /// A raft stream ended without this member closing it.
     StreamLost { member: u64, stream: &'static str, writes: bool, error: String },
-    /// We closed a stream: the peer opened another, or was removed.
+    /// We closed a raft stream, because the peer opened a replacement or was removed, or the
+    /// transport stopped.
     StreamClosed { member: u64, stream: &'static str },
-    /// A queue is full. Logged once until it has drained.
+    /// A message was dropped because a send queue is full. This is not logged again until the queue
+    /// has drained.
     Dropped { member: u64, kind: &'static str, channel: &'static str, active: bool },
     /// A peer's version is incompatible.
     VersionRefused { member: String, version: String, minimum: String },
@@ -71,7 +74,7 @@ pub enum Event {
     ClusterRefused { member: String, cluster: String, ours: u64 },
     /// A member opened a stream after its removal.
     RemovedRefused { member: u64 },
-    /// A stream is opened by a member that is not known here, or not yet.
+    /// We refused a stream from a sender that is not, or not yet, a known member.
     UnknownRefused { member: u64 },
     /// A stream request is addressed to another member.
     TargetRefused { member: u64, target: String },
@@ -81,7 +84,7 @@ pub enum Event {
     RefusedForVersion { member: u64 },
     /// The peer belongs to another cluster.
     RefusedForCluster { member: u64, cluster: String, ours: u64 },
-    /// A peer does not answer.
+    /// Repeated probes of a peer have failed.
     Unhealthy { member: u64, error: String },
     /// A peer's clock and ours differ.
     ClockDrift { member: u64, drift: Duration, round_trip: Duration },
@@ -100,7 +103,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The line for the log of the member `local`.
+    /// Converts the event to a log line. `local` is this member's ID.
     pub fn line(&self, local: u64) -> Line {
         let mut line = match self {
             Event::PeerAdded { member, urls } => info("added remote peer")
@@ -164,7 +167,7 @@ impl Event {
         line
     }
 
-    /// The lines about a request that was refused, by us or by a peer.
+    /// Returns the log line if the event is about a request that we or a peer refused.
     fn refusal(&self) -> Option<Line> {
         Some(match self {
             Event::VersionRefused { member, version, minimum } => {
@@ -205,7 +208,7 @@ impl Event {
         })
     }
 
-    /// The lines about snapshots.
+    /// Returns the log line of a snapshot event. Panics for any other event.
     fn snapshot(&self) -> Line {
         match self {
             Event::SnapshotSending { member, index, bytes } => {

@@ -1,4 +1,4 @@
-//! The headers that identify a member, their checks, and error responses. Not here: routes (`serve`).
+//! The headers that identify a member, their checks, and error responses.
 
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -15,15 +15,15 @@ pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-i
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 
-/// The texts of refusals that members compare.
+/// Error texts of the peer protocol. Peers match on these texts, so they must not change.
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 pub(crate) const REMOVED: &str = "removed member";
 
-/// The oldest version that a cluster with us may have.
+/// The oldest etcd version that we accept from a peer. It is sent as `X-Min-Cluster-Version`.
 const MINIMUM: &str = "3.0.0";
 
-/// The headers of all our requests.
+/// Builds the headers that identify this member in every request of the transport.
 pub(crate) fn own(settings: &Settings) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut put = |name, value: &str| {
@@ -39,12 +39,12 @@ pub(crate) fn own(settings: &Settings) -> HeaderMap {
     headers
 }
 
-/// A header's text; empty if there is none.
+/// Returns a header's value, or an empty string if the header is missing or not ASCII.
 pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// An id in hexadecimal digits.
+/// Parses a hexadecimal member or cluster ID.
 pub(crate) fn id(text: &str) -> Option<u64> {
     let is_hex = text.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_hex.then(|| u64::from_str_radix(text, 16).ok())?
@@ -53,7 +53,7 @@ pub(crate) fn id(text: &str) -> Option<u64> {
 /// Whether a request's versions are compatible with ours, by major and minor.
 pub(crate) fn is_compatible(headers: &HeaderMap, own: &str) -> bool {
     let of = |name| match text(headers, name) {
-        // Before 2.1 there was no such header.
+        // etcd before 2.1 sent no version headers.
         "" => Some((2, 0)),
         text => minor(text),
     };
@@ -77,7 +77,7 @@ pub(crate) fn empty(status: StatusCode) -> Response<PlainBody> {
     with_body(status, None, Bytes::new())
 }
 
-/// A refusal in plain text.
+/// Builds an error response with a plain text body.
 pub(crate) fn refusal(status: StatusCode, text: &str) -> Response<PlainBody> {
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     let mut response = with_body(status, Some(kind), Bytes::from(format!("{text}\n")));
@@ -86,7 +86,7 @@ pub(crate) fn refusal(status: StatusCode, text: &str) -> Response<PlainBody> {
     response
 }
 
-/// A refusal of all but one method.
+/// Builds a 405 response whose `Allow` header names the only allowed method.
 pub(crate) fn wrong_method(allowed: &'static str) -> Response<PlainBody> {
     let mut response = refusal(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
@@ -115,11 +115,11 @@ pub(crate) enum Refused {
     Removed,
     /// The peer's version is incompatible.
     Version,
-    /// The peer belongs to this other cluster.
+    /// The peer belongs to another cluster, which has this ID.
     Cluster(String),
     /// Nothing listens at the peer's address.
     NoListener(String),
-    /// Anything else.
+    /// Any other failure, with its error message.
     Other(String),
 }
 
@@ -136,8 +136,9 @@ impl std::fmt::Display for Refused {
     }
 }
 
-/// Reads a refusal. A member that was not removed must not take itself for one that was: the status alone is not
-/// enough, since etcd also answers 403 to a message that is meant for another member.
+/// Classifies a peer's error response. [`Refused::Removed`] also requires the matching text in the
+/// body. The status alone could make a healthy member believe that it was removed, because etcd
+/// also answers 403 to a message that is addressed to another member.
 pub(crate) fn read_refusal(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Refused {
     let text = String::from_utf8_lossy(body);
     let text = text.trim_end();

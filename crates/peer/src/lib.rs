@@ -1,13 +1,15 @@
-//! How the members of a cluster talk to each other: etcd's peer protocol, as server and as client.
+//! The raft transport: the server and client sides of etcd's peer protocol.
 //!
-//! It has raft's messages, snapshot transfer, the reachability of peers, and a small HTTP/1.1 client. Not here: raft,
-//! storage, listeners, TLS ([`Dialer`]), the output of logs and metrics ([`Event`], [`Stats`]).
+//! This crate carries raft messages and snapshots, tracks which peers are reachable, and has a
+//! small HTTP/1.1 client. The caller supplies the listeners and TLS ([`Dialer`]), and writes the
+//! logs and metrics ([`Event`], [`Stats`]).
 //!
-//! Data on a stream flows towards the member that dialed: a member receives on the streams that it opens, and sends on
-//! those that its peers open. Without one, it sends each message as a request.
+//! Data on a stream flows towards the member that dialed: a member receives on the streams that it
+//! opens, and sends on the streams that its peers open. If a peer has not opened a stream, each
+//! message to that peer is sent as a POST request, which etcd calls the pipeline.
 //!
-//! [`Transport::serve`] answers peers and [`Transport::run`] does the dialling, best on one event loop;
-//! [`Transport::send`] only puts messages into queues.
+//! [`Transport::serve`] answers peers and [`Transport::run`] dials them. Both should run on the
+//! same event loop. [`Transport::send`] only queues messages.
 
 #![forbid(unsafe_code)]
 
@@ -47,13 +49,13 @@ pub use snapshot::{SnapshotBody, SnapshotSource};
 pub use stats::{Histogram, PeerStats, Stats, Transfers};
 pub use transport::Transport;
 
-/// The error of a body.
+/// A boxed error from an HTTP body or connection.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body of a request or of a response on the server's side.
 pub type PlainBody = std::pin::Pin<Box<dyn http_body::Body<Data = bytes::Bytes, Error = BoxError>>>;
 
-/// Ignores poisoning: the data behind these locks is always consistent.
+/// Locks a mutex and ignores poisoning, because the data behind these locks is always consistent.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -9,31 +9,33 @@ use etch_api::pb::raftpb::Message;
 use crate::event::Event;
 use crate::snapshot::SnapshotBody;
 
-/// A future that stays on its thread.
+/// A boxed future that is not `Send`.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// Makes a future on the thread where it is to run.
+/// A closure that is sent to another thread, and there creates the future to run.
 pub type Job = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
-/// The server that the transport works for. Its methods are called from any thread, also from within
-/// [`Transport::send`](crate::Transport::send), and must not block.
+/// The callbacks from the transport to the server that owns it. The methods are called from any
+/// thread, also from within [`Transport::send`](crate::Transport::send), and must not block.
 pub trait Owner: Send + Sync + 'static {
-    /// A validated message for raft: from another member that is not removed, addressed to this one, of no local type,
-    /// and with contiguous entries.
+    /// Delivers a validated message to raft. The message comes from another member that is not
+    /// removed, is addressed to this member, has no local-only type, and has contiguous entries.
     fn receive(&self, message: Message);
 
-    /// Messages to this member were dropped, or could not be sent.
+    /// Reports that messages to `member` were dropped or could not be sent.
     fn unreachable(&self, member: u64);
 
-    /// Nothing listens at any of this member's addresses, although a stream from it was open until now: its process has
-    /// ended.
+    /// Reports that the process of `member` has ended: its stream has closed, and all its peer URLs
+    /// now refuse connections.
     fn process_ended(&self, member: u64);
 
-    /// How a snapshot ended; called exactly once for each
-    /// [`Transport::send_snapshot`](crate::Transport::send_snapshot). Delivered means that the member's raft has it.
+    /// Reports the outcome of a snapshot transfer, exactly once for each
+    /// [`Transport::send_snapshot`](crate::Transport::send_snapshot). `delivered` means that the
+    /// recipient has passed the snapshot to its raft.
     fn snapshot_sent(&self, member: u64, delivered: bool);
 
-    /// Whether the removal of this member is applied here. Answering yes makes an etcd of that id stop for good.
+    /// Returns whether the removal of `member` has been applied locally. If so, the transport tells
+    /// that member, which makes an etcd shut down permanently.
     fn is_removed(&self, member: u64) -> bool;
 
     /// A peer says that this member was removed from the cluster. May be called several times.
@@ -46,20 +48,20 @@ pub trait Owner: Send + Sync + 'static {
         body: &'a mut SnapshotBody,
     ) -> LocalBoxFuture<'a, Result<(), InstallError>>;
 
-    /// Runs the sending of a snapshot, best where it does not delay raft's messages: on another event loop. A job that
-    /// cannot be run is dropped.
+    /// Runs a job that sends a snapshot, preferably on another event loop so that it does not delay
+    /// raft messages. A job that cannot be run is dropped.
     fn in_background(&self, job: Job);
 
     /// Logs an event.
     fn log(&self, event: Event);
 }
 
-/// Why a snapshot that came in was not installed. The sender gets the text.
+/// Why an incoming snapshot was not installed. The error message is returned to the sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InstallError {
-    /// Its database could not be read or stored.
+    /// The snapshot's database could not be read or stored.
     Save(String),
-    /// Raft did not take its message.
+    /// Raft did not accept the snapshot's `MsgSnap`.
     Process(String),
 }
 

@@ -1,4 +1,4 @@
-//! The state of one peer: its URLs, reachability and send queues. Not here: sending (`attached`, `post`).
+//! The state of one peer: its URLs, reachability and send queues.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -14,20 +14,21 @@ use crate::lock;
 use crate::queue::{Bounds, Queue};
 use crate::stats::Counters;
 
-/// The limit of the request queue. It is small, since messages to a peer that is down soon become stale.
+/// The maximum number of messages that wait to be sent as POST requests (etcd's pipeline). The
+/// limit is small, because messages to a peer that is down soon become stale.
 const POSTS_MAX: usize = 64;
 
-/// The two kinds of streams.
+/// The two kinds of raft streams in etcd's peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamKind {
-    /// Only appends, in a compact encoding.
+    /// The `msgapp` stream, which carries only `MsgApp`, in a compact encoding.
     Append,
-    /// All messages.
+    /// The `message` stream, which can carry any type of raft message.
     Message,
 }
 
 impl StreamKind {
-    /// Its part of the path.
+    /// Returns the segment of the stream's URL path that follows `/raft/stream/`.
     pub(crate) fn path(self) -> &'static str {
         match self {
             StreamKind::Append => "msgapp",
@@ -35,7 +36,7 @@ impl StreamKind {
         }
     }
 
-    /// Its name in the log.
+    /// Returns the name of this stream type in log lines.
     pub(crate) fn name(self) -> &'static str {
         match self {
             StreamKind::Append => "stream MsgApp v2",
@@ -44,10 +45,10 @@ impl StreamKind {
     }
 }
 
-/// The log's name for messages that are sent as requests.
+/// The channel name in log lines for messages that are sent as POST requests.
 pub(crate) const POST: &str = "pipeline";
 
-/// The send queue of a stream, or of requests.
+/// The send queue of a raft stream, or of the messages that are sent as POST requests.
 #[derive(Debug, Default)]
 struct Channel {
     queue: Queue,
@@ -58,10 +59,10 @@ struct Channel {
 /// A stream that the peer has opened with us.
 #[derive(Debug)]
 struct Attached {
-    /// Distinguishes it from an older stream that has not ended yet.
+    /// Distinguishes this stream from a replaced stream whose connection has not ended yet.
     serial: u64,
     channel: Channel,
-    /// Its writer, if it waits for messages.
+    /// The waker of the task that writes the stream, while that task waits for messages.
     writer: Option<Waker>,
 }
 
@@ -83,13 +84,13 @@ impl Channels {
         }
     }
 
-    /// The stream of this kind, unless another has taken its place.
+    /// Returns the stream with this kind and serial number, unless it has been replaced or closed.
     fn current(&mut self, kind: StreamKind, serial: u64) -> Option<&mut Attached> {
         self.stream(kind).as_mut().filter(|attached| attached.serial == serial)
     }
 }
 
-/// A peer's URLs, and the current one.
+/// A peer's URLs, and the index of the URL to dial next.
 #[derive(Debug, Default)]
 struct Urls {
     all: Vec<Address>,
@@ -100,10 +101,10 @@ struct Urls {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dropped {
     pub count: u64,
-    /// The first one's type, and where it was to go.
+    /// The type of the first dropped message. `channel` names the queue that was full.
     pub kind: &'static str,
     pub channel: &'static str,
-    /// Whether that is new: none was dropped since the queue was last empty.
+    /// Whether this is the first drop since the queue was last empty.
     pub is_first: bool,
 }
 
@@ -112,12 +113,12 @@ pub(crate) struct Dropped {
 pub(crate) struct Peer {
     pub id: u64,
     pub counters: Arc<Counters>,
-    /// Wakes a task that sends requests.
+    /// Wakes one of the tasks that send queued messages as POST requests.
     posts: Notify,
     urls: Mutex<Urls>,
     channels: Mutex<Channels>,
     active: Mutex<Option<Instant>>,
-    /// The time of its last response, in milliseconds since `created`.
+    /// The time of the peer's last response, in milliseconds since `created`.
     last_response: AtomicU64,
     created: Instant,
 }
@@ -136,7 +137,6 @@ impl Peer {
         }
     }
 
-    /// Replaces the URLs.
     pub(crate) fn set_urls(&self, urls: Vec<Address>) {
         *lock(&self.urls) = Urls { all: urls, at: 0 };
     }
@@ -152,13 +152,13 @@ impl Peer {
         is_new
     }
 
-    /// The URL to try, and how many there are.
+    /// Returns the URL to dial next, and the number of URLs that the peer has.
     pub(crate) fn url(&self) -> Option<(Address, usize)> {
         let urls = lock(&self.urls);
         urls.all.get(urls.at).map(|url| (url.clone(), urls.all.len()))
     }
 
-    /// Rotates to the next URL after this one has failed.
+    /// Switches to the peer's next URL, if the failed `url` is still the current URL.
     pub(crate) fn rotate_url(&self, url: &Address) {
         let mut urls = lock(&self.urls);
         if urls.all.get(urls.at) == Some(url) {
@@ -166,12 +166,12 @@ impl Peer {
         }
     }
 
-    /// Since when it has been reachable.
+    /// Returns when the peer became reachable, or `None` if it is unreachable.
     pub(crate) fn active_since(&self) -> Option<Instant> {
         *lock(&self.active)
     }
 
-    /// Marks it reachable; true if that is a change.
+    /// Marks the peer as reachable. Returns `true` if it was unreachable before.
     pub(crate) fn activate(&self) -> bool {
         self.record_response();
         let mut active = lock(&self.active);
@@ -181,7 +181,7 @@ impl Peer {
         is_new
     }
 
-    /// Marks it unreachable; true if that is a change.
+    /// Marks the peer as unreachable. Returns `true` if it was reachable before.
     pub(crate) fn deactivate(&self) -> bool {
         let was_active = lock(&self.active).take().is_some();
         self.counters.active.store(false, Relaxed);
@@ -191,19 +191,20 @@ impl Peer {
         was_active
     }
 
-    /// Records a response of any kind.
+    /// Records that the peer has just responded, even if with an error.
     pub(crate) fn record_response(&self) {
         self.last_response.store(self.created.elapsed().as_millis() as u64, Relaxed);
     }
 
-    /// The time since its last response.
+    /// Returns the time since the peer's last response.
     pub(crate) fn silent_for(&self) -> Duration {
         self.created
             .elapsed()
             .saturating_sub(Duration::from_millis(self.last_response.load(Relaxed)))
     }
 
-    /// Puts messages into the queues of their channels.
+    /// Queues each message on a suitable open stream, or else for a POST request. Returns a summary
+    /// of the messages that were dropped because a queue is full.
     pub(crate) fn push(
         &self,
         messages: impl Iterator<Item = Message>,
@@ -260,7 +261,8 @@ impl Peer {
         Some((serial, old.is_some()))
     }
 
-    /// The next messages of a stream, of about `bytes`. Ready without any if the stream has been replaced or closed.
+    /// Moves about `bytes` of a stream's queued messages into `batch`. Returns `Ready` with an
+    /// empty batch if the stream has been replaced or closed.
     pub(crate) fn poll_batch(
         &self,
         kind: StreamKind,
@@ -286,7 +288,7 @@ impl Peer {
         Poll::Ready(())
     }
 
-    /// Whether messages go on a stream that the peer has opened.
+    /// Returns whether the peer has opened a `message` stream on which we can send.
     pub(crate) fn is_attached(&self) -> bool {
         lock(&self.channels).messages.is_some()
     }
@@ -301,7 +303,7 @@ impl Peer {
         old.is_some() && !is_closed
     }
 
-    /// The next message that is to be sent as a request.
+    /// Waits for the next message to send as a POST request.
     pub(crate) async fn next_post(&self) -> Message {
         loop {
             if let Some(message) = self.pop_post() {
@@ -323,13 +325,13 @@ impl Peer {
         message
     }
 
-    /// Clears the request queue.
+    /// Discards the messages that wait to be sent as POST requests.
     pub(crate) fn clear_posts(&self) {
         lock(&self.channels).posts = Channel::default();
     }
 
-    /// Closes all streams and clears the queues; with `drain`, the streams send theirs first. Returns those that were
-    /// open.
+    /// Closes all streams and clears the queues. If `drain` is set, each stream first sends its
+    /// queued messages. Returns the kinds of the streams that were open.
     pub(crate) fn close(&self, drain: bool) -> Vec<StreamKind> {
         let mut channels = lock(&self.channels);
         let closed = Channels { is_closed: true, ..Channels::default() };
@@ -349,7 +351,7 @@ impl Peer {
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        // Its writer finds out that it is not the current one.
+        // Wake the stream's writer, so that it notices that the stream was replaced or closed.
         if let Some(writer) = self.writer.take() {
             writer.wake();
         }

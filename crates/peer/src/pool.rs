@@ -1,4 +1,4 @@
-//! A bounded connection pool for one URL. Not here: requests (`client`).
+//! A bounded connection pool for one URL.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::connection::Connection;
 use crate::lock;
 
-/// etcd closes idle connections after 5 seconds.
+/// How long an idle connection is kept: just under the 5 s after which etcd closes it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// A connection, and the thread whose event loop polls its socket.
@@ -27,9 +27,10 @@ impl Pooled {
 }
 
 pub(crate) struct Pool {
-    /// One for each request that has a connection, or is opening one.
+    /// Limits the number of connections. A request holds a permit while it opens or uses a
+    /// connection.
     permits: Semaphore,
-    /// The oldest first.
+    /// The idle connections with the time when each became idle, oldest first.
     idle: Mutex<VecDeque<(Pooled, Instant)>>,
 }
 
@@ -38,7 +39,8 @@ impl Pool {
         Pool { permits: Semaphore::new(size), idle: Mutex::default() }
     }
 
-    /// Waits for a permit, in the order of arrival. Without an idle connection, the permit allows opening one.
+    /// Waits for a permit in FIFO order, and returns it with an idle connection if there is a
+    /// suitable one. Otherwise the caller may open a new connection.
     pub(crate) async fn take(&self) -> (Option<SemaphorePermit<'_>>, Option<Pooled>) {
         // The semaphore is never closed.
         let permit = self.permits.acquire().await.ok();
@@ -50,7 +52,8 @@ impl Pool {
         (permit, None)
     }
 
-    /// A connection of another thread costs a wake-up for each response, so it is taken only if no more may be opened.
+    /// Takes an idle connection that this thread has opened. Another thread's connection costs a
+    /// wake-up for each response, so it is taken only if the pool has no room for a new connection.
     fn take_idle(&self) -> Option<Pooled> {
         let mut idle = lock(&self.idle);
         close_expired(&mut idle);

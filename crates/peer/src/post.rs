@@ -1,5 +1,5 @@
-//! Messages as requests, one each: for peers that have not opened a stream with us, and for senders that are no members
-//! yet. Not here: the queue.
+//! Sends each raft message as its own POST request, which etcd calls the pipeline. This is used for
+//! peers that have not opened a stream, and for senders that are not known as members yet.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,10 +17,10 @@ use crate::header::{self, Refused};
 use crate::peer::{POST, Peer};
 use crate::transport::Transport;
 
-/// The slowest link on which a request does not time out.
+/// The minimum transfer rate that is assumed when a request's timeout is computed from its size.
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 
-/// Sends one message after the other.
+/// Sends a peer's queued messages as POST requests, one at a time.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
     loop {
         let message = peer.next_post().await;
@@ -44,7 +44,8 @@ impl Transport {
         let request = self.request(Method::POST, "/raft", "application/protobuf", body);
         let mut why = "the peer has no URL".to_owned();
         let urls = peer.url().map_or(0, |(_, count)| count);
-        // A request without a response may have been processed, and a proposal must not be made twice.
+        // Never retry a proposal at another URL. A request that got no response may still have been
+        // processed, so the proposal could be applied twice.
         let tries = if message.r#type() == MessageType::MsgProp { urls.min(1) } else { urls };
         for _ in 0..tries {
             let Some((url, _)) = peer.url() else { break };
@@ -81,7 +82,8 @@ impl Transport {
         })
     }
 
-    /// A request to a peer, with our headers.
+    /// Builds a request with the headers that identify this member. `kind` is the content type, or
+    /// empty for none.
     pub(crate) fn request<B>(
         &self,
         method: Method,

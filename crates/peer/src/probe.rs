@@ -1,4 +1,4 @@
-//! Probes measure a peer's round-trip time and clock drift, and keep a connection warm. Not here: serving them.
+//! Probes measure a peer's round-trip time and clock drift, and keep a connection warm.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,11 +11,13 @@ use crate::event::Event;
 use crate::peer::Peer;
 use crate::transport::Transport;
 
-/// Between two probes: less than the 5 seconds after which a peer closes an idle connection.
+/// The interval between probes of a peer. It is less than the 5 seconds after which a peer closes
+/// an idle connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// A clock that is off by more is worth a warning.
+/// A warning is logged if a peer's clock differs from ours by more than this.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
-/// Probes between two log lines for a lasting failure, about 30 seconds: monitors read only the recent log.
+/// A persistent failure is logged again after this many probes, about 30 s, because monitoring
+/// tools read only recent log lines.
 const PROBES_PER_LOG_LINE: u32 = 8;
 
 /// Probes a peer until it is removed.
@@ -56,7 +58,7 @@ fn drift(now: SystemTime, round_trip: Duration) -> Duration {
 }
 
 impl Transport {
-    /// Returns the peer's time.
+    /// Sends a probe request, and returns the wall-clock time that the peer reports.
     async fn probe(&self, peer: &Peer) -> Result<SystemTime, String> {
         let Some((url, _)) = peer.url() else { return Err("the peer has no URL".to_owned()) };
         let request = self.request(Method::GET, "/raft/probing", "", Default::default());

@@ -11,9 +11,9 @@ use crate::codec::MAX_MESSAGE;
 /// The limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// The limit for appends.
+    /// A `MsgApp` is dropped if it would take the queue above this many bytes.
     pub append_bytes: usize,
-    /// The limit for all messages.
+    /// A message of any type is dropped if it would take the queue above this many bytes.
     pub total_bytes: usize,
     pub messages: usize,
 }
@@ -53,7 +53,7 @@ impl Queue {
         Some(message)
     }
 
-    /// Moves messages of up to `bytes` to `batch`, one at least.
+    /// Moves messages to `batch` until they total at least `bytes` or the queue is empty.
     pub(crate) fn take(&mut self, bytes: usize, batch: &mut VecDeque<Message>) {
         if batch.is_empty() && self.bytes <= bytes {
             self.bytes = 0;

@@ -11,7 +11,7 @@ use crate::peer::StreamKind;
 use crate::transport::{Command, Transport};
 use crate::{post, probe, stream};
 
-/// Concurrent requests to one peer.
+/// The maximum number of concurrent POST requests with raft messages to one peer.
 const POSTS_AT_ONCE: usize = 4;
 
 /// The tasks of all peers.
@@ -72,7 +72,8 @@ impl Transport {
                 }
                 tasks.spawn(peer.id, probe::run(transport(), peer));
             }
-            // A peer that was removed meanwhile gets none, which is reported.
+            // If the peer was removed meanwhile, dropping `outgoing` reports the snapshot as not
+            // delivered.
             Command::Snapshot(outgoing) => {
                 if let Some(peer) = self.peer(outgoing.member()) {
                     tasks.spawn(peer.id, outgoing.send(transport(), peer));

@@ -1,5 +1,6 @@
-//! The handlers for peers' streams, messages, snapshots and probes. Checks are in etcd's order. Only a removed member
-//! is told that it was removed, since etcd then stops. Not here: other routes of the peer port.
+//! The HTTP handlers for the `/raft` routes: streams, messages, snapshots and probes. Requests are
+//! checked in the same order as in etcd. Only a member that was really removed may get the "removed
+//! member" response, because etcd shuts down when it receives that response.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -27,9 +28,11 @@ type Answer = Response<PlainBody>;
 const FROM_REMOVED: &str = r#"{"message":"cannot process message from removed member"}"#;
 
 impl Transport {
-    /// Serves a request for one of the transport's routes, and returns any other request.
+    /// Serves a request for one of the transport's routes, and gives any other request back as
+    /// `Err`.
     ///
-    /// A stream is an endless response, so its connection needs a write timeout: [`Deadline`](crate::Deadline).
+    /// A stream is an endless response, so its connection needs a write timeout:
+    /// [`Deadline`](crate::Deadline).
     pub async fn serve(
         self: &Arc<Self>,
         head: Parts,
@@ -50,7 +53,8 @@ impl Transport {
             _ => match path.strip_prefix("/raft/stream/") {
                 Some(stream) => {
                     let mut answer = self.open_stream(&head, stream);
-                    // A dialler looks at it before the status, and takes a missing one for 2.0.0.
+                    // A dialing etcd checks the version header before the status, and treats a
+                    // missing header as version 2.0.0.
                     if let Some(version) = self.headers.get(header::VERSION) {
                         answer.headers_mut().insert(header::VERSION, version.clone());
                     }
@@ -65,7 +69,8 @@ impl Transport {
         Ok(answer)
     }
 
-    /// Checks the common headers. Returns the error response if they are invalid.
+    /// Checks the version and cluster ID headers, and that the transport has not stopped. Returns
+    /// the error response if a check fails.
     fn check_headers(&self, headers: &HeaderMap) -> Option<Answer> {
         if self.is_stopped() {
             let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -90,7 +95,8 @@ impl Transport {
         None
     }
 
-    /// Remembers a sender, to be able to answer it before it is known as a member.
+    /// Stores the peer URLs of an unknown sender, so that raft can reply before the sender is known
+    /// as a member.
     fn remember(&self, member: u64, headers: &HeaderMap) {
         let urls = header::text(headers, header::PEER_URLS);
         if !urls.is_empty() && self.peer(member).is_none() && !self.owner().is_removed(member) {
@@ -129,7 +135,7 @@ impl Transport {
             self.log_rate_limited(member, "target", Event::TargetRefused { member, target });
             return precondition("to field mismatch");
         }
-        // It was removed concurrently.
+        // `attach` fails if the peer was removed concurrently.
         let Some((serial, is_replaced)) = peer.attach(kind) else {
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
@@ -181,12 +187,14 @@ impl Transport {
         }
     }
 
-    /// Refuses a message from a removed member, or to another than us.
+    /// Returns an error response if the message is from a removed member or addressed to another
+    /// member.
     fn check_ends(&self, message: &Message) -> Option<Answer> {
         if self.owner().is_removed(message.from()) {
             return Some(header::json(StatusCode::FORBIDDEN, FROM_REMOVED.to_owned()));
         }
-        // etcd sends 403 here, which makes a healthy etcd stop.
+        // etcd answers a misaddressed message with 403, which makes a healthy sending etcd shut
+        // down. We answer 412 instead.
         if message.to() != self.settings().member {
             return Some(precondition("to field mismatch"));
         }

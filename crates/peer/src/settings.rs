@@ -1,4 +1,4 @@
-//! The transport's settings. Not here: flags.
+//! The transport's settings.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ pub struct Settings {
     pub cluster: u64,
     /// The peer URLs that we advertise.
     pub urls: Vec<String>,
-    /// The version that we announce: three numbers with dots. An etcd stops at anything else.
+    /// The etcd version that we announce to peers, as `major.minor.patch`. Any other format makes
+    /// an etcd peer stop.
     pub version: String,
     /// Raft's election timeout. The connect timeout is one second longer.
     pub election_timeout: Duration,
@@ -19,20 +20,22 @@ pub struct Settings {
     pub read_timeout: Duration,
     /// The write timeout, at least 5 seconds.
     pub write_timeout: Duration,
-    /// Bytes of appends that may wait for a peer on one channel. A single message may be larger.
+    /// The maximum bytes of `MsgApp` messages in each send queue of a peer. A single message may be
+    /// larger.
     pub append_queue_bytes: usize,
-    /// Bytes of other messages that may wait beside them.
+    /// The bytes that a send queue reserves for messages other than `MsgApp`, in addition to
+    /// `append_queue_bytes`.
     pub message_queue_bytes: usize,
 }
 
-/// The minimum of both I/O timeouts, on which the interval of keepalives relies.
+/// The minimum read and write timeout. The interval of link heartbeats is derived from it.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 impl Settings {
     /// The default of [`Settings::append_queue_bytes`].
     pub const APPEND_QUEUE_BYTES: usize = 64 << 20;
 
-    /// Defaults for everything but the identity.
+    /// Creates default settings with the given member ID, cluster ID and peer URLs.
     pub fn new(member: u64, cluster: u64, urls: Vec<String>) -> Settings {
         Settings {
             member,

@@ -1,4 +1,4 @@
-//! Snapshot transfer: raft's message, followed by the database. Not here: reading and storing the database.
+//! Snapshot transfer: an HTTP request whose body is raft's `MsgSnap`, followed by the database.
 
 use std::io;
 use std::pin::Pin;
@@ -31,19 +31,21 @@ const MESSAGE_MAX: u64 = 64 << 20;
 /// A transfer is aborted if the peer responds to nothing for this time. The transfer itself has no timeout, since the
 /// peer must sync the database.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The limit of a response body.
+/// The maximum size of the response body to a snapshot request.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// The database that goes with a snapshot.
+/// Supplies the bytes of the database that is sent with a raft snapshot.
 pub trait SnapshotSource {
-    /// The size in bytes.
+    /// Returns the size of the database in bytes.
     fn size(&self) -> u64;
 
-    /// The next chunk; `None` at the end. etcd times out after 5 seconds without one.
+    /// Polls for the next chunk of the database, or `None` at the end. A receiving etcd times out
+    /// after 5 s without a chunk.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>>;
 }
 
-/// Reports how a snapshot ended, once, when it is dropped.
+/// A guard that calls [`Owner::snapshot_sent`] when it is dropped, so that each snapshot is
+/// reported exactly once.
 struct Report {
     owner: Arc<dyn Owner>,
     member: u64,
@@ -61,7 +63,7 @@ pub(crate) struct Outgoing {
     report: Report,
     term: u64,
     index: u64,
-    /// The message, with its length before it.
+    /// The encoded `MsgSnap` with its length prefix.
     head: Bytes,
     source: Box<dyn SnapshotSource + Send>,
 }
@@ -74,7 +76,8 @@ impl Outgoing {
     ) -> Outgoing {
         let report = Report { owner, member: message.to(), delivered: false };
         let term = message.term();
-        // etcd 3.7 dereferences these without a nil check.
+        // etcd 3.7 dereferences `snapshot`, `metadata` and `conf_state` without a nil check, so
+        // they must be present.
         let metadata = message.snapshot.get_or_insert_default().metadata.get_or_insert_default();
         metadata.conf_state.get_or_insert_default();
         let index = metadata.index();
@@ -89,7 +92,7 @@ impl Outgoing {
         self.report.member
     }
 
-    /// Sends it, and reports the end.
+    /// Sends the snapshot, and reports the outcome to the [`Owner`].
     pub(crate) async fn send(self, transport: Arc<Transport>, peer: Arc<Peer>) {
         let Outgoing { mut report, term, index, head, source } = self;
         let (member, bytes) = (peer.id, head.len() as u64 + source.size());
@@ -130,7 +133,7 @@ impl Outgoing {
 async fn silence(peer: &Peer) {
     let began = Instant::now();
     loop {
-        // It may have been silent before.
+        // Do not count the peer's silence from before this transfer began.
         let silent = peer.silent_for().min(began.elapsed());
         let Some(left) = SILENCE_MAX.checked_sub(silent).filter(|left| !left.is_zero()) else {
             return;
@@ -140,7 +143,8 @@ async fn silence(peer: &Peer) {
 }
 
 impl Transport {
-    /// Has the owner run the request, which ends when this future is dropped.
+    /// Sends the snapshot request through [`Owner::in_background`]. Dropping this future cancels
+    /// the request.
     async fn send_in_background(
         self: &Arc<Self>,
         peer: &Arc<Peer>,
@@ -151,7 +155,8 @@ impl Transport {
         self.owner().in_background(Box::new(move || {
             Box::pin(async move {
                 tokio::select! {
-                    // Nothing is sent for a leadership that is over already.
+                    // Check for cancellation first, so that nothing is sent if the leader's term
+                    // has already ended.
                     biased;
                     () = tell.closed() => {}
                     result = transport.send_body(&peer, body) => drop(tell.send(result)),
@@ -191,7 +196,8 @@ impl Transport {
     }
 }
 
-/// The body of a snapshot's request. It has no length: an end that comes too early breaks the connection.
+/// The body of a snapshot request. It has no `Content-Length`. If the source fails, the connection
+/// is aborted, so that the receiver notices the truncation.
 struct Streamed {
     head: Bytes,
     source: Box<dyn SnapshotSource + Send>,
@@ -249,14 +255,14 @@ impl Drop for InFlight<'_> {
 /// The database of an incoming snapshot. It has no length or checksum: truncation shows as a read error.
 pub struct SnapshotBody {
     body: PlainBody,
-    /// Bytes that were read together with the message.
+    /// The first bytes of the database, which were read together with the `MsgSnap`.
     rest: Bytes,
     idle: Duration,
     received: u64,
 }
 
 impl SnapshotBody {
-    /// `idle` is the read timeout.
+    /// Wraps a request body. `idle` is the timeout for each read.
     pub fn new(body: PlainBody, idle: Duration) -> SnapshotBody {
         SnapshotBody { body, rest: Bytes::new(), idle, received: 0 }
     }
@@ -271,12 +277,12 @@ impl SnapshotBody {
         Ok(bytes)
     }
 
-    /// The bytes that have come, without the message.
+    /// Returns the number of database bytes received so far, excluding the `MsgSnap`.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
-    /// Takes the message, which comes first, and the size that it had.
+    /// Reads the raft message at the start of the body, and returns it with its encoded size.
     pub(crate) async fn message(&mut self) -> Result<(Message, u64), String> {
         let mut decoder = MessageDecoder::limited(MESSAGE_MAX);
         while let Some(bytes) = self.next().await.map_err(|error| error.to_string())? {

@@ -1,4 +1,4 @@
-//! Counters for the `etcd_network_*` metrics. Not here: their names and format.
+//! Counters for the `etcd_network_*` metrics.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use crate::lock;
 
-/// The upper bounds of the buckets of round trips, in seconds.
+/// The histogram buckets for round-trip times, in seconds.
 const ROUND_TRIP: Buckets = Buckets { first: 0.0001, count: 16 };
-/// Those of snapshots.
+/// The histogram buckets for the durations of snapshot transfers, in seconds.
 const SNAPSHOT: Buckets = Buckets { first: 0.1, count: 10 };
 
 #[derive(Clone, Copy, Debug)]
 struct Buckets {
-    /// The first bound; each further one is twice the one before.
+    /// The upper bound of the first bucket. The bound doubles with each further bucket.
     first: f64,
     count: usize,
 }
 
-/// A histogram's content.
+/// A histogram of durations in seconds.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Histogram {
-    /// The buckets: the upper bound, and how many values are in this one alone.
+    /// The upper bound and the count of each bucket. The counts are not cumulative.
     pub buckets: Vec<(f64, u64)>,
-    /// All values, also those above the last bound.
+    /// The number of observed values, including values above the last bucket.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all observed values.
     pub sum: f64,
 }
 
@@ -46,7 +46,7 @@ impl Histogram {
     }
 }
 
-/// Snapshots in one direction.
+/// Statistics of the snapshots sent to one peer, or received from it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Transfers {
     /// Completed transfers.
@@ -66,30 +66,32 @@ impl Transfers {
     }
 }
 
-/// The traffic with one member since the start. It is kept after the member's removal.
+/// Statistics of the traffic with one peer since the transport started. They are kept after the
+/// peer's removal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerStats {
-    /// The member.
+    /// The peer's member ID.
     pub member: u64,
-    /// Whether it is a member, not only a remote.
+    /// Whether the peer is a current cluster member, as opposed to a removed member or a sender
+    /// that is not known as a member yet.
     pub is_peer: bool,
-    /// Whether it can be reached.
+    /// Whether the peer is reachable.
     pub active: bool,
-    /// How often it became unreachable.
+    /// How many times the peer became unreachable.
     pub disconnected: u64,
-    /// Bytes of messages and snapshots to it.
+    /// Bytes of messages and snapshots sent to the peer.
     pub sent_bytes: u64,
     /// Messages that were dropped or could not be sent, and streams that were lost.
     pub sent_failures: u64,
-    /// Bytes of messages and snapshots from it.
+    /// Bytes of messages and snapshots received from the peer.
     pub received_bytes: u64,
-    /// Its messages that were refused.
+    /// The number of messages and snapshots from the peer that were refused.
     pub received_failures: u64,
     /// Round-trip times of probes.
     pub round_trips: Histogram,
-    /// Snapshots to it.
+    /// Snapshots sent to the peer.
     pub snapshots_sent: Transfers,
-    /// Snapshots from it.
+    /// Snapshots received from the peer.
     pub snapshots_received: Transfers,
 }
 
@@ -122,7 +124,7 @@ struct Locked {
     received: Transfers,
 }
 
-/// The direction of a transfer.
+/// Whether a snapshot is sent or received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     Out,
@@ -154,7 +156,7 @@ impl Counters {
         lock(&self.locked).transfers(direction).in_flight += 1;
     }
 
-    /// `took` is there if the snapshot arrived.
+    /// Records the end of a snapshot transfer. `took` is its duration, or `None` if it failed.
     pub(crate) fn snapshot_ends(&self, direction: Direction, took: Option<Duration>) {
         let mut locked = lock(&self.locked);
         let transfers = locked.transfers(direction);

@@ -1,5 +1,5 @@
-//! The streams that we open to receive a peer's messages, with reconnects. Not here: those that peers open
-//! (`attached`).
+//! The receiving side of raft streams: dials a peer, reads its messages, and reconnects. The
+//! streams that peers open are in `attached`.
 
 use std::io;
 use std::sync::Arc;
@@ -21,14 +21,15 @@ use crate::header::{self, Refused};
 use crate::peer::{Peer, StreamKind};
 use crate::transport::Transport;
 
-/// Between two attempts to open the same stream.
+/// The minimum interval between two attempts to open the same stream.
 const REDIAL_DELAY: Duration = Duration::from_millis(100);
 /// The limit of an error response's body.
 const REFUSAL_MAX: usize = 64 * 1024;
 
 /// Keeps a stream open. Ends only if we were removed from the cluster.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: StreamKind) {
-    // The number of refused connections since a stream was last open.
+    // The number of consecutive refused connections since the stream was lost. `None` if the stream
+    // was never open, or the end of the peer's process is already reported.
     let mut silent = None;
     loop {
         let next = Instant::now() + REDIAL_DELAY;
@@ -41,7 +42,8 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
                 Err(refused) => {
                     let is_refused = matches!(refused, Refused::NoListener(_));
                     silent = silent.map(|count| if is_refused { count + 1 } else { 0 });
-                    // While its own stream is open, only a proxy or a firewall before it is refusing.
+                    // If the stream that the peer has opened is still up, its process is alive, and
+                    // only a proxy or firewall in front of it is refusing connections.
                     if silent >= Some(urls) && kind == StreamKind::Message && !peer.is_attached() {
                         transport.owner().process_ended(peer.id);
                         silent = None;
@@ -89,7 +91,8 @@ impl Transport {
         peer.record_response();
         let cluster = header::text(&head.headers, header::CLUSTER);
         if head.status == StatusCode::OK {
-            // Something else may listen there.
+            // Check the cluster ID even on success, because an unrelated server may be listening at
+            // this URL.
             if header::id(cluster) != Some(settings.cluster) {
                 return Err(Refused::Cluster(cluster.to_owned()));
             }
@@ -98,7 +101,7 @@ impl Transport {
         let text = whole(&mut connection, &mut body, REFUSAL_MAX).await.map_err(broken)?;
         let text = text.unwrap_or_default();
         if head.status == StatusCode::GONE {
-            // No text is needed: nothing else is answered with this status.
+            // The body need not be checked, because peers send 410 only to a removed member.
             return Err(Refused::Removed);
         }
         if head.status == StatusCode::NOT_FOUND {
@@ -123,7 +126,8 @@ impl Transport {
         let end = self.read(peer, kind, connection, body).await;
         let error = end.clone().err().unwrap_or_else(|| "EOF".to_owned());
         self.log(Event::StreamLost { member, stream, writes: false, error });
-        // A peer that has closed the stream may still be up; the next dial shows it.
+        // After a clean end of the stream the peer may still be up, so only an error marks it as
+        // unreachable.
         if let Err(why) = end {
             self.deactivate(peer, "read", stream, &why);
         }

@@ -1,4 +1,4 @@
-//! The transport's API: the set of peers, and sending. Not here: the event loop (`run`), the handlers (`serve`).
+//! The transport's API: the set of peers, and sending.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -24,18 +24,20 @@ use crate::snapshot::{Outgoing, SnapshotSource};
 use crate::stats::{Counters, Stats};
 use crate::{codec, lock};
 
-/// The limit of remotes. Few members join a cluster at the same time.
+/// The maximum number of remotes: senders that are not known as members yet. Few members join a
+/// cluster at the same time.
 const REMOTES_MAX: usize = 32;
 /// An event that can repeat with each request of a peer is logged once in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of such events that are tracked.
+/// The maximum number of distinct events that the log rate limiter tracks. Further events are not
+/// logged.
 const LOGGED_EVENTS_MAX: usize = 256;
 
 /// A command for the event loop.
 pub(crate) enum Command {
-    /// Start the tasks that send requests.
+    /// Start the tasks that send a peer's messages as POST requests.
     Post(Arc<Peer>),
-    /// Open streams with it, and probe it.
+    /// Start the tasks that open streams to a peer and probe it.
     Dial(Arc<Peer>),
     /// Send a snapshot.
     Snapshot(Outgoing),
@@ -51,13 +53,13 @@ pub struct Transport {
     owner: Arc<dyn Owner>,
     pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) client: Client,
-    /// The headers of our requests.
+    /// The headers that identify this member in every request.
     pub(crate) headers: HeaderMap,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     is_stopped: AtomicBool,
     counters: Mutex<BTreeMap<u64, Arc<Counters>>>,
     commands: UnboundedSender<Command>,
-    /// Until the event loop takes it.
+    /// The receiver for `commands`, stored here until [`Transport::run`] takes it.
     pub(crate) inbox: Mutex<Option<UnboundedReceiver<Command>>>,
     /// Raft's term: see [`Transport::end_snapshots_before`].
     term: watch::Sender<u64>,
@@ -111,14 +113,15 @@ impl Transport {
             self.close(&peer, false);
         }
         self.command(Command::Stop);
-        // If it never ran, snapshots may wait in it.
+        // If `run` was never called, snapshots may still be in the command queue. Dropping them
+        // reports them as not delivered.
         drop(lock(&self.inbox).take());
     }
 
-    /// Enqueues messages in order, without blocking. Those to unknown members are dropped. If a queue is full,
-    /// [`Owner::unreachable`] is called before this returns.
+    /// Enqueues messages in order, without blocking. Messages to unknown members are dropped. If a
+    /// queue is full, [`Owner::unreachable`] is called before this returns.
     pub fn send(&self, mut messages: Vec<Message>) {
-        // Each member's queues are locked once.
+        // Group the messages by recipient, so that each peer's queues are locked only once.
         messages.sort_by_key(Message::to);
         let mut messages = messages.into_iter().peekable();
         while let Some(to) = messages.peek().map(Message::to) {
@@ -128,11 +131,12 @@ impl Transport {
                 continue;
             };
             let of_this = of_this.filter_map(|mut message| {
-                // These two are for messages inside of a process. etcd 3.6 fails on a number in the second.
+                // `vote` and `responses` are only for raft's local storage messages. etcd 3.6 fails
+                // on a number in the `responses` field.
                 message.vote = None;
                 message.responses = Vec::new();
                 if message.r#type() == MessageType::MsgSnap {
-                    // It has no database with it.
+                    // A `MsgSnap` needs its database, so only `send_snapshot` can send it.
                     self.owner.snapshot_sent(to, false);
                     return None;
                 }
@@ -144,7 +148,8 @@ impl Transport {
         }
     }
 
-    /// Sends a snapshot: raft's message, with the database behind it. [`Owner::snapshot_sent`] tells how it ended.
+    /// Sends raft's `MsgSnap`, followed by the database from `source`. The outcome is reported
+    /// through [`Owner::snapshot_sent`].
     pub fn send_snapshot(&self, message: Message, source: Box<dyn SnapshotSource + Send>) {
         let member = message.to();
         let outgoing = Outgoing::new(Arc::clone(&self.owner), message, source);
@@ -163,7 +168,7 @@ impl Transport {
         });
     }
 
-    /// Completes when raft has come to a later term than this one.
+    /// Waits until raft's term is greater than `term`.
     pub(crate) async fn end_of(&self, term: u64) {
         let mut current = self.term.subscribe();
         while *current.borrow_and_update() <= term {
@@ -209,18 +214,21 @@ impl Transport {
         }
     }
 
-    /// Removes a peer. Its streams still send their queued messages, from which it learns of its removal.
+    /// Removes a peer. Open streams still send their queued messages, from which the peer learns of
+    /// its removal.
     pub fn remove_peer(&self, member: u64) {
         let mut peers = self.peers_mut();
         let Some(peer) = peers.remove(&member) else { return };
-        // Under the lock, so that this command cannot stop the tasks of a later addition.
+        // Send `Leave` while holding the lock. Otherwise, if the peer is added again concurrently,
+        // `Leave` could stop the new tasks.
         self.command(Command::Leave(member));
         drop(peers);
         self.close(&peer, true);
         self.log(Event::PeerRemoved { member });
     }
 
-    /// Adds a remote, so that a sender that is not known as a member yet gets responses. A known one is not changed.
+    /// Adds a remote, so that a sender that is not known as a member yet gets responses. Does
+    /// nothing if `member` is already a peer or a remote.
     pub fn add_remote(&self, member: u64, urls: Vec<String>) {
         if member == 0 || member == self.settings.member || self.peer(member).is_some() {
             return;
@@ -241,13 +249,14 @@ impl Transport {
         self.log(Event::RemoteAdded { member, urls });
     }
 
-    /// Since when this member has been reachable; `None` if it is not.
+    /// Returns when `member` became reachable, or `None` if it is unreachable.
     pub fn active_since(&self, member: u64) -> Option<Instant> {
         self.peer(member)?.active_since()
     }
 
-    /// Since when messages can be sent to this member; nothing if they cannot. One that refuses our connections still
-    /// takes messages on the stream that it has opened itself.
+    /// Like [`Transport::active_since`], but returns the current time for an unreachable member
+    /// that still has a stream open to us. Such a member refuses our connections, but receives
+    /// messages on that stream.
     pub fn reached_since(&self, member: u64) -> Option<Instant> {
         let peer = self.peer(member)?;
         peer.active_since().or_else(|| peer.is_attached().then(Instant::now))
@@ -258,7 +267,7 @@ impl Transport {
         self.settings.write_timeout
     }
 
-    /// The numbers for the metrics.
+    /// Returns the current statistics of all peers, for the metrics.
     pub fn stats(&self) -> Stats {
         Stats { peers: lock(&self.counters).values().map(|counters| counters.read()).collect() }
     }
@@ -271,7 +280,8 @@ impl Transport {
         &*self.owner
     }
 
-    /// Whether it has been stopped. Certain only while the peers are locked.
+    /// Returns whether the transport has been stopped. A result of `false` stays valid only while
+    /// the caller holds the `peers` lock.
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Relaxed)
     }
@@ -310,14 +320,16 @@ impl Transport {
         }
     }
 
-    /// The same for a request, unless a stream is attached: the request may have begun before the peer was back.
+    /// Marks a peer as unreachable after a failed request, unless the peer has a stream open to us.
+    /// In that case the request may have begun before the peer came back.
     pub(crate) fn request_failed(&self, peer: &Peer, action: &str, channel: &str, why: &str) {
         if !peer.is_attached() {
             self.deactivate(peer, action, channel, why);
         }
     }
 
-    /// A peer has refused something that we sent.
+    /// Handles a peer's error response: reports this member's removal, or logs a version or cluster
+    /// ID mismatch.
     pub(crate) fn refused(&self, peer: &Peer, refused: &Refused) {
         let member = peer.id;
         match refused {
@@ -334,7 +346,7 @@ impl Transport {
         }
     }
 
-    /// Hands a message from a peer to raft, if it is one that the peer may send.
+    /// Validates a message from the peer `from`, and passes it to raft.
     pub(crate) fn receive(&self, from: u64, message: Message) -> Result<(), String> {
         self.check(from, &message).inspect_err(|why| {
             self.log_rate_limited(
@@ -358,7 +370,8 @@ impl Transport {
                 .map_err(|error| error.to_string())?,
             _ => return Err(format!("a message of type {} does not travel", kind.as_str_name())),
         }
-        // A former leader forwards requests under the ID of their sender. In a transfer, `from` is the next leader.
+        // `message.from` may differ from the sending peer. A former leader forwards requests under
+        // the original sender's ID, and in `MsgTransferLeader` the field names the next leader.
         let may_be_of_another = matches!(kind, MsgProp | MsgReadIndex | MsgTransferLeader);
         let is_of_sender = message.from() == from || may_be_of_another && message.from() != 0;
         if !is_of_sender || from == self.settings.member {
@@ -395,7 +408,8 @@ impl Transport {
         peer.counters.active.store(false, Relaxed);
     }
 
-    /// After the stop a command is dropped; a snapshot in it then reports its failure.
+    /// Sends a command to the event loop. If the transport has stopped, the command is dropped,
+    /// which reports a snapshot as not delivered.
     fn command(&self, command: Command) {
         let _ = self.commands.send(command);
     }

@@ -1,5 +1,6 @@
-//! Decodes a raft message from the network, with memory bounded by its size. Fields that are local to a process are
-//! refused. Not here: checks of sender and recipient.
+//! Decodes a raft message from the network, using memory in proportion to its encoded size. A
+//! message with the process-local field `responses` is refused. The caller must check the sender
+//! and the recipient.
 
 use bytes::{Buf, Bytes};
 use etch_api::pb::raftpb::Message;
@@ -8,14 +9,15 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::Error;
 
-/// The numbers of the fields `entries` and `responses`.
+/// The protobuf field numbers of `entries` and `responses` in `raftpb.Message`.
 const ENTRIES: u32 = 7;
 const RESPONSES: u32 = 14;
 
-/// No entry is shorter: it has data, or an index. A decoded one takes 72 bytes.
+/// The minimum encoded size of a raft entry, which always has data or an index. Refusing shorter
+/// entries bounds the memory use, because each decoded entry takes 72 bytes.
 const ENTRY_MIN: u64 = 2;
 
-/// Decodes a message; its data share the memory of `bytes`.
+/// Decodes a raft message. Its byte fields share the memory of `bytes`.
 pub fn decode(bytes: Bytes) -> Result<Message, Error> {
     let mut rest = &bytes[..];
     while !rest.is_empty() {
@@ -28,7 +30,7 @@ pub fn decode(bytes: Bytes) -> Result<Message, Error> {
                 }
                 rest.advance(len as usize);
             }
-            // Messages within messages.
+            // `responses` holds nested messages, which raft uses only for its local storage.
             RESPONSES => return Err(Error::Malformed("a message about storage".to_owned())),
             _ => skip_field(wire_type, field, &mut rest, DecodeContext::default())?,
         }

@@ -1,25 +1,26 @@
-//! The read buffer of a decoder. It grows with the received bytes, never with an announced length. Not here: framing.
+//! The read buffer of a decoder. It grows with the received bytes, never with an announced length.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Reads of up to this size are copied. An entry keeps the whole buffer of its read alive, and many small reads in
-/// buffers of their own would take many times the memory of what is in them.
+/// Reads of up to this many bytes are copied. A decoded raft entry keeps its whole read buffer
+/// alive, so without the copy, small reads would pin far more memory than their data needs.
 const COPY_BYTES_MAX: usize = 16 * 1024;
 
-/// The most that is reserved for an incomplete frame.
+/// The maximum number of bytes that are preallocated for an incomplete frame.
 const RESERVE_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes that have arrived and are not decoded yet.
 #[derive(Debug, Default)]
 pub(super) struct Input {
-    /// The beginning of a piece that came in several reads.
+    /// The bytes collected so far for a value that spans several reads.
     begun: BytesMut,
-    /// The rest of the last read.
+    /// The unconsumed bytes of the last read.
     rest: Bytes,
 }
 
 impl Input {
-    /// Adds received bytes. The previous ones must be consumed: `take` has returned `None`.
+    /// Adds received bytes. Call this only after `take` has returned `None`, which means that all
+    /// earlier bytes are consumed.
     pub(super) fn push(&mut self, read: Bytes) {
         debug_assert!(self.rest.is_empty(), "bytes would be lost");
         self.rest = if read.len() <= COPY_BYTES_MAX { Bytes::copy_from_slice(&read) } else { read };
@@ -39,7 +40,7 @@ impl Input {
         (self.begun.len() == len).then(|| std::mem::take(&mut self.begun).freeze())
     }
 
-    /// The next number, of 8 bytes.
+    /// Takes the next 8 bytes as a big-endian integer.
     pub(super) fn take_u64(&mut self) -> Option<u64> {
         if self.begun.is_empty() && self.rest.len() >= 8 {
             return Some(self.rest.get_u64());
@@ -47,7 +48,6 @@ impl Input {
         self.take(8).map(|mut bytes| bytes.get_u64())
     }
 
-    /// The next byte.
     pub(super) fn take_u8(&mut self) -> Option<u8> {
         (!self.rest.is_empty()).then(|| self.rest.get_u8())
     }

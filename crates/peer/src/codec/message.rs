@@ -1,4 +1,4 @@
-//! The `message` stream: raft messages, each after a length of 8 bytes. Not here: the `msgapp` stream.
+//! The codec of etcd's `message` stream: raft messages, each with an 8-byte length prefix.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
@@ -22,7 +22,8 @@ impl MessageEncoder {
     }
 }
 
-/// Reads a `message` stream. Its heartbeats come out as messages.
+/// Decodes a `message` stream. Link heartbeats are returned like other messages, so the caller must
+/// filter them out.
 #[derive(Debug)]
 pub struct MessageDecoder {
     input: Input,
@@ -38,7 +39,7 @@ impl Default for MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// For messages of up to `max` bytes.
+    /// Creates a decoder that accepts messages of up to `max` bytes.
     pub fn limited(max: u64) -> MessageDecoder {
         MessageDecoder { input: Input::default(), len: None, max }
     }
@@ -53,7 +54,8 @@ impl MessageDecoder {
         self.frame(self.max)?.map(decode).transpose()
     }
 
-    /// The bytes of the next frame, if it has at most `max`.
+    /// Returns the payload of the next length-prefixed frame, or `None` if it is incomplete. Fails
+    /// if the payload exceeds `max` bytes.
     pub(crate) fn frame(&mut self, max: u64) -> Result<Option<Bytes>, Error> {
         let len = match self.len {
             Some(len) => len,

@@ -1,5 +1,5 @@
-//! The codecs of both streams: `message` carries any message, `msgapp` only appends, in a compact form. Not here: HTTP,
-//! and validation beyond the encoding.
+//! The codecs of etcd's two raft streams: `message` carries any raft message, and `msgapp` carries
+//! only `MsgApp`, in a compact form.
 
 mod decode;
 mod input;
@@ -20,15 +20,15 @@ pub const MAX_MESSAGE: u64 = 512 << 20;
 /// Why a stream cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// A length or a number beyond its bound.
+    /// A length or an entry count exceeds its limit.
     TooLarge(u64),
     /// Invalid protobuf.
     Malformed(String),
-    /// A frame of a kind that does not exist.
+    /// The frame type is unknown.
     UnknownFrame(u8),
-    /// Another message than an append on a stream of appends.
+    /// A message on a `msgapp` stream is not a `MsgApp`.
     NotAppend,
-    /// An entry with this index does not follow the one before.
+    /// The entry with this index does not directly follow the previous log index.
     Gap(u64),
 }
 
@@ -52,12 +52,12 @@ impl From<prost::DecodeError> for Error {
     }
 }
 
-/// A stream's writer, of either kind.
+/// An encoder for either kind of raft stream.
 #[derive(Debug)]
 pub enum Encoder {
-    /// Of a `message` stream.
+    /// The encoder of a `message` stream.
     Message(MessageEncoder),
-    /// Of a `msgapp` stream.
+    /// The encoder of a `msgapp` stream.
     Append(AppendEncoder),
 }
 
@@ -79,17 +79,18 @@ impl Encoder {
     }
 }
 
-/// A stream's reader, of either kind.
+/// A decoder for either kind of raft stream.
 #[derive(Debug)]
 pub enum Decoder {
-    /// Of a `message` stream.
+    /// The decoder of a `message` stream.
     Message(MessageDecoder),
-    /// Of a `msgapp` stream.
+    /// The decoder of a `msgapp` stream.
     Append(AppendDecoder),
 }
 
 impl Decoder {
-    /// Adds received bytes. The previous ones must be consumed: [`Decoder::decode`] has returned `None`.
+    /// Adds received bytes. Call this only after [`Decoder::decode`] has returned `None`, which
+    /// means that all earlier bytes are consumed.
     pub fn push(&mut self, bytes: bytes::Bytes) {
         match self {
             Decoder::Message(decoder) => decoder.push(bytes),
@@ -97,7 +98,8 @@ impl Decoder {
         }
     }
 
-    /// The next message; `None` when more bytes are needed. After an error the stream is of no use.
+    /// Returns the next message, or `None` if more bytes are needed. After an error, the rest of
+    /// the stream cannot be decoded.
     pub fn decode(&mut self) -> Result<Option<Message>, Error> {
         match self {
             Decoder::Message(decoder) => decoder.decode(),
@@ -111,7 +113,7 @@ pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from() == 0 && message.to() == 0
 }
 
-/// Whether entries follow `index` without a gap.
+/// Checks that the entries have consecutive indexes, starting at `index + 1`.
 pub(crate) fn continues(index: u64, entries: &[Entry]) -> Result<(), Error> {
     let mut last = index;
     for entry in entries {

@@ -1,6 +1,8 @@
-//! The `msgapp` stream (msgappv2): a byte for the frame's kind, then a heartbeat, a whole append, or the entries and
-//! the commit index of one that continues the last. Both ends remember term and index of the last for that. Not here:
-//! the `message` stream.
+//! The codec of etcd's `msgapp` stream (msgappv2).
+//!
+//! Each frame starts with a type byte. A frame is a link heartbeat, a complete `MsgApp`, or a
+//! compact `MsgApp` that continues the previous message and has only the entries and the commit
+//! index. For compact frames, both ends remember the term and last index of the previous `MsgApp`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
@@ -14,10 +16,11 @@ const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const MESSAGE: u8 = 2;
 
-/// Entries that one frame may hold. A leader sends about 1 MiB at a time, and no entry is smaller than 6 bytes.
+/// The maximum number of raft entries in a compact frame. A leader sends about 1 MiB at a time, and
+/// no entry is smaller than 6 bytes.
 const MAX_ENTRIES: u64 = 1 << 20;
 
-/// The end of the last append.
+/// The term and the last log index of the previous `MsgApp` on the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Last {
     term: u64,
@@ -38,7 +41,7 @@ pub struct AppendEncoder {
 }
 
 impl AppendEncoder {
-    /// Appends an append's frame to `out`.
+    /// Encodes a `MsgApp` into `out`, in the compact form if it continues the previous `MsgApp`.
     pub fn encode(&mut self, message: &Message, out: &mut BytesMut) {
         let before = Last { term: message.log_term(), index: message.index() };
         if before == self.last && message.term() == self.last.term {
@@ -69,13 +72,14 @@ enum Step {
     MessageLen,
     Message(usize),
     Count,
-    /// With the number of entries that are left.
+    /// The length prefix of the next entry. The value is the number of entries still to be read.
     EntryLen(u64),
     Entry(u64, usize),
     Commit,
 }
 
-/// Reads a `msgapp` stream. Its heartbeats come out as messages.
+/// Decodes a `msgapp` stream. Link heartbeats are returned like other messages, so the caller must
+/// filter them out.
 #[derive(Debug)]
 pub struct AppendDecoder {
     input: Input,
@@ -90,7 +94,7 @@ pub struct AppendDecoder {
 }
 
 impl AppendDecoder {
-    /// For a stream from one member to another.
+    /// Creates a decoder for the messages that the member `from` sends to the member `to`.
     pub fn new(from: u64, to: u64) -> AppendDecoder {
         AppendDecoder {
             input: Input::default(),

@@ -1,5 +1,5 @@
-//! Round trips of both streams in pieces of any size, the bytes of frames, and frames that no member sends. Not here:
-//! bytes at random (`etch-fuzz`).
+//! Tests of both stream codecs: round trips with the input split at any size, the exact byte
+//! layout, and invalid frames. `etch-fuzz` tests random input.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::{Entry, EntryType, Message, MessageType};
@@ -53,11 +53,11 @@ fn encode(mut encoder: Encoder, messages: &[Message]) -> Bytes {
 fn appends_come_back_as_they_were() {
     let messages = [
         append(2, 1, 10, 2, 100),
-        // Continues: short.
+        // This append continues the previous append, so it gets the compact encoding.
         append(2, 2, 12, 3, 40_000),
         Message::link_heartbeat(),
         append(2, 2, 15, 0, 0),
-        // Again from an earlier index, and of a new term.
+        // Appends that restart at an earlier index or begin a new term need the full encoding.
         append(2, 2, 12, 1, 1),
         append(3, 2, 13, 1, 1),
         append(3, 3, 14, 1, 1),
@@ -84,7 +84,7 @@ fn messages_come_back_as_they_were() {
     }
 }
 
-/// The layout, byte for byte.
+/// Checks the encoded frames byte for byte.
 #[test]
 fn frames_have_their_layout() {
     let heartbeat = encode(Encoder::Message(MessageEncoder), &[Message::link_heartbeat()]);
@@ -101,7 +101,8 @@ fn frames_have_their_layout() {
     assert_eq!(short, expected);
 }
 
-/// Before 3.7 all fields are written, zeros as well.
+/// etcd before 3.7 also encodes fields whose value is zero. Its link heartbeats must be recognized
+/// too.
 #[test]
 fn a_heartbeat_with_zeros_is_one() {
     let old = Message {

@@ -1,5 +1,6 @@
-//! Tests against the etcd in `ETCD_BIN`: with this transport as its only follower it elects, commits, reads and sends a
-//! snapshot. It also refuses the same requests.
+//! Tests against the etcd in `ETCD_BIN`. With this transport as its only follower, etcd must win an
+//! election, commit, serve reads and send a snapshot. etcd and this transport must also refuse
+//! invalid requests in the same way.
 
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
@@ -16,7 +17,7 @@ use tokio::net::TcpListener;
 use crate::member::{Heard, Member, message, run};
 use crate::refusals::{ask_at, requests};
 
-/// An etcd that ends with the test.
+/// An etcd process that is killed when this value is dropped.
 struct Etcd {
     process: Child,
     dir: tempfile::TempDir,
@@ -30,7 +31,8 @@ impl Drop for Etcd {
 }
 
 impl Etcd {
-    /// Starts a member of a new cluster, with another one if `other` is its URL.
+    /// Starts etcd as a member of a new cluster. `other` is the peer URL of an optional second
+    /// member.
     fn start(program: &str, client: &str, peer: &str, other: Option<&str>) -> Etcd {
         let dir = tempfile::tempdir().expect("a directory");
         let other = other.map(|url| format!(",b={url}")).unwrap_or_default();
@@ -62,7 +64,7 @@ fn first_8(hash: Sha1) -> u64 {
     u64::from_be_bytes(hash.finalize()[..8].try_into().expect("20 bytes"))
 }
 
-/// The id of a founder.
+/// Computes the ID that etcd gives to an initial cluster member with this peer URL.
 fn member_id(url: &str) -> u64 {
     first_8(Sha1::new().chain_update(url).chain_update(TOKEN))
 }
@@ -72,7 +74,8 @@ fn cluster_id(members: &mut [u64]) -> u64 {
     first_8(members.iter().fold(Sha1::new(), |hash, id| hash.chain_update(id.to_be_bytes())))
 }
 
-/// Acknowledges everything, and stores only its last index.
+/// A fake raft follower that grants all votes and acknowledges appends, but stores only the last
+/// log index.
 struct Follower {
     term: u64,
     last: u64,
@@ -159,7 +162,8 @@ fn url(socket: &TcpListener) -> String {
     format!("http://{}", socket.local_addr().expect("bound"))
 }
 
-/// Each request of the table gets the same response from an etcd of the same id.
+/// Each invalid request from `refusals::requests` gets the same response from this transport as
+/// from an etcd with the same member ID.
 #[test]
 #[ignore = "needs an etcd in ETCD_BIN"]
 fn an_etcd_refuses_the_same() {
@@ -177,7 +181,8 @@ fn an_etcd_refuses_the_same() {
         ready.await.unwrap_or_else(|_| panic!("it does not start:\n{}", etcd.log()));
         let mut compared = 0;
         for (request, ..) in requests(id, cluster) {
-            // The etcd knows no other member, and none that was removed.
+            // Skip requests that need a second member or a removed member, since this etcd knows
+            // neither.
             if ["/b", "/dead"].iter().any(|end| request.uri().path().ends_with(end)) {
                 continue;
             }
@@ -210,7 +215,7 @@ fn an_etcd_takes_this_for_a_follower() {
         let etcd = Etcd::start(&program, &client, &their_url, Some(&our_url));
         member.transport.set_peer(them, vec![their_url]);
 
-        // The founders' two entries are in every log.
+        // Every log starts with two entries, which add the two initial members.
         let mut follower = Follower { term: 1, last: 2, snapshots: 0 };
         let asked = async {
             ask(&client, "/health", "").await;

@@ -1,4 +1,5 @@
-//! Transports on loopback, against each other, scripted peers and etcd. Not here: the codecs alone.
+//! Integration tests of the transport on loopback: against another transport, scripted peers and
+//! etcd.
 
 mod etcd;
 mod member;

@@ -26,7 +26,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 pub const CLUSTER: u64 = 0xc1;
 
-/// A callback to the owner.
+/// A recorded call of an [`Owner`] method.
 #[derive(Debug)]
 pub enum Heard {
     Message(Message),
@@ -34,7 +34,7 @@ pub enum Heard {
     ProcessEnded(u64),
     SnapshotSent(u64, bool),
     Expelled,
-    /// A snapshot: its message, its database, or why that broke off.
+    /// A received snapshot: its raft message, and either its database or the read error.
     Installed(Message, Result<Vec<u8>, String>),
     Log(Event),
 }
@@ -48,7 +48,7 @@ struct Ear {
 
 impl Ear {
     fn tell(&self, heard: Heard) {
-        // The test may be over.
+        // Sending fails if the test has already dropped the receiver.
         let _ = self.heard.send(heard);
     }
 }
@@ -101,7 +101,7 @@ impl Owner for Ear {
         })
     }
 
-    /// On the same event loop, whose clock some tests control.
+    /// Runs the job on the test's own event loop, because some tests pause its clock.
     fn in_background(&self, job: Job) {
         if !self.has_no_threads.load(Relaxed) {
             spawn_local(job());
@@ -169,23 +169,23 @@ impl Member {
         Member { id, url, transport, ear, heard, tasks }
     }
 
-    /// Adds the other as a peer.
+    /// Adds `other` as a peer of this member.
     pub fn knows(&self, other: &Member) {
         self.transport.set_peer(other.id, vec![other.url.clone()]);
     }
 
-    /// Its jobs for the background are dropped from now on.
+    /// Makes this member drop all further background jobs, as if it could not start a thread.
     pub fn runs_out_of_threads(&self) {
         self.ear.has_no_threads.store(true, Relaxed);
     }
 
-    /// The removal of a member is applied here.
+    /// Applies the removal of `member` from the cluster on this member.
     pub fn removes(&self, member: u64) {
         self.ear.removed.lock().expect("no panic").insert(member);
         self.transport.remove_peer(member);
     }
 
-    /// The next callback.
+    /// Waits for the next recorded [`Owner`] callback.
     pub async fn next(&mut self) -> Heard {
         self.heard.recv().await.expect("the owner lives")
     }
@@ -220,7 +220,7 @@ impl Member {
         .await
     }
 
-    /// Waits until the other has opened both streams.
+    /// Waits until the member `other` has opened both raft streams to this member.
     pub async fn heard_by(&mut self, other: u64) {
         let mut open = BTreeSet::new();
         self.wait("both streams", |heard| {
@@ -248,7 +248,7 @@ impl Drop for Member {
     }
 }
 
-/// An address that refuses connections, because nothing listens on the socket that has it.
+/// An address that refuses connections, because its socket is bound but not listening.
 pub struct Closed {
     pub url: String,
     _socket: TcpSocket,
@@ -263,7 +263,7 @@ impl Closed {
     }
 }
 
-/// A peer port as a server has it.
+/// Accepts and serves connections, as the server's peer listener does.
 async fn accept(listener: TcpListener, transport: Arc<Transport>) {
     while let Ok((socket, _)) = listener.accept().await {
         socket.set_nodelay(true).expect("a TCP socket");
@@ -294,7 +294,7 @@ pub fn run(test: impl Future<Output = ()>) {
     run_on(&mut Builder::new_current_thread(), test);
 }
 
-/// The same with a paused clock, which does not work with real sockets.
+/// Runs a test on one thread with a paused clock. Such a test cannot use real sockets.
 pub fn run_ahead(test: impl Future<Output = ()>) {
     run_on(Builder::new_current_thread().start_paused(true), test);
 }
@@ -304,7 +304,7 @@ fn run_on(runtime: &mut Builder, test: impl Future<Output = ()>) {
     LocalSet::new().block_on(&runtime, test);
 }
 
-/// A message of raft's.
+/// Builds a raft message without a payload.
 pub fn message(kind: MessageType, from: u64, to: u64, term: u64) -> Message {
     Message {
         r#type: Some(kind.into()),
@@ -326,7 +326,7 @@ pub fn append(from: u64, to: u64, index: u64, data: Bytes) -> Message {
     }
 }
 
-/// A database made of equal pieces, which may break off.
+/// A snapshot source that yields `piece` `count` times, and then fails if `breaks` is set.
 pub struct Pieces {
     pub piece: Bytes,
     pub count: usize,

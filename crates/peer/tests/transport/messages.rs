@@ -1,4 +1,4 @@
-//! Messages on streams and as requests, also with faulty peers. Not here: snapshots.
+//! Tests of raft messages on streams and in POST requests, also with faulty peers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,7 +51,8 @@ fn all_messages_arrive_and_appends_in_order() {
     });
 }
 
-/// A new member has not applied yet who its leader is, but must answer the first append.
+/// A new member does not know the leader as a member until it has applied the log, but must still
+/// answer the first append.
 #[test]
 fn a_sender_that_is_no_member_yet_is_answered() {
     run(async {
@@ -63,7 +64,7 @@ fn a_sender_that_is_no_member_yet_is_answered() {
         let reply = message(MessageType::MsgAppResp, joiner.id, leader.id, 1);
         joiner.transport.send(vec![reply.clone()]);
         assert_eq!(leader.message().await, reply);
-        // It becomes a member, and has streams like any other.
+        // Once the joiner knows the leader as a member, both open their streams as usual.
         joiner.knows(&leader);
         leader.heard_by(joiner.id).await;
         joiner.heard_by(leader.id).await;
@@ -72,7 +73,8 @@ fn a_sender_that_is_no_member_yet_is_answered() {
     });
 }
 
-/// By this a member hears that its own removal is committed, and a removed leader that the others know of it.
+/// Messages that were queued before a peer's removal must still arrive. They tell a member that its
+/// removal is committed, and tell a removed leader that the other members know of the removal.
 #[test]
 fn what_a_peer_was_sent_before_its_removal_arrives() {
     run(async {
@@ -116,7 +118,8 @@ fn i9884_a_proposal_is_sent_once() {
     });
 }
 
-/// A firewall or a certificate may stop connections in one direction: a follower must go on forwarding writes then.
+/// A firewall or a bad certificate may block connections in one direction only. A follower must
+/// still be able to forward writes.
 #[test]
 fn a_peer_that_refuses_connections_is_reached_on_its_own_streams() {
     run(async {
@@ -138,7 +141,8 @@ fn a_peer_that_refuses_connections_is_reached_on_its_own_streams() {
     });
 }
 
-/// The others elect a leader without waiting for an election timeout then.
+/// Detecting that the leader's process has ended lets the other members elect a new leader without
+/// waiting for the election timeout.
 #[test]
 fn a_process_that_has_ended_is_told_from_a_peer_that_is_silent() {
     run(async {
@@ -154,7 +158,7 @@ fn a_process_that_has_ended_is_told_from_a_peer_that_is_silent() {
     });
 }
 
-/// A healthy leader must not be replaced because the proxy before its port is restarted.
+/// A healthy leader must not be replaced because the proxy in front of its peer port is restarted.
 #[test]
 fn a_peer_whose_own_streams_are_open_has_not_ended() {
     run(async {
@@ -174,7 +178,7 @@ fn a_peer_whose_own_streams_are_open_has_not_ended() {
         b.heard_by(a.id).await;
         proxy.abort();
         let ended = |heard| matches!(heard, Heard::ProcessEnded(_)).then_some(());
-        // Several connections are refused in this time.
+        // 400 ms is long enough for several reconnects to be refused.
         let early = tokio::time::timeout(Duration::from_millis(400), a.wait("the end", ended));
         assert!(early.await.is_err());
         b.stop().await;
@@ -182,7 +186,8 @@ fn a_peer_whose_own_streams_are_open_has_not_ended() {
     });
 }
 
-/// Followers send one another nothing else that could fail.
+/// Followers send no raft messages to each other, so between followers only a lost stream can show
+/// up as a send failure.
 #[test]
 fn a_lost_stream_counts_as_a_failure_to_send() {
     run(async {
@@ -217,7 +222,7 @@ fn i2845_a_peer_that_is_away_is_reported_once_and_found_again() {
         })
         .await;
         assert_eq!(warnings, 0);
-        // Somewhere else, under the same id.
+        // The peer comes back at another address, with the same member ID.
         let mut b = Member::new(id).await;
         b.knows(&a);
         a.knows(&b);
@@ -227,7 +232,7 @@ fn i2845_a_peer_that_is_away_is_reported_once_and_found_again() {
     });
 }
 
-/// Opens a stream by hand, and reads the head of the response.
+/// Opens a raft stream with a raw HTTP request, and reads the response headers.
 async fn open(member: &Member, from: u64, kind: &str) -> TcpStream {
     let address = member.url.strip_prefix("http://").expect("plain");
     let mut socket = TcpStream::connect(address).await.expect("it listens");
@@ -251,7 +256,7 @@ async fn open(member: &Member, from: u64, kind: &str) -> TcpStream {
 fn the_newest_stream_wins() {
     run(async {
         let mut a = Member::new(0xa).await;
-        // This peer only dials.
+        // The peer opens streams, but accepts no connections.
         let closed = Closed::new();
         a.transport.set_peer(0xb, vec![closed.url.clone()]);
         let mut old = open(&a, 0xb, "message").await;
@@ -261,7 +266,7 @@ fn the_newest_stream_wins() {
         a.wait("the old one's end", is_closed).await;
         let mut rest = Vec::new();
         a.transport.send(vec![message(MessageType::MsgHeartbeat, a.id, 0xb, 1)]);
-        // A chunk of no bytes is the end.
+        // In chunked encoding, a chunk of length zero ends the body.
         while !rest.ends_with(b"0\r\n\r\n") {
             rest.push(old.read_u8().await.expect("a good end"));
         }
@@ -332,7 +337,8 @@ fn what_no_peer_may_send_never_reaches_raft() {
         ]);
         assert_eq!(b.message().await, good);
         assert_eq!(b.transport.stats().peers[0].received_failures, 4);
-        // An append that does not continue ends its stream, which is opened again.
+        // An append with a gap in its entry indexes makes the receiver close the stream and
+        // reconnect.
         let broken = Message { entries: vec![gap], ..append(a.id, b.id, 3, Bytes::new()) };
         a.transport.send(vec![broken]);
         b.wait("the stream's end", |heard| match heard {

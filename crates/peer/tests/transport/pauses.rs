@@ -17,10 +17,12 @@ use crate::member::{Heard, Member, run_ahead, serve};
 use crate::snapshots::{installed, report, snapshot};
 
 const PIECE: &[u8] = b"a piece";
-/// More of them than the sender would wait for a response.
+/// The number of chunks in a snapshot. With their pauses, they take longer than the 30 s that the
+/// sender waits for a silent peer.
 const PIECES: usize = 10;
 
-/// Passes the other end of each connection to the test's server, if there is one.
+/// A dialer for in-memory connections. It passes the far end to the test's server, or refuses the
+/// connection if there is no server.
 struct Wire(UnboundedSender<DuplexStream>);
 
 impl Dialer for Wire {
@@ -35,7 +37,7 @@ impl Dialer for Wire {
     }
 }
 
-/// A database whose disk takes its time for each piece.
+/// A snapshot source that pauses before each chunk, like a slow disk.
 struct Slow {
     left: usize,
     pause: Duration,
@@ -58,7 +60,8 @@ impl SnapshotSource for Slow {
     }
 }
 
-/// Sends a database that comes with these pauses: what arrives, and what the sender reports.
+/// Sends a snapshot with `pause` before each chunk. Returns the received database, and whether the
+/// sender reported it as delivered.
 async fn send(pause: Duration) -> (Result<Vec<u8>, String>, bool) {
     let (to_b, mut dialled) = unbounded_channel();
     let (to_nobody, _) = unbounded_channel();
@@ -90,7 +93,8 @@ fn i3568_a_database_is_sent_as_it_comes() {
     });
 }
 
-/// With a slower disk the transfer fails, and the leader is told.
+/// If the pause between chunks exceeds the receiver's read timeout, the transfer fails, and the
+/// sender reports the failure.
 #[test]
 fn i16377_a_receiver_that_gave_up_is_reported() {
     run_ahead(async {
@@ -100,7 +104,7 @@ fn i16377_a_receiver_that_gave_up_is_reported() {
     });
 }
 
-/// The log of the last minutes says so, too.
+/// An unreachable peer is logged repeatedly, so that recent log lines always show a lasting outage.
 #[test]
 fn a_peer_that_stays_away_is_reported_again() {
     run_ahead(async {

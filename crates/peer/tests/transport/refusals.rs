@@ -1,5 +1,5 @@
-//! Requests that are refused, with etcd's statuses and texts in etcd's order, and the client that asks. Not here:
-//! requests that are good.
+//! Tests that invalid requests are refused with etcd's statuses and texts, checked in etcd's order.
+//! Also tests the HTTP client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use http::{Method, Request, Response};
 
 use crate::member::{CLUSTER, Closed, Heard, Member, run};
 
-/// A request, and the status and the text that refuse it.
+/// An invalid request, with the expected status and body of the response.
 type Refused = (Request<Bytes>, u16, &'static str);
 
-/// Requests to this member, each with something wrong.
+/// Builds the table of invalid requests for the given member and cluster IDs.
 pub fn requests(member: u64, cluster: u64) -> Vec<Refused> {
     let (member, cluster) = (format!("{member:x}"), format!("{cluster:x}"));
     let request = |method: Method, path: &str, change: &[(&'static str, &str)]| {
@@ -54,7 +54,7 @@ pub fn requests(member: u64, cluster: u64) -> Vec<Refused> {
     ]
 }
 
-/// The response at this URL.
+/// Sends `request` to `url` and returns the response.
 pub async fn ask_at(url: &str, request: Request<Bytes>) -> Response<Bytes> {
     let client = Client::new(Arc::new(Plain));
     client.call(&[url.to_owned()], request, CallLimits::default()).await.expect("an answer")

@@ -1,4 +1,5 @@
-//! Snapshots: that they arrive whole or not at all, and that each is reported once. Not here: what is in them.
+//! Tests that a snapshot arrives completely or fails, and that its outcome is reported exactly
+//! once.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -38,7 +39,7 @@ fn a_snapshot_arrives_whole() {
     run(async {
         let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
         a.knows(&b);
-        // That of the snapshot.
+        // The snapshot's own term is 1, so this must not abort it.
         a.transport.end_snapshots_before(1);
         a.transport.send_snapshot(snapshot(a.id, b.id), source(100, false));
         let (message, database) = b.wait("the snapshot", installed).await;
@@ -98,7 +99,7 @@ fn i10225_a_snapshot_to_nobody_and_one_at_the_end_are_reported() {
         let mut a = Member::new(0xa).await;
         a.transport.send_snapshot(snapshot(a.id, 0xb), source(1, false));
         assert!(!a.wait("the report", report).await);
-        // Without a database there is nothing to send.
+        // A `MsgSnap` passed to `send` has no database, so it is reported as not delivered.
         let closed = Closed::new();
         a.transport.set_peer(0xb, vec![closed.url.clone()]);
         a.transport.send(vec![snapshot(a.id, 0xb)]);
@@ -110,7 +111,7 @@ fn i10225_a_snapshot_to_nobody_and_one_at_the_end_are_reported() {
     });
 }
 
-/// A database that never comes to its end.
+/// A snapshot source that stays pending forever.
 struct Endless;
 
 impl SnapshotSource for Endless {
@@ -135,7 +136,8 @@ fn a_snapshot_for_which_there_is_no_thread_is_reported() {
     });
 }
 
-/// The next leader sends its own: two at a time keep the member behind for longer.
+/// A leader that loses its term aborts its snapshot transfer. The next leader sends its own
+/// snapshot, and two concurrent transfers would delay the follower's recovery.
 #[test]
 fn a_snapshot_ends_with_the_leadership() {
     run(async {
@@ -160,7 +162,8 @@ fn a_snapshot_ends_with_the_leadership() {
         assert!(a.transport.active_since(b.id).is_some(), "it can be reached");
         let broken = b.wait("the break", installed).await.1.expect_err("it is not whole");
         assert!(!broken.contains("timeout"), "the sender has not hung up: {broken}");
-        // The database may only now be ready to be sent.
+        // A snapshot of the old term may become ready only after the term has ended. It must be
+        // aborted too.
         a.transport.send_snapshot(snapshot(a.id, b.id), Box::new(Endless));
         assert!(!a.wait("the report of the late one", report).await);
     });
