@@ -1,5 +1,5 @@
-//! Compares two lists of URLs: by their texts, or else by the addresses to which their host names resolve. DNS may need
-//! some time until it knows a new name. Not here: which lists are compared.
+//! Compares two lists of URLs, first as strings and then by the addresses to which their host names
+//! resolve. Failed lookups are retried, because a new name may take some time to appear in DNS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::{InitialCluster, Url, urls};
 
-/// All names of one check have to resolve within this time.
+/// The time within which all host names of one URL comparison must resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts.
+/// The pause before a failed DNS lookup is retried.
 pub const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lookups of a [`UrlResolver`].
+/// The host name lookup that a [`UrlResolver`] uses.
 pub trait Lookup {
-    /// One address for the host and port of `url`.
+    /// Resolves the host and port of `url` to a single socket address.
     fn address(
         &self,
         url: &Url,
@@ -38,7 +38,8 @@ pub async fn lowest_address(host: &str, port: u16) -> Result<SocketAddr, String>
     found.into_iter().min().ok_or_else(|| format!("lookup {host}: no such host"))
 }
 
-/// [`UrlResolver::check_advertised`] with the system's names, for a thread that has no runtime.
+/// Runs [`UrlResolver::check_advertised`] with the system's resolver, and blocks until it ends.
+/// Must not be called from within an async runtime.
 pub fn check_advertised_blocking(
     initial: &InitialCluster,
     name: &str,
@@ -49,7 +50,8 @@ pub fn check_advertised_blocking(
     runtime.block_on(UrlResolver::new(System).check_advertised(initial, name, advertised))
 }
 
-/// A URL in a form that can be compared: IP addresses are written in one way, host names are as given or resolved.
+/// A URL's scheme, `host:port` and path, for comparison. IP addresses are in canonical form. A host
+/// name is either unchanged or replaced by its resolved address.
 type Normalized = (String, String, String);
 
 fn normal(url: &Url) -> Normalized {
@@ -77,14 +79,14 @@ pub fn same_texts(a: &[Url], b: &[Url]) -> bool {
     a.len() == b.len() && normal(a) == normal(b)
 }
 
-/// Resolves the names of one check, with retries until a deadline.
+/// Resolves host names in order to compare URLs, and retries failed lookups until a deadline.
 pub struct UrlResolver<L> {
     lookup: L,
     until: Instant,
 }
 
 impl<L: Lookup> UrlResolver<L> {
-    /// Starts the timeout.
+    /// Creates a resolver that retries failed lookups for 30 s from now.
     pub fn new(lookup: L) -> Self {
         Self { lookup, until: Instant::now() + RESOLVE_TIMEOUT }
     }
@@ -112,7 +114,8 @@ impl<L: Lookup> UrlResolver<L> {
         Ok(address)
     }
 
-    /// The advertised peer URLs must match the member's entry in the list, from which the others take them.
+    /// Checks that the advertised peer URLs match the entry for `name` in the initial cluster,
+    /// since the other members dial the URLs of that entry.
     pub async fn check_advertised(
         &self,
         initial: &InitialCluster,

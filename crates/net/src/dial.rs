@@ -1,5 +1,4 @@
-//! Opens a TCP connection to the first address of a host that answers. Not here: finding the addresses (`resolver`),
-//! proxies (`tunnel`).
+//! Opens a TCP connection to the first address of a host that answers.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -12,10 +11,10 @@ use crate::error::{Cause, Error};
 use crate::race::race;
 use crate::resolver::resolve;
 
-/// How to connect.
+/// Options for opening a TCP connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DialOptions {
-    /// The source address, if it is not the system's choice.
+    /// The source address to bind, or `None` to let the system choose.
     pub local: Option<IpAddr>,
     /// The timeout for connecting. It starts after the lookup, which has the timeouts of `resolv.conf`: otherwise a slow
     /// name server would make every attempt fail.
@@ -57,7 +56,8 @@ async fn connect_any(
     match tokio::time::timeout(options.timeout.unwrap_or(Duration::MAX), race(attempts)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(mut errors)) => {
-            // A refusal says more than an address without a route.
+            // Prefer "connection refused", which is more informative than an error such as a
+            // missing route to another of the addresses.
             let refused = Cause::Connect(ErrorKind::ConnectionRefused);
             Err(errors.swap_remove(errors.iter().position(|e| e.cause() == refused).unwrap_or(0)))
         }
@@ -75,7 +75,8 @@ async fn connect(to: SocketAddr, local: Option<IpAddr>) -> Result<TcpStream, Err
     socket.connect(to).await.map_err(|error| Error::os("connect", &error))
 }
 
-/// What a socket binds that is to reach `to` from any address.
+/// Returns the wildcard address with port 0 in the address family of `to`, for binding a client
+/// socket.
 pub(crate) fn any_port_for(to: SocketAddr) -> SocketAddr {
     if to.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() }
 }
@@ -87,8 +88,9 @@ fn source_for(to: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Lower ranks are tried first. This is the choice of family of RFC 6724, which Go and the C library follow. It decides
-/// the source address that other members look for in our certificate.
+/// Ranks a destination address; lower ranks are dialed first. The choice between IPv6 and IPv4
+/// follows RFC 6724, as in Go and the C library. That choice determines our source address, which
+/// other members check against our certificate.
 fn rank(to: IpAddr, source: Option<IpAddr>) -> u8 {
     let is_global = |ip: Ipv6Addr| ip.segments()[0] >> 13 == 1;
     match (to, source) {
@@ -100,7 +102,8 @@ fn rank(to: IpAddr, source: Option<IpAddr>) -> u8 {
     }
 }
 
-/// Alternates between IPv6 and IPv4, so that a family that is dropped costs one delay, however many addresses it has.
+/// Interleaves IPv6 and IPv4 addresses. If the network drops all packets of one family, the first
+/// attempt with the other family then waits for only one attempt.
 fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut seen = [0, 0];
     let numbered = addresses.into_iter().map(|address| {

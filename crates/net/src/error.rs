@@ -1,4 +1,4 @@
-//! The error of a lookup or a connection attempt, with Go's text. Not here: what callers do about it.
+//! The error of a DNS lookup or a connection attempt, with the same messages as Go.
 
 use std::{fmt, io};
 
@@ -9,14 +9,14 @@ pub struct Error {
     cause: Cause,
 }
 
-/// What callers tell apart.
+/// The category of an [`Error`], for callers that handle failures differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// A name server has answered that the name has no such record.
     NoSuchHost,
     /// The process has no file descriptor left.
     OutOfFiles,
-    /// The outcome of connecting to the host itself.
+    /// Connecting to the target host itself failed, as opposed to a name server or proxy.
     Connect(io::ErrorKind),
     Other,
 }
@@ -48,13 +48,14 @@ impl Error {
         Error::new(cause, format!("{call}: {}", etch_gotext::os_error_text(error)))
     }
 
-    /// Puts `context` before the text.
+    /// Prefixes the error message with `context`.
     pub(crate) fn within(self, context: impl fmt::Display) -> Error {
         Error::new(self.cause, format!("{context}: {}", self.text))
     }
 
-    /// The same for the error of a name server or proxy. Its refusal must not look like that of the host: members take
-    /// that as a sign that the leader's process has ended.
+    /// Prefixes the error of a name server or proxy with `context`, and clears a
+    /// [`Cause::Connect`]. A connection that such a server refuses must not look as if the target
+    /// host had refused it, which members take as a sign that the leader's process has ended.
     pub(crate) fn via(self, context: impl fmt::Display) -> Error {
         let cause = if matches!(self.cause, Cause::Connect(_)) { Cause::Other } else { self.cause };
         Error { cause, ..self }.within(context)
@@ -87,7 +88,8 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Puts `context` before the text of an error, which stays its source.
+/// Wraps `error` in an error of the same kind whose message is prefixed with `context`. The
+/// original error remains available as the source.
 pub fn with_context(context: impl fmt::Display, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), Context(context.to_string(), error))
 }

@@ -1,12 +1,12 @@
-//! The entries of `/etc/hosts`. Not here: reading the file, DNS.
+//! Lookups in the contents of `/etc/hosts`.
 //!
-//! As in Go, any word is a name, also one that DNS could not have.
+//! As in Go, any word is accepted as a host name, even if it would be invalid in DNS.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::address::{literal, parse_ip};
 
-/// The text of the file.
+/// The contents of `/etc/hosts`.
 #[derive(Debug, Default)]
 pub(crate) struct Hosts(pub(crate) String);
 

@@ -1,7 +1,7 @@
-//! How every part of etch reaches a host: the syntax of addresses ([`Url`], [`Address`], [`InitialCluster`]),
-//! name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]), and
-//! `HTTPS_PROXY` for clients ([`dial_as_client`]). Behaviour and error texts follow Go's library, so that a network that
-//! works with etcd works with etch. Not here: TLS (`etch_tls`), listening (`etch_host`).
+//! How every part of etch reaches a host: the syntax of addresses ([`Url`], [`Address`],
+//! [`InitialCluster`]), name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]),
+//! and `HTTPS_PROXY` for clients ([`dial_as_client`]). Behaviour and error texts follow Go's
+//! library, so that a network that works with etcd works with etch.
 //!
 //! Public futures are boxed, so that they are not compiled again in each crate that awaits them.
 

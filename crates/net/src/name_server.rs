@@ -1,5 +1,4 @@
-//! One query to one name server: over UDP, and over TCP if the answer is truncated. Not here: the format of messages
-//! (`hickory_proto`), which servers are asked for which names (`resolver`).
+//! One query to one name server: over UDP, and over TCP if the answer is truncated.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +12,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use crate::Error;
 use crate::dial::any_port_for;
 
-/// The size of UDP answers that we ask for: it passes every network without fragments.
+/// The UDP payload size that we advertise with EDNS. Answers of this size avoid IP fragmentation.
 const UDP_PAYLOAD: u16 = 1232;
 
 /// A name server, with the options of `resolv.conf` that concern one query.
@@ -25,7 +24,8 @@ pub(crate) struct NameServer {
 }
 
 impl NameServer {
-    /// The records of a type that a name has, at least one. The server follows aliases.
+    /// Queries the records of type `kind` for `name`, and fails if there are none. The name server
+    /// is expected to follow CNAME records.
     pub(crate) async fn records(&self, name: &Name, kind: RecordType) -> Result<Vec<RData>, Error> {
         let mut query = Message::query();
         query.metadata.recursion_desired = true;
@@ -34,7 +34,8 @@ impl NameServer {
         query.add_query(Query::query(name.clone(), kind)).set_edns(edns);
         let answer = tokio::time::timeout(self.timeout, self.exchange(&query)).await;
         let answer = answer.map_err(|_| Error::timeout())??;
-        // A server that neither has the zone nor asks others has only referred us to another one.
+        // An empty answer from a server that is neither authoritative nor recursive is only a
+        // referral to another server.
         let is_referral =
             !answer.authoritative && !answer.recursion_available && answer.answers.is_empty();
         match answer.response_code {
@@ -60,9 +61,10 @@ impl NameServer {
         answer_to(query, &answer).ok_or_else(|| Error::other("invalid DNS response"))
     }
 
-    /// `None` if the answer is truncated.
+    /// Sends the query over UDP. Returns `None` if the answer is truncated.
     async fn over_udp(&self, query: &Message, bytes: &[u8]) -> io::Result<Option<Message>> {
-        // Connected, so that the kernel drops packets of other senders, and reports a closed port at once.
+        // Connect the socket, so that the kernel drops packets from other senders and reports a
+        // closed port at once.
         let socket = UdpSocket::bind(any_port_for(self.address)).await?;
         socket.connect(self.address).await?;
         socket.send(bytes).await?;
@@ -70,7 +72,8 @@ impl NameServer {
         loop {
             let length = socket.recv(&mut buffer).await?;
             let packet = &buffer[..length];
-            // By the header alone: a truncated message may end within a record.
+            // Check the ID and the truncation bit in the raw header, because a truncated message
+            // may end within a record and fail to parse.
             if length > 2 && packet[..2] == bytes[..2] && packet[2] & 0b10 != 0 {
                 return Ok(None);
             }

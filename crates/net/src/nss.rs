@@ -1,5 +1,5 @@
-//! The last resort for a host name: the C library's plugins (NSS), such as mDNS and LDAP. Not here: `/etc/hosts` and DNS,
-//! which are asked first.
+//! Host name lookups through the C library's plugins (NSS), such as mDNS and LDAP. On Linux this is
+//! the last resort, after `/etc/hosts` and DNS.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,22 +7,25 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-/// How long a caller waits for the plugins.
+/// The timeout of a host name lookup through the C library.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
-/// Bounds the threads that wait in the C library. Further lookups wait for one of them.
+/// Limits the number of threads that are blocked in the C library's resolver. Further lookups wait
+/// for a permit.
 static THREADS: Semaphore = Semaphore::const_new(8);
 
-/// Keeps this process from asking the C library for names. A static program must call it: the library would load the
-/// plugins of another version of itself, which can crash the process.
+/// Disables host name lookups through the C library for this process. A statically linked program
+/// must call this: its C library would load NSS plugins that were built for another version, which
+/// can crash the process.
 pub fn disable_nss() {
     IS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-/// The addresses that the plugins know, if the system has any.
+/// Resolves `host` through the C library. Returns `None` if the lookup fails, NSS is disabled, or a
+/// Linux system has no NSS plugins configured.
 pub(crate) async fn addresses(host: &str, port: u16) -> Option<Vec<SocketAddr>> {
-    // The C library would take a name of digits for an IPv4 address.
+    // The C library would parse an all-numeric host name as an IPv4 address.
     if IS_DISABLED.load(Ordering::Relaxed) || !host.contains(char::is_alphabetic) {
         return None;
     }
@@ -36,7 +39,8 @@ pub(crate) async fn addresses(host: &str, port: u16) -> Option<Vec<SocketAddr>> 
 async fn ask(host: String, port: u16) -> Option<Vec<SocketAddr>> {
     let permit = THREADS.acquire().await.ok()?;
     let (sender, receiver) = oneshot::channel();
-    // Not one of the runtime's blocking threads: the call cannot be canceled, and the runtime's end would wait for it.
+    // Use a dedicated thread instead of `spawn_blocking`: the lookup cannot be canceled, and the
+    // runtime's shutdown would wait for it.
     let thread = std::thread::Builder::new().name("nss".to_owned()).spawn(move || {
         let _permit = permit;
         let _ = sender.send((host, port).to_socket_addrs().map(Vec::from_iter));

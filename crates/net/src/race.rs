@@ -1,5 +1,5 @@
-//! Tries alternatives in order, without waiting long for one that is silent: the addresses of a host (RFC 8305), or the
-//! name servers. Not here: what an attempt does.
+//! Races attempts with staggered starts, so that an unresponsive server causes only a short delay.
+//! This is used for the addresses of a host (RFC 8305, Happy Eyeballs) and for name servers.
 
 use std::time::Duration;
 
@@ -8,13 +8,16 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::error::{Cause, Error};
 
-/// The next attempt starts when the last one has been silent for this long: Go's delay between IPv6 and IPv4.
+/// The next attempt starts if no running attempt has finished for this long. The value is Go's
+/// fallback delay between IPv6 and IPv4.
 const STAGGER: Duration = Duration::from_millis(300);
 
-/// The first success, or else the errors in the order of the attempts. A failure starts the next attempt at once.
+/// Starts the attempts at intervals of [`STAGGER`], or at once after a failure. Returns the first
+/// success, or else the errors in the order of the attempts.
 ///
-/// "No such host" is an answer: it ends the race as soon as all earlier attempts have failed. It does not overtake them,
-/// because the first name server may know names that a public second one does not.
+/// "No such host" is a definite answer, and ends the race once all earlier attempts have failed.
+/// Earlier attempts are awaited because the first name server may know private names that a second,
+/// public name server does not.
 pub(crate) async fn race<T>(
     attempts: Vec<BoxFuture<'_, Result<T, Error>>>,
 ) -> Result<T, Vec<Error>> {
@@ -49,7 +52,8 @@ mod tests {
 
     use super::*;
 
-    /// The outcome of attempts that each end after their milliseconds, and the simulated milliseconds that it took.
+    /// Races attempts that are given as a delay in milliseconds and a result. Returns the outcome
+    /// and the elapsed simulated milliseconds.
     async fn run(attempts: &[(u64, Result<u8, Error>)]) -> (Result<u8, Vec<Error>>, u128) {
         let began = Instant::now();
         let attempts = attempts.iter().cloned().map(|(millis, result)| {

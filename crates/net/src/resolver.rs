@@ -1,6 +1,6 @@
-//! Looks up addresses, names and SRV records: in `/etc/hosts`, then with the name servers and the search list of
-//! `/etc/resolv.conf`. Nothing is cached, so a host that has moved is found at the next attempt. Not here: a single query
-//! (`name_server`).
+//! Looks up addresses, names and SRV records: in `/etc/hosts`, then with the name servers and the
+//! search list of `/etc/resolv.conf`. Nothing is cached, so a host that has moved is found at the
+//! next attempt.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -17,15 +17,18 @@ use crate::nss;
 use crate::race::race;
 use crate::srv::{Service, in_order, service_names};
 
-/// How long IPv6 addresses are waited for once IPv4 addresses are known. Some name servers drop queries for them.
+/// How long to wait for the AAAA answer after the A records have arrived. Some name servers drop
+/// AAAA queries.
 const IPV6_GRACE: Duration = Duration::from_millis(500);
-/// Further `nameserver` lines are ignored, as by Go and the C library.
+/// The number of `nameserver` lines in `resolv.conf` that are used. Further lines are ignored, as
+/// in Go and the C library.
 const MAX_NAME_SERVERS: usize = 3;
 
-/// The addresses of a host name or IP address, at least one.
+/// Resolves a host name or IP address with the system's configuration. A successful result is never
+/// empty.
 pub fn resolve(host: &str, port: u16) -> BoxFuture<'_, Result<Vec<SocketAddr>, Error>> {
     match literal(host, port) {
-        // No file is read for an IP address.
+        // An IP address needs no lookup, so do not read `resolv.conf` and the hosts file.
         Some(address) => Box::pin(ready(address.map(|address| vec![address]))),
         None => Box::pin(async move { Resolver::system().addresses(host, port).await }),
     }
@@ -43,27 +46,30 @@ pub fn resolve_blocking(host: &str, port: u16) -> Result<Vec<SocketAddr>, Error>
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| Error::os("lookup", &error))?.block_on(resolve(host, port))
     };
-    // On a thread of its own, because the caller's may be within a runtime.
+    // Use a separate thread, because `block_on` panics if the calling thread is already within a
+    // runtime.
     std::thread::scope(|scope| scope.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The configuration for lookups, as it was when this value was made.
+/// A DNS resolver. It keeps the contents that `resolv.conf` and the hosts file had when it was
+/// created.
 #[derive(Debug)]
 pub struct Resolver {
     hosts: Hosts,
     servers: Vec<NameServer>,
     search: Vec<String>,
-    /// A name with fewer dots is first tried with the search list.
+    /// A name with fewer dots than this is first tried with the search domains appended.
     ndots: usize,
-    /// How often all servers are asked.
+    /// How many rounds of queries to all name servers are made before a lookup fails.
     attempts: u32,
     asks_for_ipv6: bool,
     uses_nss: bool,
 }
 
 impl Resolver {
-    /// Reads the system's files. A missing file counts as empty, and a wrong line is skipped.
+    /// Creates a resolver from `/etc/resolv.conf` and `/etc/hosts`. A missing file counts as empty,
+    /// and invalid lines are skipped.
     pub fn system() -> Resolver {
         let read =
             |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
@@ -104,7 +110,7 @@ impl Resolver {
         }
     }
 
-    /// The addresses of a host name or IP address, at least one.
+    /// Resolves a host name or IP address. A successful result is never empty.
     pub fn addresses<'a>(
         &'a self,
         host: &'a str,
@@ -118,11 +124,12 @@ impl Resolver {
             if !listed.is_empty() {
                 return Ok(listed);
             }
-            // Also in a container that has no hosts file.
+            // `localhost` must resolve even in a container that has no hosts file.
             if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") {
                 return Ok(loopback(port));
             }
-            // macOS and Windows keep their name servers elsewhere than in resolv.conf.
+            // Ask the C library first on macOS and Windows, which do not keep their name servers in
+            // `resolv.conf`.
             if self.uses_nss
                 && !cfg!(target_os = "linux")
                 && let Some(found) = nss::addresses(host, port).await
@@ -142,7 +149,7 @@ impl Resolver {
         })
     }
 
-    /// The names of an address, without a final dot.
+    /// Performs a reverse lookup of `ip`. The returned names have no trailing dot.
     pub fn names(&self, ip: IpAddr) -> BoxFuture<'_, Result<Vec<String>, Error>> {
         Box::pin(async move {
             let ip = ip.to_canonical();
@@ -159,7 +166,8 @@ impl Resolver {
         })
     }
 
-    /// The hosts that offer a service over TCP in a domain, at least one, in the order in which to try them.
+    /// Looks up the SRV records of `_service._tcp.domain`, and returns them in the order in which
+    /// to try them. A successful result is never empty.
     pub fn services(
         &self,
         service: &str,
@@ -178,7 +186,8 @@ impl Resolver {
                 _ => None,
             });
             let services: Vec<Service> = services.collect();
-            // The root as the only host says that the domain has no such service (RFC 2782).
+            // An SRV record whose target is "." means that the domain does not offer the service
+            // (RFC 2782). Such records were filtered out above.
             if services.is_empty() {
                 return Err(failed(&name, &self.servers[0], Error::no_such_host()));
             }
@@ -186,7 +195,8 @@ impl Resolver {
         })
     }
 
-    /// The client endpoints of a domain with their schemes, at least one; `https` comes first.
+    /// Looks up the SRV records of etcd's client endpoints in `domain`, and returns each with its
+    /// URL scheme, `https` first. Fails if there are none.
     pub async fn client_services(
         &self,
         domain: &str,
@@ -202,7 +212,8 @@ impl Resolver {
         if found.is_empty() { Err(errors.join(" and ")) } else { Ok(found) }
     }
 
-    /// The full names that `name` may stand for, in the order in which they are tried.
+    /// Expands `name` with the search domains, and returns the fully qualified names in the order
+    /// in which to query them.
     fn candidates(&self, name: &str) -> Vec<Name> {
         if let Some(absolute) = name.strip_suffix('.') {
             return dns_name(absolute).into_iter().collect();
@@ -214,8 +225,9 @@ impl Resolver {
         names.iter().filter_map(|name| dns_name(name)).collect()
     }
 
-    /// The records of the first candidate that has any. Each server gets the whole search, so that a silent one delays
-    /// a lookup once and not for each candidate.
+    /// Returns the records of the first candidate name that has any. Each name server goes through
+    /// all candidates independently, so that an unresponsive server delays the lookup only once and
+    /// not once per candidate.
     async fn lookup(
         &self,
         name: &str,
@@ -245,7 +257,8 @@ impl Resolver {
         Err(last)
     }
 
-    /// Asks one server. "No such host" means that it has said so for all candidates.
+    /// Queries one name server for each candidate name until one has records. The error is "no such
+    /// host" only if the server gave that answer for all candidates.
     async fn search(
         &self,
         server: &NameServer,
@@ -298,14 +311,16 @@ fn is_label(label: &[u8]) -> bool {
     !label.is_empty() && label.iter().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'))
 }
 
-/// A host name for a query. From its bytes, because the library's parser of text refuses underscores within a label.
+/// Converts a host name to a DNS name. The name is built from raw labels, because hickory's text
+/// parser refuses underscores within a label.
 fn dns_name(name: &str) -> Option<Name> {
     let labels = || name.split('.').map(str::as_bytes);
     labels().all(is_label).then(|| Name::from_labels(labels()).ok())?
 }
 
-/// The name in a record, without the final dot. `None` for the root, and for a name that no host can have: it would be
-/// put into URLs and compared with certificates.
+/// Converts a name from a DNS record to a string without the trailing dot. Returns `None` for the
+/// root and for an invalid host name, because the result is put into URLs and compared with
+/// certificates.
 fn host_name(name: &Name) -> Option<String> {
     let labels: Vec<_> = name.iter().map(String::from_utf8_lossy).collect();
     (!labels.is_empty() && name.iter().all(is_label)).then(|| labels.join("."))

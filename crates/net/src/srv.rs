@@ -1,39 +1,42 @@
-//! SRV records, and the order that RFC 2782 gives them. Not here: their lookup (`resolver`).
+//! SRV records, and the order that RFC 2782 gives them.
 
 use std::ops::RangeInclusive;
 
-/// A host that offers a service.
+/// A DNS SRV record: a host and port that offer a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Its name as DNS gives it, with the final dot.
+    /// The target host name, with the trailing dot.
     pub host: String,
-    /// Its port.
+    /// The TCP port of the service.
     pub port: u16,
-    /// Lower ones come first.
+    /// Records with a lower priority value are tried first.
     pub priority: u16,
-    /// Its share among those of its priority.
+    /// The relative chance of being tried first among records of the same priority.
     pub weight: u16,
 }
 
 impl Service {
-    /// The name as URLs and certificates have it.
+    /// Returns the host name without the trailing dot, as used in URLs and certificates.
     pub fn host_without_dot(&self) -> &str {
         self.host.trim_end_matches('.')
     }
 }
 
-/// The schemes and names of etcd's two services for a role, `client` or `server`. `name` is `--discovery-srv-name`.
+/// Returns etcd's SRV service names with and without TLS, each with its URL scheme. `role` is
+/// `client` or `server`, and `name` is `--discovery-srv-name`.
 pub fn service_names(role: &str, name: &str) -> [(&'static str, String); 2] {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
     [("https", format!("etcd-{role}-ssl{suffix}")), ("http", format!("etcd-{role}{suffix}"))]
 }
 
-/// Smaller priorities first; within one by lot, those of more weight sooner.
+/// Orders SRV records by ascending priority, and within a priority by weighted random selection
+/// (RFC 2782). `draw` returns a random number in a range.
 pub(crate) fn in_order(
     mut records: Vec<Service>,
     mut draw: impl FnMut(RangeInclusive<u32>) -> u32,
 ) -> Vec<Service> {
-    // Those without weight stand first in the sum, so that they have a chance at all.
+    // Records of weight 0 must come first in the running sum of weights, or they could never be
+    // drawn before the other records.
     records.sort_by_key(|r| (r.priority, r.weight));
     let mut out = Vec::with_capacity(records.len());
     while let Some(priority) = records.first().map(|r| r.priority) {

@@ -1,5 +1,5 @@
-//! `HTTPS_PROXY` and `NO_PROXY` as grpc-go reads them, and the HTTP CONNECT tunnel through such a proxy. Not here: direct
-//! connections (`dial`).
+//! `HTTPS_PROXY` and `NO_PROXY` as grpc-go reads them, and the HTTP CONNECT tunnel through such a
+//! proxy.
 
 use std::io;
 
@@ -15,11 +15,12 @@ use crate::{Error, Network};
 
 /// grpc-go's port for a proxy that is given without one.
 const DEFAULT_PORT: u16 = 443;
-/// The longest header of a proxy's response.
+/// The maximum total size of the headers in a proxy's response to CONNECT.
 const MAX_HEADER_BYTES: usize = 16 << 10;
 
-/// Connects to an endpoint as gRPC clients do: through the proxy that the environment names for it, with or without TLS
-/// inside, or else directly. The timeout is the caller's.
+/// Connects to an endpoint as gRPC clients do: through `HTTPS_PROXY` if that applies to the host,
+/// and otherwise directly. The proxy is used whether or not the endpoint uses TLS. The caller must
+/// apply a timeout.
 pub fn dial_as_client(host: &str, port: u16) -> BoxFuture<'_, Result<TcpStream, Error>> {
     Box::pin(async move {
         match Proxy::choose(host, port, |name| std::env::var(name).ok())? {
@@ -61,13 +62,14 @@ impl Proxy {
         if is_local || exempt.split(',').any(|entry| is_exempt(entry.trim(), &host, port)) {
             return Ok(None);
         }
-        // Without the value, which may have a password.
+        // The error message omits the variable's value, which may contain a password.
         let invalid =
             || Error::other("HTTPS_PROXY must have the form http://[user:password@]host:port");
         Proxy::parse(url.trim()).map(Some).ok_or_else(invalid)
     }
 
-    /// Like grpc-go, we speak plain HTTP to a proxy whose URL begins with `https` too.
+    /// Parses a proxy URL. As in grpc-go, the connection to the proxy uses plain HTTP even if the
+    /// scheme is `https`.
     fn parse(url: &str) -> Option<Proxy> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !["http", "https"].contains(&scheme.to_ascii_lowercase().as_str()) {
@@ -85,7 +87,8 @@ impl Proxy {
         (!host.is_empty()).then(|| Proxy { host: host.to_owned(), port, credentials })
     }
 
-    /// The proxy resolves the host, which this machine may not know.
+    /// Opens a tunnel to `host` with HTTP CONNECT. The proxy resolves the host name, which this
+    /// machine may be unable to resolve.
     async fn tunnel(&self, host: &str, port: u16) -> Result<TcpStream, Error> {
         let target = join_host_port(host, port);
         let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
@@ -109,7 +112,8 @@ impl Proxy {
 async fn exchange(stream: &mut TcpStream, request: &str) -> io::Result<String> {
     stream.write_all(request.as_bytes()).await?;
     let mut header = Vec::new();
-    // Byte by byte: what follows the header is the endpoint's.
+    // Read one byte at a time, because the bytes after the headers belong to the tunneled
+    // connection.
     while !header.ends_with(b"\n\r\n") && !header.ends_with(b"\n\n") {
         if header.len() == MAX_HEADER_BYTES {
             return Err(io::Error::other("the response's header is too long"));

@@ -1,4 +1,5 @@
-//! The address of a server in the form that a connection needs. Not here: connecting (`dial`).
+//! Parses client endpoints and peer URLs into the socket address, TLS server name and HTTP
+//! authority that a connection needs.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,9 +18,9 @@ pub enum Target {
 /// A parsed client endpoint or peer URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// Its name in messages.
+    /// The address as it is shown in log and error messages.
     pub text: String,
-    /// Its socket.
+    /// The TCP address or Unix socket to connect to.
     pub target: Target,
     /// Whether connections use TLS.
     pub tls: bool,
@@ -30,7 +31,8 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses a client endpoint. `has_tls` decides for `unix`, and where there is no scheme.
+    /// Parses a client endpoint. If the scheme is `unix` or missing, `has_tls` decides whether
+    /// connections use TLS.
     pub fn of_endpoint(text: &str, has_tls: bool) -> Result<Self, &'static str> {
         if let Some(address) = Self::unix(text, has_tls) {
             return address;
@@ -70,7 +72,7 @@ impl Address {
         Ok(Self { authority: url.host, ..address.map_err(invalid)? })
     }
 
-    /// `None` for another scheme than `unix` and `unixs`.
+    /// Parses a `unix` or `unixs` address. Returns `None` for any other scheme.
     fn unix(text: &str, has_tls: bool) -> Option<Result<Self, &'static str>> {
         let (scheme, rest) = text.split_once(':')?;
         let tls = match scheme.to_ascii_lowercase().as_str() {
@@ -79,7 +81,8 @@ impl Address {
             _ => return None,
         };
         let path = rest.strip_prefix("//").unwrap_or(rest);
-        // A socket's name may have a port, for tools that require one.
+        // The TLS server name is the socket's file name, without the `:port` suffix that some tools
+        // require.
         let host = path.rsplit('/').next()?.split(':').next()?.to_owned();
         let (target, authority) = (Target::Unix(path.into()), "localhost".into());
         let address = Self { text: text.into(), target, tls, host, authority };
@@ -129,7 +132,8 @@ mod tests {
 
     #[test]
     fn endpoints_and_urls_differ_only_in_their_defaults() {
-        // As the endpoint of a client with certificates, and as a URL. Empty means refused, "=" the same.
+        // Each row has the input, the result of `of_endpoint` with TLS, and the result of `of_url`.
+        // An empty result means an error, and "=" means the same as for `of_endpoint`.
         for (text, endpoint, url) in [
             ("HTTP://h:1/", "h:1 false h h:1", "="),
             ("https://[::1]:1?a", "[::1]:1 true ::1 [::1]:1", "="),

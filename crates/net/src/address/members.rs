@@ -1,25 +1,26 @@
-//! The list of a cluster's first members, `name=url,name=url`, from flags, DNS or discovery, and the checks that need
-//! no other member. Not here: comparing URLs by their addresses (`compare`).
+//! The initial cluster: the member list `name=url,name=url` from flags, DNS or discovery. This
+//! module parses the list, and makes the checks that need no network access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::Url;
 
-/// One `name=url` of a list, not yet checked.
+/// One `name=url` entry of a member list, not yet validated.
 #[derive(Clone, Copy, Debug)]
 pub struct ListEntry<'t> {
     text: &'t str,
-    /// The text before `=`; empty without one.
+    /// The member name before `=`, or empty if the entry has no `=`.
     pub name: &'t str,
-    /// The text after `=`; empty without one.
+    /// The peer URL after `=`, or empty if the entry has no `=`.
     pub url: &'t str,
 }
 
 impl<'t> ListEntry<'t> {
-    /// Splits a list at its commas. Empty entries, which loops in scripts leave, are skipped.
+    /// Splits a member list at its commas. Empty entries are skipped, because scripts often leave a
+    /// trailing comma.
     pub fn split(list: &'t str) -> impl Iterator<Item = Self> {
-        // Editors add byte order marks and spaces without width.
+        // Also trim byte order marks and zero-width spaces, which editors may insert.
         let is_blank = |c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}');
         let trim = move |text: &'t str| text.trim_matches(is_blank);
         list.split(',').map(trim).filter(|text| !text.is_empty()).map(move |text| {
@@ -37,10 +38,11 @@ impl<'t> ListEntry<'t> {
     }
 }
 
-/// Why a list is refused. Its conversion to a `String` adds a detail to etcd's text.
+/// Why a member list is invalid. Converting the error to a `String` gives etcd's message, followed
+/// by further details.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ListError {
-    /// etcd's text.
+    /// The error message exactly as etcd words it.
     pub text: String,
     detail: String,
 }
@@ -51,17 +53,18 @@ impl From<ListError> for String {
     }
 }
 
-/// The members by name, each with its peer URLs in the order of their texts.
+/// The members of the initial cluster by name, each with its peer URLs sorted as strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitialCluster(BTreeMap<String, Vec<Url>>);
 
 impl InitialCluster {
-    /// One member alone.
+    /// Creates a cluster with a single member.
     pub fn of(name: &str, urls: &[Url]) -> Self {
         Self(BTreeMap::from([(name.to_owned(), sorted(urls.to_vec()))]))
     }
 
-    /// Parses the list. A member with several URLs is given by repeating its name.
+    /// Parses a list in the format of `--initial-cluster`. A member with several URLs is given by
+    /// repeating its name.
     pub fn parse(text: &str) -> Result<Self, ListError> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for entry in ListEntry::split(text) {
@@ -82,7 +85,7 @@ impl InitialCluster {
         })
     }
 
-    /// Each name with its URLs.
+    /// Iterates over the members' names and peer URLs.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[Url])> {
         self.0.iter().map(|(name, urls)| (name.as_str(), urls.as_slice()))
     }

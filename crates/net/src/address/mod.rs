@@ -1,5 +1,5 @@
-//! The syntax of all addresses: `host:port` and IP addresses here; URLs, endpoints, member lists and networks in the
-//! submodules. Not here: lookups (`resolver`).
+//! The syntax of all addresses: `host:port` and IP addresses here; URLs, endpoints, member lists
+//! and networks in the submodules.
 
 pub(crate) mod endpoint;
 pub(crate) mod members;
@@ -30,12 +30,12 @@ fn split_at_port(address: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// The reverse of [`split_host_port`].
+/// Formats `host:port`, with brackets around an IPv6 host.
 pub fn join_host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The IP address that `host` spells, without the zone that an IPv6 address may have. `None` for a name.
+/// Parses `host` as an IP address, ignoring an IPv6 zone. Returns `None` for a host name.
 pub fn parse_ip(host: &str) -> Option<IpAddr> {
     match host.split_once('%') {
         Some((_, "")) => None,
@@ -44,7 +44,8 @@ pub fn parse_ip(host: &str) -> Option<IpAddr> {
     }
 }
 
-/// The socket address of a host that is an IP address; `None` for a name. The error is an unknown zone.
+/// Converts an IP literal to a socket address. Returns `None` for a host name, and an error if the
+/// IPv6 zone is an unknown network interface.
 pub(crate) fn literal(host: &str, port: u16) -> Option<Result<SocketAddr, Error>> {
     let ip = parse_ip(host)?;
     let (IpAddr::V6(ip), Some((_, zone))) = (ip, host.split_once('%')) else {
@@ -100,7 +101,7 @@ mod tests {
         }
         let unknown = Error::other("address fe80::1%25missing0: no such network interface");
         assert_eq!(shown("fe80::1%25missing0"), Some(Err(unknown)));
-        // The C library takes the first two for IPv4 addresses; Go does not.
+        // The C library parses "1234" and "10.1" as IPv4 addresses, but Go does not.
         for name in ["1234", "10.1", "10.0.0.1%lo", "fe80::1%", ""] {
             assert_eq!(shown(name), None, "{name}");
         }

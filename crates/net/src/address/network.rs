@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// The addresses that have the same leading bits.
+/// An IP network (CIDR block), which may be a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Network(IpNet);
 
@@ -18,18 +18,19 @@ impl Network {
         }
     }
 
-    /// The network with this prefix length that contains `address`; `None` if the address is shorter. An IPv4 client
-    /// of an IPv6 socket has a mapped address, which counts as IPv4.
+    /// Returns the network with this prefix length that contains `address`, or `None` if the
+    /// address has fewer bits than `prefix_len`. An IPv4-mapped address, as an IPv4 client of an
+    /// IPv6 socket has, counts as IPv4.
     pub fn containing(address: IpAddr, prefix_len: u8) -> Option<Self> {
         Some(Self(IpNet::new(address.to_canonical(), prefix_len).ok()?.trunc()))
     }
 
-    /// The number of leading bits that its addresses share.
+    /// Returns the length of the network prefix in bits.
     pub fn prefix_len(self) -> u8 {
         self.0.prefix_len()
     }
 
-    /// Whether it is one address.
+    /// Returns whether the network consists of a single address.
     pub fn is_single(self) -> bool {
         self.0.prefix_len() == self.0.max_prefix_len()
     }

@@ -1,11 +1,12 @@
-//! The checks of a peer URL that is to enter the member table. Not here: its syntax (`urls`).
+//! Validation of peer URLs before they are stored in the cluster's membership.
 
 use etch_gotext::quote;
 
 use super::parse_ip;
 use crate::Url;
 
-/// Checks that a URL can be dialed. etcd accepts others, and a voter with one can cost the quorum.
+/// Checks that a URL has a usable host and port, or a socket path. etcd also accepts URLs that
+/// cannot be dialed, but adding a voter with such a URL can cost the cluster its quorum.
 pub fn check_dialable(url: &Url) -> Result<(), String> {
     let Some((host, _)) = url.split_host().filter(|_| !url.is_unix()) else {
         return if url.socket_path().is_empty() {
@@ -20,7 +21,8 @@ pub fn check_dialable(url: &Url) -> Result<(), String> {
     if is_name(host) || parse_ip(host).is_some() { Ok(()) } else { Err(no_host(host, url)) }
 }
 
-/// Checks that etcd can parse a URL too. Its members panic at every start while their table has another.
+/// Checks that etcd can parse the URL too. An etcd member panics at every start while the stored
+/// membership contains a URL that it cannot parse.
 pub fn check_for_etcd(text: &str) -> Result<(), String> {
     let url = Url::parse(text)?;
     match url.host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -45,8 +47,8 @@ pub fn check_for_etcd(text: &str) -> Result<(), String> {
     Err(format!("URL has a character that must be escaped: {url}"))
 }
 
-/// Checks new URLs for a table with the `stored` ones. If etcd cannot parse one of those, it runs no member, and the
-/// cluster may go on with its form of URL.
+/// Checks that etcd can parse the `new` peer URLs. The check is skipped if a `stored` peer URL
+/// already fails it, because no etcd member can be running in such a cluster.
 pub fn check_new<'a>(
     new: &[String],
     mut stored: impl Iterator<Item = &'a String>,

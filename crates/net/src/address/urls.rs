@@ -1,9 +1,9 @@
-//! The URLs of flags and members: `http`, `https`, `unix`, `unixs`. Errors have the texts of Go and etcd. Not here:
-//! listening (`ports::bind` in `etch_server`).
+//! The URLs of flags and members: `http`, `https`, `unix`, `unixs`. Errors have the texts of Go and
+//! etcd.
 
 use std::fmt;
 
-/// A URL that etcd takes as an address.
+/// A listen, advertise or peer URL in a form that etcd accepts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     /// `http`, `https`, `unix` or `unixs`.
@@ -17,7 +17,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses one URL, without surrounding whitespace.
+    /// Parses one URL, ignoring surrounding whitespace.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let url =
@@ -39,7 +39,8 @@ impl Url {
         Ok(url)
     }
 
-    /// Splits a text whose `scheme://` is optional, and checks nothing. Without it, the whole text is the host.
+    /// Splits a URL into its parts without validating them. If there is no `scheme://`, the whole
+    /// text becomes the host.
     pub fn unchecked(text: &str) -> Url {
         let (scheme, (user, host, path)) = match text.split_once("://") {
             Some((scheme, rest)) => (scheme.to_ascii_lowercase(), split_authority(rest)),
@@ -133,7 +134,8 @@ fn scheme(text: &str) -> Result<(String, &str), String> {
 fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
     let port = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
-            // Current Go takes only IPv6 here. Templates put brackets around any host, which older versions accept.
+            // Current Go accepts only an IPv6 address in brackets. We accept other hosts too, as
+            // older Go versions do, because configuration templates put brackets around any host.
             Some((ip, _))
                 if ip.is_empty() || (ip.contains(':') && super::parse_ip(ip).is_none()) =>
             {
@@ -145,7 +147,8 @@ fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
         None if is_socket => host.rfind(':').map_or("", |at| &host[at..]),
         None => host.find(':').map_or("", |at| &host[at..]),
     };
-    // Only non-ASCII bytes may be escaped in a name. In brackets, an escape starts a zone.
+    // In a host name, only non-ASCII bytes may be percent-encoded. Within brackets, `%` starts an
+    // IPv6 zone.
     if let Some(at) = host.find('%').filter(|_| !host.starts_with('[')) {
         let escape = host.get(at..at + 3).unwrap_or(&host[at..]);
         let byte = escape.get(1..).and_then(|digits| u8::from_str_radix(digits, 16).ok());
@@ -167,7 +170,8 @@ fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
     Err(format!("invalid port {port:?} after host"))
 }
 
-/// An endpoint for messages, without the password of `user:password@`. The password need not be escaped.
+/// Masks the password in an endpoint's `user:password@`, for log and error messages. This works
+/// even if the password is not percent-encoded.
 pub fn without_password(text: &str) -> String {
     let start = text.find("://").map_or(0, |at| at + 3);
     match (text[start..].find(':').map(|at| start + at), text.rfind('@')) {
@@ -181,7 +185,7 @@ pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     parse_all(text.split(','))
 }
 
-/// Reads the peer URLs of a request about a member and sorts them.
+/// Parses and sorts a list of peer URLs. Fails if the list is empty.
 pub fn parse_peer_urls<S: AsRef<str>>(texts: &[S]) -> Result<Vec<String>, String> {
     if texts.is_empty() {
         return Err("no valid URLs given".to_owned());
@@ -201,7 +205,7 @@ pub fn join(urls: &[Url]) -> String {
     strings(urls).join(",")
 }
 
-/// The URLs as texts.
+/// Formats each URL as a string.
 pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }

@@ -8,7 +8,8 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::*;
 
-/// Longer than any test runs: a lookup that waits for a silent server does not end.
+/// A `resolv.conf` line with a practically infinite timeout, so that a test hangs if a lookup
+/// wrongly waits for an unresponsive server.
 const NO_TIMEOUT: &str = "options timeout:100000\n";
 
 fn records(name: &str) -> Vec<RData> {
@@ -52,7 +53,8 @@ fn answer(query: &[u8]) -> Option<Message> {
     Some(answer)
 }
 
-/// Serves [`records`] over UDP and TCP. Over UDP, each answer follows one with another ID.
+/// Starts a name server for [`records`] on UDP and TCP. Over UDP, each answer is preceded by a
+/// stray response with the wrong ID.
 async fn name_server() -> SocketAddr {
     let (udp, tcp) = loop {
         let tcp = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -94,7 +96,7 @@ fn resolver(config: &str, hosts: &str, servers: &[SocketAddr]) -> Resolver {
     Resolver { servers, ..parsed }
 }
 
-/// The addresses with spaces between them, or the error.
+/// Resolves `host`, and returns the addresses separated by spaces, or the error message.
 async fn found(resolver: &Resolver, host: &str) -> String {
     match resolver.addresses(host, 1).await {
         Ok(found) => found.iter().map(|a| a.ip().to_string()).collect::<Vec<_>>().join(" "),
@@ -121,7 +123,8 @@ async fn names_are_completed_by_the_search_list_and_ndots() {
         ("", "", "lookup : no such host"),
     ] {
         let found = found(&resolver(config, "", &[server]), host).await;
-        // On a machine that stalls, IPv6 addresses come too late to count.
+        // Accept a result without the IPv6 address: on a slow machine, the AAAA answer may arrive
+        // after `IPV6_GRACE`.
         assert!(
             found == want || want.starts_with(&format!("{found} fd")),
             "{config} {host}: {found}"
@@ -144,7 +147,8 @@ async fn silent_name_servers_are_passed_over() {
 
 #[tokio::test]
 async fn a_closed_port_fails_at_once_and_is_not_the_hosts_refusal() {
-    // A connected socket keeps its port, and the kernel refuses packets of other senders.
+    // Simulate a closed port with a UDP socket that is connected to itself. It reserves the port,
+    // and the kernel refuses packets from other senders.
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     let closed = socket.local_addr().expect("bound");
     socket.connect(closed).await.expect("connected");
