@@ -1,5 +1,5 @@
-//! One handshake on the server's side, with its time limit and the checks of the client. Not here: the checks
-//! (`verifier`, `san`), the limit on running handshakes (`handshake_limiter`).
+//! The server side of a TLS handshake, with its timeout and the check of the client's source
+//! address.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -42,15 +42,15 @@ pub struct Secured<IO> {
 /// A rejected connection, with details for the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refused {
-    /// The reason.
+    /// The error message that says why the connection was rejected.
     pub why: String,
     /// The client closed the connection, which needs no warning.
     pub hung_up: bool,
     /// The server name that the client requested (SNI).
     pub server_name: String,
-    /// The IP SANs of its certificate.
+    /// The IP SANs of the client's certificate, if the check of its source address failed.
     pub ip_addresses: Vec<String>,
-    /// The DNS SANs of its certificate.
+    /// The DNS SANs of the client's certificate, if the check of its source address failed.
     pub dns_names: Vec<String>,
 }
 
@@ -85,7 +85,8 @@ impl Acceptor {
                 let why = format!("tls: the handshake has taken longer than {:?}", limiter.time());
                 Err(Refused::default().because(why))
             }),
-            // The sender is dropped, never used.
+            // The limiter evicts a handshake by dropping this channel's sender. No value is ever
+            // sent.
             _ = pushed_out => {
                 Err(Refused::default().because("tls: too many handshakes at a time"))
             }

@@ -1,4 +1,4 @@
-//! The TLS configuration of a port, reloaded when its files change. Not here: the handshake (`accept`).
+//! The TLS configuration of a port, reloaded when its files change.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct Acceptor {
     pub(crate) connections: Arc<Connections>,
 }
 
-/// The configuration loaded from the files.
+/// The TLS configuration built from the certificate, key, CA and CRL files.
 pub(crate) struct Loaded {
     pub config: Arc<ServerConfig>,
     /// The CAs of client certificates; empty if none are requested.
@@ -62,17 +62,18 @@ impl Acceptor {
         Ok(Acceptor { options, tell, files, connections: Arc::default() })
     }
 
-    /// The options that it was created with.
+    /// Returns the options that the acceptor was created with.
     pub fn options(&self) -> &Options {
         &self.options
     }
 
-    /// The open connections, by the authority of the client's certificate.
+    /// Returns the number of open connections for each CA that client certificates chain to.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
         self.connections.by_authority(&self.current().trusted)
     }
 
-    /// The expiry times of the certificates in use: this side's own, and those of the CA file.
+    /// Returns the expiry times of this member's own certificates and of the certificates in the
+    /// trusted CA file.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.current().expiries.clone()
     }
@@ -129,8 +130,9 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
         let clients = Clients::new(trusted, !file.is_empty(), revoked, allowed, provider);
         let mut config =
             builder.with_client_cert_verifier(Arc::new(clients)).with_cert_resolver(resolver);
-        // A resumed session would skip the check of the certificate. It may have been revoked since, or its authority
-        // removed from the file.
+        // Disable session resumption, which would skip the verification of the client certificate.
+        // The certificate may have been revoked since the first handshake, or its CA may no longer
+        // be trusted.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config
@@ -149,7 +151,7 @@ fn expiries(options: &Options, texts: &Texts<'_>) -> Vec<Expiry> {
         ("client", &options.client_cert_file),
         ("ca", &options.trusted_ca_file),
     ];
-    // A file that is not given has no certificates.
+    // An unset path fails to parse, and so contributes no certificates.
     let of = |(usage, path): (_, &String)| {
         expiry::of(usage, &files::chain(texts.of(path)).unwrap_or_default())
     };

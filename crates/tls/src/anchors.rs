@@ -1,5 +1,5 @@
-//! Open connections by trust anchor: the trusted certificate at the end of the chain that the other side has shown. Not
-//! here: which certificates are trusted (`chain`).
+//! Counts open connections by trust anchor: the trusted certificate that the remote side's
+//! certificate chains to.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,10 +15,11 @@ use x509_parser::prelude::{FromDer, X509Name};
 use crate::certificate::Certificate;
 use crate::chain::Trusted;
 
-/// Identifies a trusted certificate. A reissued one with the same subject and key is the same CA.
+/// Identifies a trust anchor. A reissued certificate with the same subject and key is still trusted
+/// as the same CA.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Anchor {
-    /// The name, as DER.
+    /// The certificate's subject name, as DER.
     pub subject: Vec<u8>,
     /// The public key with its algorithm, as DER.
     pub public_key: Vec<u8>,
@@ -49,17 +50,20 @@ impl Anchor {
 }
 
 tokio::task_local! {
-    /// The anchor that was found in the handshake under way.
+    /// The trust anchor that the verifier has found in this task's running handshake.
     static FOUND: Cell<Option<Anchor>>;
 }
 
-/// Notes the anchor of the handshake under way. A verifier of rustls serves all connections and returns only yes or no.
+/// Records the trust anchor of the running handshake in a task-local variable. A rustls verifier
+/// has no other way to report the anchor: it is shared by all connections, and returns only success
+/// or an error.
 pub(crate) fn found(anchor: Anchor) {
-    // The result is needed only during a handshake.
+    // `try_with` fails outside of `with_anchor`, where nobody needs the trust anchor.
     let _ = FOUND.try_with(|found| found.set(Some(anchor)));
 }
 
-/// Runs a handshake; the second value is the anchor of the other side's certificate, if one was verified.
+/// Runs a handshake. Returns its result, and the trust anchor of the remote side's certificate if
+/// that certificate was verified.
 pub(crate) async fn with_anchor<T>(handshake: impl Future<Output = T>) -> (T, Option<Anchor>) {
     let whole = async {
         let done = handshake.await;
@@ -68,20 +72,20 @@ pub(crate) async fn with_anchor<T>(handshake: impl Future<Output = T>) -> (T, Op
     FOUND.scope(Cell::default(), whole).await
 }
 
-/// How many open connections have a certificate from one authority.
+/// The number of open connections whose remote certificate chains to one CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorityUse {
-    /// The authority's name, such as `CN=etcd-ca`.
+    /// The CA's subject name, such as `CN=etcd-ca`.
     pub authority: String,
-    /// The serial number of its certificate, as `openssl x509 -serial` shows it.
+    /// The serial number of the CA certificate, as `openssl x509 -serial` shows it.
     pub serial: String,
     /// Whether the authority is still trusted.
     pub is_trusted: bool,
-    /// The connections.
+    /// The number of open connections that were verified against this CA.
     pub connections: u64,
 }
 
-/// The connections of a port, or those to other members.
+/// The number of open connections of an acceptor or connector, by trust anchor.
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Mutex<BTreeMap<Arc<Anchor>, u64>>);
 
@@ -93,7 +97,7 @@ impl Connections {
     /// Counts a connection until the result is dropped.
     fn add(self: &Arc<Self>, anchor: Anchor) -> Counted {
         let mut open = self.open();
-        // Connections with the same anchor share one copy.
+        // Connections with the same trust anchor share one allocation of the `Anchor`.
         let known = open.get_key_value(&anchor).map(|(known, _)| Arc::clone(known));
         let anchor = known.unwrap_or_else(|| Arc::new(anchor));
         *open.entry(Arc::clone(&anchor)).or_default() += 1;
@@ -132,7 +136,7 @@ impl Drop for Counted {
     }
 }
 
-/// A stream that is counted with its anchor for as long as it exists.
+/// A stream that counts as an open connection of its trust anchor (CA) until it is dropped.
 #[derive(Debug)]
 pub struct Tracked<IO> {
     io: IO,

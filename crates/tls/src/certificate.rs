@@ -1,5 +1,4 @@
-//! Parses a certificate into the fields that validation needs: issuer, key, usages and validity. Not here: validation
-//! (`chain`).
+//! Parses a certificate into the fields that validation needs: issuer, key, usages and validity.
 
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, GeneralName, NameConstraints, X509Certificate, X509Version};
@@ -8,7 +7,7 @@ use crate::constraints;
 use crate::leaf::bare;
 use crate::signature::{Algorithms, Signature};
 
-/// A parsed certificate. Everything in it borrows from the DER text.
+/// A parsed certificate that borrows from its DER encoding.
 #[derive(Debug)]
 pub(crate) struct Certificate<'a> {
     /// The whole certificate.
@@ -25,27 +24,27 @@ pub(crate) struct Certificate<'a> {
     pub common_name: &'a str,
     /// The subject alternative names.
     pub names: Vec<GeneralName<'a>>,
-    /// First and last second of its validity.
+    /// The certificate's `notBefore` and `notAfter` times, in Unix seconds.
     pub validity: (i64, i64),
-    /// Whether it is marked as a CA.
+    /// Whether the certificate is marked as a CA.
     pub authority: Authority,
-    /// The maximum number of intermediate CAs below it.
+    /// The maximum number of intermediate CAs below this CA in a chain.
     pub path_length: Option<u32>,
     /// The extended key usages; `None` allows any.
     pub purposes: Option<Purposes>,
-    /// The name constraints on certificates that it issues.
+    /// The name constraints on the certificates that this CA issues.
     pub constraints: Option<NameConstraints<'a>>,
-    /// It has an unsupported critical extension.
+    /// Whether the certificate has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
 }
 
-/// Whether a certificate may issue others.
+/// Whether a certificate may sign other certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authority {
-    /// It may (`CA:TRUE`, and no key usage that forbids it).
+    /// The certificate has `CA:TRUE`, and its key usage does not forbid signing certificates.
     Yes,
-    /// It may not.
+    /// The certificate is not a CA, or its key usage forbids signing certificates.
     No,
     /// Not stated: certificates before version 3 have no extensions.
     Unknown,

@@ -1,4 +1,4 @@
-//! The files of a `--certs-dir`. Not here: making them (`etch certs`), and the flags that they replace.
+//! Locates and validates the files in a `--certs-dir`, which `etch certs` creates.
 
 use std::fs;
 use std::path::Path;
@@ -14,20 +14,21 @@ use crate::{Client, Named, Trust, names};
 pub const CA_CERT: &str = "ca.crt";
 /// The file with the CA's key, which only `etch certs` needs.
 pub const CA_KEY: &str = "ca.key";
-/// The common name of all members. Peer ports accept no other.
+/// The common name in every member certificate. With `--certs-dir`, peer ports accept no other
+/// common name.
 pub const MEMBER_NAME: &str = "member";
 
-/// The kind of a certificate's owner.
+/// Whether a certificate belongs to a member or to a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A server, which may connect to peer ports.
     Member,
-    /// A client, whose user is the common name.
+    /// A client. The certificate's common name is the user name.
     User,
 }
 
 impl Kind {
-    /// The stem of its files.
+    /// Returns the base name of the `.crt` and `.key` files for this kind.
     pub fn name(self) -> &'static str {
         match self {
             Self::Member => "member",
@@ -36,14 +37,14 @@ impl Kind {
     }
 }
 
-/// The paths of one owner's files.
+/// The paths of the TLS files of one member or user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
-    /// The trusted CAs.
+    /// The path of the trusted CA certificates.
     pub ca: String,
-    /// The certificate.
+    /// The path of the member's or user's certificate.
     pub cert: String,
-    /// Its key.
+    /// The path of the certificate's private key.
     pub key: String,
 }
 
@@ -71,7 +72,8 @@ impl Paths {
         })
     }
 
-    /// Checks that the files can be loaded, and are those of a member on all `hosts`.
+    /// Checks that the files can be loaded, and that the certificate is a member certificate, is
+    /// signed by a trusted CA, and is valid for all `hosts`.
     pub fn check_member(&self, hosts: &[&str]) -> Result<(), String> {
         let read = |path: &str| {
             fs::read(path).map_err(|e| etch_gotext::io_error("open", Path::new(path), &e))
@@ -103,7 +105,8 @@ impl Paths {
     }
 }
 
-/// Whether an authority has signed a certificate of the chain. Dates are left out: a renewal is read without a restart.
+/// Returns whether one of `authorities` has signed a certificate in `chain`. Validity dates are not
+/// checked, because a running member picks up a renewed certificate without a restart.
 fn is_signed(chain: &[u8], authorities: &[u8]) -> bool {
     let algorithms =
         rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;

@@ -1,5 +1,6 @@
-//! Builds and validates the chain from a certificate to a trust anchor, by the rules of Go's `crypto/x509`, which etcd
-//! uses. docs/certificates.md explains them to users. Not here: names and revocation (`verifier`).
+//! Builds and validates the chain from a certificate to a trust anchor, by the rules of Go's
+//! `crypto/x509`, which etcd uses. docs/certificates.md explains them to users. Host names and
+//! revocation are checked separately, in `verifier`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -41,12 +42,14 @@ impl Trusted {
         self.0.is_empty()
     }
 
-    /// The subjects, sent to clients so that they can choose a certificate.
+    /// Returns the subjects of the trusted certificates, which are sent to clients so that they can
+    /// choose a client certificate.
     pub(crate) fn subjects(&self) -> Vec<DistinguishedName> {
         self.0.keys().cloned().map(DistinguishedName::from).collect()
     }
 
-    /// Whether an authority is trusted: by its name and key, as its certificate may have been issued again.
+    /// Returns whether a CA is trusted. Only the subject and public key are compared, because the
+    /// CA certificate may have been reissued.
     pub(crate) fn has(&self, anchor: &Anchor) -> bool {
         self.of_subject(&anchor.subject).any(|trusted| trusted.public_key == anchor.public_key)
     }
@@ -56,7 +59,8 @@ impl Trusted {
         found.filter_map(|der| Certificate::parse(der).ok())
     }
 
-    /// The certificate's anchor: itself if it is trusted, or the trusted one that a chain leads to.
+    /// Verifies `leaf` and returns its trust anchor: the leaf itself if it is directly trusted, or
+    /// else the trusted certificate that a valid chain leads to.
     pub(crate) fn verify(
         &self,
         leaf: &Certificate<'_>,
@@ -99,7 +103,9 @@ impl<'s> Search<'s> {
         anchor.ok_or_else(|| self.why.unwrap_or(CertificateError::UnknownIssuer))
     }
 
-    /// Tries every issuer of the last certificate of the chain: the trusted ones, then those that were sent.
+    /// Extends the chain depth-first towards a trust anchor. As the issuer of the last certificate,
+    /// it tries the trusted certificates first, and then the intermediates that the remote side has
+    /// sent.
     fn go_up(&mut self, chain: &mut Vec<&'s Certificate<'s>>) -> Option<Anchor> {
         let issuer = chain.last()?.issuer;
         for parent in self.trusted.of_subject(issuer) {
@@ -144,8 +150,8 @@ impl<'s> Search<'s> {
         let is_authority = match parent.authority {
             Authority::Yes => true,
             Authority::No => false,
-            // Before version 3, only a self-issued root counts as a CA. Any other is a client or server certificate,
-            // which is trusted only for itself.
+            // Before X.509 version 3 there is no CA flag, so only a self-issued root counts as a
+            // CA. Any other such certificate can be trusted directly, but cannot sign certificates.
             Authority::Unknown => !is_intermediate && parent.issuer == parent.subject,
         };
         if !is_authority {
@@ -173,7 +179,7 @@ impl<'s> Search<'s> {
         Ok(())
     }
 
-    /// Checks the rules that apply to a complete chain.
+    /// Checks the extended key usages and name constraints of a complete chain.
     fn check_whole(
         &self,
         chain: &[&Certificate<'_>],

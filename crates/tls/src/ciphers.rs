@@ -1,5 +1,5 @@
-//! Go's names of cipher suites, and which of them rustls supports. Not here: the order of preference, which
-//! is rustls' own; Go ignores the configured order too.
+//! Go's names of cipher suites, and which of them rustls supports. As in Go, the order in which the
+//! suites are configured is ignored.
 
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::{CipherSuite, SupportedCipherSuite};
@@ -60,7 +60,7 @@ const NAMES: &[(&str, Option<CipherSuite>)] = &[
     ("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256", None),
 ];
 
-/// Checks that Go knows every name. The error has etcd's text.
+/// Checks that every name is a cipher suite known to Go. The error message is the same as etcd's.
 pub fn check(names: &[String]) -> Result<(), String> {
     match names.iter().find(|name| !NAMES.iter().any(|(known, _)| known == name)) {
         Some(name) => Err(format!("unexpected TLS cipher suite {name:?}")),
@@ -68,7 +68,8 @@ pub fn check(names: &[String]) -> Result<(), String> {
     }
 }
 
-/// Go's HTTP/2 server requires one of two suites, unless TLS 1.3 is the minimum version.
+/// Checks that a list of cipher suites has one of the two suites that Go's HTTP/2 server requires.
+/// Go does not require them if the minimum version is TLS 1.3.
 pub fn check_http2(names: &[String]) -> Result<(), String> {
     const NEEDED: [&str; 2] =
         ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"];
@@ -82,7 +83,8 @@ pub fn check_http2(names: &[String]) -> Result<(), String> {
     ))
 }
 
-/// The suites to offer for these names: all of TLS 1.3, and of TLS 1.2 those that are named, or all if none is.
+/// Returns the cipher suites to enable: all TLS 1.3 suites, and the TLS 1.2 suites in `names`. If
+/// `names` is empty, all supported suites are enabled.
 pub(crate) fn chosen(names: &[String]) -> Vec<SupportedCipherSuite> {
     let named = |of: CipherSuite| {
         NAMES.iter().any(|(name, ours)| *ours == Some(of) && names.iter().any(|n| n == name))
@@ -103,7 +105,8 @@ pub(crate) fn chosen(names: &[String]) -> Vec<SupportedCipherSuite> {
     .collect()
 }
 
-/// The names of unsupported suites among `names`. Those of TLS 1.3 are always enabled, so never among them.
+/// Returns the cipher suites in `names` that rustls does not support. The TLS 1.3 suites are always
+/// supported.
 pub(crate) fn unspoken(names: &[String]) -> Vec<String> {
     let tls13 = |name: &str| NAMES[..3].iter().any(|(known, _)| *known == name);
     let spoken = |name: &str| NAMES.iter().any(|(known, ours)| *known == name && ours.is_some());

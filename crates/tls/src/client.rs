@@ -1,5 +1,4 @@
-//! A client's TLS configuration: the certificate to present, and the certificates to accept. Not here: reloading
-//! (`connector`), and chain validation (`chain`).
+//! A client's TLS configuration: the certificate to present, and the certificates to accept.
 
 use std::sync::Arc;
 
@@ -25,9 +24,9 @@ pub struct Client<'t> {
 /// The server certificates that a client accepts.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'t> {
-    /// Those issued by one of the system's CAs.
+    /// Certificates issued by one of the system's CAs.
     System,
-    /// Those in this PEM text, or issued by a CA in it.
+    /// Certificates that are in this PEM text, or are issued by a CA in it.
     Only(Named<'t>),
     /// Any certificate, without verification.
     Anyone,

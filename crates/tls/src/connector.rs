@@ -1,5 +1,5 @@
-//! The client side of TLS between members: the certificate to present, and the certificates to accept. Not here:
-//! sockets and HTTP.
+//! The client side of TLS between members: the certificate to present, and the certificates to
+//! accept.
 
 use std::fmt;
 use std::io;
@@ -18,7 +18,7 @@ use crate::handshake::handshake;
 use crate::options::Options;
 use crate::watched::{Tell, Texts, Watched};
 
-/// How a member connects to others.
+/// The TLS options for a member's outgoing connections to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerClientOptions {
     /// The options of this member's peer port. Its client certificate is presented, or else its server certificate.
@@ -31,7 +31,7 @@ pub struct PeerClientOptions {
     pub skip_verify: bool,
 }
 
-/// Connects to other members. Shared by all threads.
+/// Performs the TLS handshakes of outgoing peer connections. Shared by all threads.
 pub struct Connector {
     options: PeerClientOptions,
     tell: Tell,
@@ -39,7 +39,7 @@ pub struct Connector {
     connections: Arc<Connections>,
 }
 
-/// The configuration loaded from the files.
+/// The TLS configuration built from the certificate, key and CA files.
 struct Loaded {
     config: Arc<ClientConfig>,
     trusted: Arc<Trusted>,
@@ -64,7 +64,7 @@ impl Connector {
         Ok(Connector { options, tell, files, connections: Arc::default() })
     }
 
-    /// The open connections, by the authority of the other member's certificate.
+    /// Returns the number of open connections for each CA that the peers' certificates chain to.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
         self.connections.by_authority(&self.current().trusted)
     }
@@ -117,7 +117,8 @@ fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> Result<L
         },
     };
     let (mut config, trusted) = client.load_with(tls, tell)?;
-    // Every connection verifies the member's certificate, since the files may have changed.
+    // Disable session resumption, so that every connection verifies the peer's certificate against
+    // the current CA file.
     config.resumption = Resumption::disabled();
     Ok(Loaded { config: Arc::new(config), trusted })
 }

@@ -1,4 +1,4 @@
-//! Name constraints of a CA (RFC 5280, 4.2.1.10). Not here: building the chain (`chain`).
+//! Name constraints of a CA (RFC 5280, 4.2.1.10).
 
 use std::net::IpAddr;
 
@@ -34,8 +34,9 @@ fn trees<'t, 'a>(
     trees.iter().flatten()
 }
 
-/// Whether a name is in a subtree of its type; `None` if they cannot be compared. With `any`, a wildcard is in the
-/// subtree if it can match a name in it.
+/// Returns whether `name` is within the constraint subtree `tree`, or `None` if they cannot be
+/// compared. If `any` is set, a wildcard name counts as within the subtree if it could match any
+/// name there.
 fn is_within(name: &GeneralName<'_>, tree: &GeneralName<'_>, any: bool) -> Option<bool> {
     match (name, tree) {
         (GeneralName::DNSName(name), GeneralName::DNSName(tree)) => {

@@ -1,6 +1,6 @@
-//! Revocation lists, read as in etcd: a certificate whose serial number is in the file is refused, whatever
-//! its issuer. Not here: the signature and age of a list, which are not checked, as in etcd: the file is
-//! trusted like the certificate files.
+//! Certificate revocation lists (CRLs), handled as in etcd: a certificate whose serial number is in
+//! the file is refused, whatever its issuer. As in etcd, the signature and expiry of a CRL are not
+//! checked; the file is trusted like the certificate files.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ use crate::leaf::{bare, serial};
 pub(crate) struct Revoked(HashSet<Vec<u8>>);
 
 impl Revoked {
-    /// Reads a list as DER, or one or several as PEM.
+    /// Parses one DER-encoded CRL, or one or more PEM-encoded CRLs.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Revoked, String> {
         let mut revoked = Revoked::default();
         let pem: Vec<_> = CertificateRevocationListDer::pem_slice_iter(bytes)
@@ -40,7 +40,7 @@ impl Revoked {
         Ok(())
     }
 
-    /// The error for the first of a client's certificates that is in the list.
+    /// Fails if any certificate in the client's chain is revoked.
     pub(crate) fn check<'a>(
         &self,
         chain: impl IntoIterator<Item = &'a [u8]>,

@@ -1,24 +1,25 @@
-//! When the certificates of a port expire, for metrics. Not here: whether a certificate is valid now (`chain`).
+//! When the certificates of a port expire, for metrics.
 
 use rustls::pki_types::CertificateDer;
 
 use crate::anchors::Anchor;
 use crate::certificate::Certificate;
 
-/// The end of one certificate's validity.
+/// The expiry time of one certificate, with the labels for its metric.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry {
-    /// `server` or `client` for a certificate that this side shows, including intermediates; `ca` for a trusted one.
+    /// `server` or `client` for a certificate that this member presents, including intermediates,
+    /// or `ca` for a trusted certificate.
     pub usage: &'static str,
-    /// Its subject, such as `CN=m1`.
+    /// The certificate's subject, such as `CN=m1`.
     pub subject: String,
-    /// Its serial number, as `openssl x509 -serial` shows it.
+    /// The certificate's serial number, as `openssl x509 -serial` shows it.
     pub serial: String,
-    /// The last second of its validity, since 1970.
+    /// The certificate's expiry time, in Unix seconds.
     pub not_after: i64,
 }
 
-/// The expiries of certificates that have one usage.
+/// Returns the expiry time of each certificate, labeled with `usage`.
 pub(crate) fn of(usage: &'static str, certificates: &[CertificateDer<'_>]) -> Vec<Expiry> {
     let parsed = certificates.iter().filter_map(|der| Certificate::parse(der).ok());
     let expiry = |certificate: Certificate<'_>| {
@@ -28,7 +29,8 @@ pub(crate) fn of(usage: &'static str, certificates: &[CertificateDer<'_>]) -> Ve
     parsed.map(expiry).collect()
 }
 
-/// Sorts expiries, and keeps the earliest of those that only differ in their time: a metric has one value for its labels.
+/// Sorts the entries, and keeps only the earliest expiry for each combination of usage, subject and
+/// serial number. A metric can have only one value per label set.
 pub(crate) fn distinct(mut all: Vec<Expiry>) -> Vec<Expiry> {
     all.sort();
     all.dedup_by(|a, b| (a.usage, &a.subject, &a.serial) == (b.usage, &b.subject, &b.serial));

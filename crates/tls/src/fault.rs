@@ -1,4 +1,4 @@
-//! The causes of a failed connection that callers tell apart. Not here: their texts (`reasons`).
+//! Classifies failed connection attempts, so that callers can react to the cause.
 
 use std::error::Error;
 use std::{fmt, io};
@@ -7,7 +7,7 @@ pub use rustls::AlertDescription;
 
 use crate::reasons::is_issuer_unknown;
 
-/// Why there is no connection to a server.
+/// Why connecting to a server failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DialFault {
     /// The port is closed.
@@ -18,7 +18,8 @@ pub enum DialFault {
     Untrusted,
     /// The server has sent a TLS alert, usually about the client's certificate.
     Alert(AlertDescription),
-    /// The server has closed the connection right after the handshake, which may have overtaken an alert.
+    /// The server closed the connection right after the handshake. A TLS alert may have been lost
+    /// because of the close.
     ClosedAfterHandshake,
     /// The port speaks another protocol, or the TLS settings are incompatible.
     Protocol,
@@ -30,7 +31,7 @@ pub enum DialFault {
 }
 
 impl DialFault {
-    /// The fault in an error or its sources.
+    /// Classifies an error by inspecting it and its chain of sources.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         if let Some(Described(fault, _)) = error.downcast_ref() {
             return *fault;
@@ -47,12 +48,13 @@ impl DialFault {
         }
     }
 
-    /// Whether it lasts until a certificate or a setting is changed.
+    /// Returns whether the failure will persist until a certificate or a setting is changed.
     pub fn is_permanent(self) -> bool {
         matches!(self, Self::UnknownIssuer | Self::Untrusted | Self::Alert(_) | Self::Protocol)
     }
 
-    /// An error that has this fault and text.
+    /// Creates an I/O error with the message `text`, from which [`DialFault::of`] recovers this
+    /// fault.
     pub fn error(self, kind: io::ErrorKind, text: String) -> io::Error {
         io::Error::new(kind, Described(self, text))
     }

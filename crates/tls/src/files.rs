@@ -1,5 +1,5 @@
-//! Reads and parses files of certificates and keys, and detects changes by their metadata. Every error names its file.
-//! Not here: the configuration built from them (`acceptor`).
+//! Reads and parses files of certificates and keys, and detects changes by their metadata. Every
+//! error names its file.
 
 use std::fs;
 use std::io;
@@ -14,9 +14,9 @@ use crate::chain::Trusted;
 /// A PEM text with its name for error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Named<'t> {
-    /// The source, usually a path.
+    /// Where the PEM text came from, usually a file path.
     pub name: &'t str,
-    /// The contents.
+    /// The PEM-encoded data.
     pub text: &'t [u8],
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Stamp {
 const MTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 impl Stamp {
-    /// The stamp of a file; none if it cannot be found.
+    /// Reads the file's metadata. Returns `None` if the file is missing or inaccessible.
     pub(crate) fn of(path: &str) -> Option<Stamp> {
         let meta = fs::metadata(path).ok()?;
         let modified = meta.modified().ok();
@@ -49,13 +49,14 @@ impl Stamp {
         Some(Stamp { size: meta.len(), modified, inode, changed })
     }
 
-    /// Whether another write would change the stamp. Two writes in one tick of the file system's clock look the same.
+    /// Returns whether the file's last change is old enough that another write would change its
+    /// timestamps. Two writes within one tick of the file system's clock get the same timestamp.
     pub(crate) fn is_settled(&self) -> bool {
         self.changed.elapsed().is_ok_and(|age| age > MTIME_RESOLUTION + MTIME_RESOLUTION)
     }
 }
 
-/// Reads a file; the error is Go's text.
+/// Reads a file. Error messages are worded as in Go.
 pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
     fs::read(path).map_err(|error| {
         let why = match error.kind() {
@@ -93,7 +94,7 @@ pub(crate) fn chain(
     Err(format!("{path}: {why}"))
 }
 
-/// The key in a PEM text.
+/// Parses the first private key in a PEM text.
 pub(crate) fn key(Named { name: path, text }: Named<'_>) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(text).map_err(|error| {
         let why = match (error, kinds(text).as_slice()) {

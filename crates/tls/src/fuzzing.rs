@@ -1,4 +1,4 @@
-//! Certificate validation without a handshake or files, for the fuzz target. Not here: any rule (`verifier`).
+//! Certificate validation without a handshake or files, for the fuzz target.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use crate::verifier::{Allowed, Clients, Servers};
 pub enum Role<'a> {
     /// A client, checked against this revocation list unless it is empty.
     Client(&'a [u8]),
-    /// The server of this host.
+    /// A server, whose certificate must be valid for this host.
     Server(&'a str),
 }
 
-/// Validates a chain, leaf first, against one trusted certificate, `now` after 1970.
+/// Validates a certificate chain, leaf first, against the trusted certificate `root`. `now` is the
+/// time since the Unix epoch.
 pub fn verify(root: &[u8], chain: &[Vec<u8>], role: Role<'_>, now: Duration) -> Result<(), String> {
     let mut trusted = Trusted::default();
     trusted.add(root.to_vec().into())?;

@@ -1,5 +1,4 @@
-//! The client handshake, also for host names that rustls rejects. Not here: the configuration (`client`), the check of
-//! the server's certificate (`verifier`).
+//! The client handshake, also for host names that rustls rejects.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -14,15 +13,19 @@ use tokio_rustls::client::TlsStream;
 use crate::{DialFault, reasons};
 
 tokio::task_local! {
-    /// The host of the running handshake. rustls cannot pass on a name that it takes for invalid, such as one of digits.
+    /// The host that the running handshake must verify the certificate for. It bypasses rustls,
+    /// which cannot pass a name that it considers invalid, such as an all-numeric name, to the
+    /// verifier.
     static HOST: String;
 }
 
-/// Runs the handshake with the server whose certificate must be valid for `host`: a name, or an IP address without
-/// brackets. `config` comes from [`Client::load`](crate::Client::load). The timeout is the caller's.
+/// Runs the client side of a TLS handshake. The server's certificate must be valid for `host`: a
+/// name, or an IP address without brackets. `config` comes from
+/// [`Client::load`](crate::Client::load). The caller must apply a timeout.
 ///
 /// # Errors
-/// Go's text.
+///
+/// Returns an error, worded as in Go, if the handshake fails.
 pub async fn handshake<S>(
     config: Arc<ClientConfig>,
     host: &str,
@@ -31,16 +34,18 @@ pub async fn handshake<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    // No certificate has the zone of an address.
+    // Strip an IPv6 zone, since certificates never contain one.
     let host = etch_net::parse_ip(host).map_or_else(|| host.to_owned(), |ip| ip.to_string());
-    // For an address, rustls sends no name (SNI).
+    // If rustls rejects the host name, pass a placeholder IP address, for which rustls sends no
+    // SNI.
     let name = ServerName::try_from(host.clone())
         .unwrap_or_else(|_| ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()));
     let done = HOST.scope(host, TlsConnector::from(config).connect(name, stream)).await;
     done.map_err(|error| DialFault::of(&error).error(error.kind(), reasons::of_server(&error)))
 }
 
-/// The host that the server's certificate must be valid for, given the name that rustls has.
+/// Returns the host that the server's certificate must be valid for: the host passed to
+/// [`handshake`], or outside of that function the `name` from rustls.
 pub(crate) fn expected_host(name: &ServerName<'_>) -> String {
     HOST.try_with(String::clone).unwrap_or_else(|_| name.to_str().into_owned())
 }

@@ -1,5 +1,5 @@
-//! Limits the number and duration of handshakes on one thread, and interleaves their cryptography with the thread's
-//! other tasks. Not here: the handshake (`accept`).
+//! Limits the number and duration of handshakes on one thread, and interleaves their cryptography
+//! with the thread's other tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use tokio::sync::{Semaphore, oneshot};
 /// The handshake limits of one thread.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// The maximum number of concurrent handshakes. One more evicts the oldest, which a legitimate client would have
-    /// completed long before.
+    /// The maximum number of concurrent handshakes. At the limit, a new handshake evicts the oldest
+    /// handshake, which a legitimate client would have completed long before.
     pub handshakes: usize,
     /// The timeout of a handshake; by default that of etcd.
     pub time: Duration,
@@ -31,7 +31,8 @@ pub struct HandshakeLimiter {
     next: Cell<u64>,
     /// The running handshakes, oldest first. Dropping a sender cancels its handshake.
     open: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
-    /// Held for the expensive step.
+    /// A single permit that a handshake holds while it computes its signature, which is the
+    /// CPU-intensive step.
     turn: Semaphore,
 }
 
@@ -46,7 +47,7 @@ impl HandshakeLimiter {
         })
     }
 
-    /// How many handshakes are under way.
+    /// Returns the number of running handshakes.
     #[cfg(test)]
     pub(crate) fn under_way(&self) -> usize {
         self.open.borrow().len()
@@ -56,7 +57,8 @@ impl HandshakeLimiter {
         self.bounds.time
     }
 
-    /// Admits a handshake. Returns its permit, and a channel that closes if it is evicted.
+    /// Admits a handshake. Returns its permit, and a channel that closes if the handshake is
+    /// evicted.
     pub(crate) fn enter(self: &Rc<Self>) -> (HandshakePermit, oneshot::Receiver<()>) {
         let number = self.next.get();
         self.next.set(number + 1);

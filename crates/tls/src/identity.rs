@@ -1,5 +1,5 @@
-//! Settings that clients and servers share: certificate and key, cipher suites and protocol versions. Not here: PEM
-//! parsing (`files`), and the remote side's certificate (`verifier`).
+//! Settings that clients and servers share: certificate and key, cipher suites and protocol
+//! versions.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! The last valid configuration, for clients that read their files for each new connection. Not here: files that are
-//! read only after a change (`watched`).
+//! The last valid configuration, for clients that read their files for each new connection.
 
 use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
@@ -11,7 +10,7 @@ pub struct LastGood<T>(Mutex<State<T>>);
 #[derive(Debug)]
 struct State<T> {
     value: Option<T>,
-    /// Why the last attempt failed; empty if it did not.
+    /// The error message of the last read, or empty if that read succeeded.
     why: String,
 }
 

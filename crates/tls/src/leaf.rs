@@ -1,4 +1,4 @@
-//! The identity in a leaf certificate. Not here: verification (`verifier`).
+//! Extracts the names, serial number and public key from a leaf certificate, without verifying it.
 
 use std::net::IpAddr;
 
@@ -55,7 +55,7 @@ pub(crate) fn serial(der: &[u8]) -> Result<Vec<u8>, String> {
     Ok(bare(parse(der)?.raw_serial()).to_vec())
 }
 
-/// A number without its leading zeros.
+/// Strips the leading zero bytes from a big-endian integer.
 pub(crate) fn bare(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]

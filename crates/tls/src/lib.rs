@@ -1,8 +1,8 @@
 //! TLS for ports ([`Acceptor`]), connections between members ([`Connector`]) and clients ([`Client`]).
 //!
-//! Here: loading and validating [`Options`], reloading changed files, handshake limits, etcd's certificate checks (CAs,
-//! common names, SANs, revocation) and self-signed certificates. Not here: flags, sockets, HTTP and logging (events go
-//! to a callback of the [`Acceptor`] or [`Connector`]).
+//! This crate loads and validates [`Options`], reloads changed files, limits handshakes, performs
+//! etcd's certificate checks (CAs, common names, SANs, revocation) and generates self-signed
+//! certificates. It does not log: events go to a callback of the [`Acceptor`] or [`Connector`].
 //!
 //! ```no_run
 //! # async fn serve(socket: tokio::net::TcpStream) {

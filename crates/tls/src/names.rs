@@ -1,5 +1,4 @@
-//! Checks whether a certificate is valid for a name or an address, by Go's rules. Not here: where the names
-//! come from.
+//! Checks whether a certificate is valid for a name or an address, by Go's rules.
 
 use std::net::IpAddr;
 

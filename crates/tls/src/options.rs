@@ -1,35 +1,39 @@
-//! What a side's TLS is made of, as plain data, and whether it goes together. Not here: the files themselves.
+//! The TLS options of a port, and the consistency checks that need no file access.
 
-/// TLS on one port. Paths that are empty are not given.
+/// The TLS options of one port. An empty path means that the option is not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// The certificate chain that is shown.
+    /// The path of the certificate chain that the server presents.
     pub cert_file: String,
-    /// Its key.
+    /// The path of the private key for `cert_file`.
     pub key_file: String,
-    /// A certificate for when we are the client: only checked here.
+    /// The path of the certificate to present on outgoing connections. An acceptor only checks that
+    /// the file can be loaded.
     pub client_cert_file: String,
-    /// Its key.
+    /// The path of the private key for `client_cert_file`.
     pub client_key_file: String,
-    /// Clients have to show a certificate. With a file of authorities they have to anyway.
+    /// Whether clients must present a certificate. Setting `trusted_ca_file` also requires client
+    /// certificates.
     pub client_cert_auth: bool,
-    /// The authorities of clients' certificates; those of the system if none is given.
+    /// The path of the CA certificates that verify the remote side. If empty, the system's CAs are
+    /// used.
     pub trusted_ca_file: String,
-    /// A list of revoked serial numbers, as DER or PEM.
+    /// The path of a certificate revocation list, in DER or PEM format.
     pub crl_file: String,
-    /// Common names that are let in; any if there is none.
+    /// The remote certificate must have one of these common names. An empty list allows any name.
     pub allowed_cns: Vec<String>,
-    /// Host names and addresses of which a client's certificate must bear one; any if there is none.
+    /// The remote certificate must be valid for one of these host names or IP addresses. An empty
+    /// list allows any host.
     pub allowed_hostnames: Vec<String>,
-    /// Cipher suites by the names that Go has for them; all good ones if there is none.
+    /// The enabled cipher suites, by their Go names. An empty list enables all supported suites.
     pub cipher_suites: Vec<String>,
-    /// The oldest version that is spoken.
+    /// The minimum TLS version.
     pub min_version: Version,
-    /// The newest version that is spoken.
+    /// The maximum TLS version, or `None` for the newest supported version.
     pub max_version: Option<Version>,
 }
 
-/// A version of TLS that is spoken.
+/// A supported TLS protocol version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// TLS 1.2.
@@ -40,7 +44,8 @@ pub enum Version {
 }
 
 impl Version {
-    /// Reads what etcd's flags take. `None` stands for the default.
+    /// Parses a value of `--tls-min-version` or `--tls-max-version`. An empty string gives `None`,
+    /// which means the default.
     pub fn parse(text: &str) -> Result<Option<Version>, String> {
         match text {
             "" => Ok(None),
@@ -59,12 +64,13 @@ impl Options {
         self.cert_file.is_empty() && self.key_file.is_empty()
     }
 
-    /// True if clients have to show a certificate.
+    /// Returns whether clients must present a certificate.
     pub fn demands_certificates(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca_file.is_empty()
     }
 
-    /// Checks what can be checked without a file, with etcd's texts.
+    /// Checks that the options are consistent, without reading any file. The error messages are the
+    /// same as etcd's.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.cert_file.is_empty() || self.key_file.is_empty() {
             return Err(format!(

@@ -1,4 +1,4 @@
-//! Handshake errors, with the texts of etcd's log. Not here: logging.
+//! Formats handshake errors with the messages that etcd logs.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -25,14 +25,18 @@ pub(crate) fn refusal(why: String) -> Error {
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 
-/// Rejects a certificate that breaks a rule of `chain`, with Go's message.
+/// Creates the error for a certificate that fails verification, with Go's message prefix.
 pub(crate) fn invalid(why: String) -> CertificateError {
     let why = Reason(format!("{NOT_VERIFIED}{why}"));
     CertificateError::Other(rustls::OtherError(std::sync::Arc::new(why)))
 }
 
-/// Refuses a server's certificate with the alert that Go's clients send whatever is wrong with it: etcd logs the alert, and
-/// scripts look for it. rustls chooses one by the kind of the error. This kind has the right one, and room for the reason.
+/// Wraps an error so that rustls rejects the server's certificate with a `bad_certificate` alert.
+/// Go's clients send that alert for every certificate problem; etcd logs it, and scripts search for
+/// it.
+///
+/// rustls chooses the alert by the error variant. `NotValidForNameContext` maps to the right alert,
+/// and its `presented` field can carry the real error message.
 pub(crate) fn bad_certificate(error: Error) -> Error {
     let mark = if is_issuer_unknown(&error) { UNKNOWN_ISSUER } else { Ipv4Addr::UNSPECIFIED };
     let expected = ServerName::from(mark);
@@ -40,7 +44,8 @@ pub(crate) fn bad_certificate(error: Error) -> Error {
     Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, presented })
 }
 
-/// Marks an error of [`bad_certificate`], which has no other room for its kind.
+/// A sentinel that [`bad_certificate`] stores as the error's `expected` name, to record that the
+/// real cause was an unknown issuer.
 const UNKNOWN_ISSUER: Ipv4Addr = Ipv4Addr::BROADCAST;
 
 /// Whether a certificate was refused because no trusted CA has signed it.
@@ -111,7 +116,7 @@ fn of_tls(error: &Error) -> String {
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig
             | PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::SupportedVersionsExtensionRequired
-            // All clients of TLS 1.2 or later send this extension.
+            // A client that omits the signature algorithms extension is older than TLS 1.2.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".to_owned(),
         Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon) => {

@@ -1,5 +1,5 @@
-//! Checks that a client certificate's SANs match its source address, as etcd does on its peer and metrics ports: by IP
-//! address, reverse lookup or forward lookup. Not here: the other certificate checks (`verifier`).
+//! Checks that a client certificate's SANs match its source address, as etcd does on its peer and
+//! metrics ports: by IP address, reverse lookup or forward lookup.
 
 use std::net::IpAddr;
 
@@ -36,8 +36,9 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
     Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quote_list(names)))
 }
 
-/// Whether a reverse or forward lookup links the address to one of the names. The first match decides, so an
-/// unresponsive reverse zone delays no member. Boxed, so that it is not compiled again in each crate that accepts
+/// Whether a reverse or forward lookup links the address to one of the names. The lookups run
+/// concurrently and the first match wins, so an unresponsive reverse DNS zone does not delay the
+/// handshake. The future is boxed, so that it is not compiled again in each crate that accepts
 /// connections.
 fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> BoxFuture<'_, Result<bool, etch_net::Error>> {
     Box::pin(async move {

@@ -1,4 +1,4 @@
-//! Self-signed certificates for `--auto-tls`, stored in a directory and reused after a restart. Not here: the flags.
+//! Self-signed certificates for `--auto-tls`, stored in a directory and reused after a restart.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -17,9 +17,9 @@ use crate::reasons::rfc3339;
 /// The paths of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelfSigned {
-    /// The certificate.
+    /// The path of the self-signed certificate.
     pub cert_file: PathBuf,
-    /// Its key.
+    /// The path of the certificate's private key.
     pub key_file: PathBuf,
     /// The expiry time, if the certificate was just generated.
     pub made_until: Option<String>,
@@ -56,7 +56,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigne
     Ok(SelfSigned { cert_file, key_file, made_until: Some(rfc3339(end)) })
 }
 
-/// Certificate and key as PEM.
+/// Generates a self-signed certificate and its private key, both as PEM.
 fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), String> {
     let time = |at: i64| ASN1Time::from_timestamp(at).map(|t| t.to_datetime());
     let mut params = CertificateParams::default();
@@ -78,7 +78,7 @@ fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), Stri
             params.subject_alt_names.push(name);
         }
     }
-    // Browsers do not support P-521, which etcd uses here.
+    // Use P-256. etcd generates a P-521 key, which browsers do not support.
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| e.to_string())?;
     let cert = params.self_signed(&key).map_err(|e| e.to_string())?;
     Ok((cert.pem(), key.serialize_pem()))

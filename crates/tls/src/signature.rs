@@ -1,5 +1,5 @@
-//! Signatures of certificates and of handshakes, checked by the provider's algorithms. rustls' own functions for
-//! this refuse a key that is in a certificate of version 1. Not here: who may sign (`chain`).
+//! Verifies the signatures of certificates and handshakes with the crypto provider's algorithms.
+//! rustls' own functions cannot be used, because they refuse X.509 version 1 certificates.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -15,7 +15,7 @@ pub(crate) type Algorithms = &'static [&'static dyn SignatureVerificationAlgorit
 #[derive(Debug)]
 pub(crate) struct Signature<'a> {
     message: &'a [u8],
-    /// The content of its `AlgorithmIdentifier`.
+    /// The DER content of the signature's `AlgorithmIdentifier`.
     algorithm: &'a [u8],
     value: &'a [u8],
 }
@@ -23,7 +23,8 @@ pub(crate) struct Signature<'a> {
 impl<'a> Signature<'a> {
     /// Splits a certificate into the signed data, the algorithm and the signature value.
     pub(crate) fn of(certificate: &'a [u8]) -> Option<Signature<'a>> {
-        // The parser does not look at these tags, and no signature covers them.
+        // Check the outer DER tags here, because `x509_parser` ignores them and the signature does
+        // not cover them.
         let (SEQUENCE, parts, []) = element(certificate)? else { return None };
         let (_, _, rest) = element(parts)?;
         let message = &parts[..parts.len() - rest.len()];
@@ -44,7 +45,7 @@ impl<'a> Signature<'a> {
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 3;
 
-/// One element of DER: its tag, its content, and what follows it.
+/// Splits off the first DER element, and returns its tag, its content and the remaining input.
 pub(crate) fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&tag, rest) = der.split_first()?;
     let (&first, rest) = rest.split_first()?;

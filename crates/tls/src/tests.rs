@@ -46,7 +46,8 @@ impl Files {
         fs::rename(self.path("new"), self.path(name)).expect("renamed");
     }
 
-    /// A certificate and its key as `NAME.pem` and `NAME-key.pem`.
+    /// Issues a certificate from the CA, and writes it to `{file}.pem` and its key to
+    /// `{file}-key.pem`.
     fn sign(
         &self,
         file: &str,
@@ -73,7 +74,7 @@ impl Files {
         });
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
-            // Long expired: etcd does not check it.
+            // The CRL is deliberately expired, because etcd does not check `next_update`.
             next_update: date_time_ymd(2020, 2, 1),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
@@ -95,7 +96,8 @@ impl Files {
         Options { client_cert_auth: true, trusted_ca_file: self.path("ca.pem"), ..self.options() }
     }
 
-    /// A client that shows this certificate, if any.
+    /// Builds a client configuration that trusts the CA, and presents the certificate named
+    /// `identity`, if any.
     fn client(&self, identity: Option<&str>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).expect("an authority");
@@ -136,7 +138,8 @@ fn remote() -> Option<std::net::SocketAddr> {
 
 type Pipe = tokio::io::DuplexStream;
 
-/// One handshake; the second value is the certificate that the client saw.
+/// Runs one handshake over an in-memory pipe. Returns the server's result, and the server
+/// certificate that the client received.
 async fn meet(
     acceptor: &Acceptor,
     client: ClientConfig,
@@ -149,7 +152,8 @@ async fn meet(
     let (met, seen) = tokio::join!(acceptor.accept(far, remote(), &limiter, san), async {
         let stream = connector.connect(name, near).await.ok()?;
         let seen = stream.get_ref().1.peer_certificates().map(|certs| certs[0].to_vec());
-        // The pipe stays until the server has read all of it.
+        // Return the stream too, so that the pipe stays open until the server has finished its
+        // handshake.
         Some((stream, seen))
     });
     assert_eq!(limiter.under_way(), 0);
@@ -268,7 +272,7 @@ async fn what_is_no_handshake_is_named() {
     assert_eq!(plain.why, "tls: first record does not look like a TLS handshake");
     let silent = says(&acceptor, b"").await;
     assert_eq!((silent.why.as_str(), silent.hung_up), ("EOF", true));
-    // A hello of TLS 1.1, which has no list of versions.
+    // A TLS 1.1 ClientHello, which has no `supported_versions` extension.
     let mut hello = vec![3, 2];
     hello.extend([7; 32]);
     hello.extend([0, 0, 4, 0xc0, 0x13, 0xc0, 0x14, 1, 0]);
@@ -305,7 +309,7 @@ async fn versions_and_suites_are_those_that_were_asked_for() {
         (with(Version::Tls12, None, &[]), "let in"),
         (with(Version::Tls12, None, &["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"]), "let in"),
         (with(Version::Tls13, None, &[]), "tls: client offered only unsupported versions"),
-        // The certificate's key is for ECDSA.
+        // An RSA cipher suite cannot be used with the server's ECDSA key.
         (
             with(Version::Tls12, None, &[rsa]),
             "tls: no cipher suite supported by both client and server",
@@ -402,7 +406,7 @@ async fn new_files_count_at_once_and_broken_ones_never() {
     fs::write(files.path("crl"), files.revoke(&[99])).expect("written");
     assert_eq!(refused(&acceptor, ann()).await, "transport: certificate serial 63 revoked");
     assert_eq!(take(), [Event::Reloaded(vec![files.path("crl")])]);
-    // The same size, within the same tick of the file system's clock.
+    // A rewrite of the CRL must be detected even with the same file size and the same timestamp.
     fs::write(files.path("crl"), files.revoke(&[98])).expect("written");
     assert_eq!(refused(&acceptor, ann()).await, "let in");
 }

@@ -1,5 +1,5 @@
-//! The rustls verifiers of client and server certificates: chain, allowed names and revocation. Not here: chain
-//! validation itself (`chain`), and the check of a client's source address, which needs DNS (`san`).
+//! The rustls verifiers of client and server certificates: chain, allowed names and revocation. A
+//! client's source address is checked after the handshake, in `san`, because that check needs DNS.
 
 use std::sync::Arc;
 
@@ -28,7 +28,6 @@ pub(crate) struct Allowed {
 }
 
 impl Allowed {
-    /// The allow list of these options.
     pub(crate) fn of(options: &Options) -> Allowed {
         Allowed {
             common_names: options.allowed_cns.clone(),
@@ -47,7 +46,7 @@ impl Allowed {
         if is_allowed {
             Ok(())
         } else {
-            // The text of etcd, and what the certificate shows instead of an allowed name.
+            // Use etcd's error message, followed by the names that the certificate actually has.
             let (name, hosts) = (&leaf.common_name, leaf.dns_names.join(", "));
             Err(refusal(format!(
                 "client certificate authentication failed: common name {name:?}, host names {hosts:?}"
@@ -143,7 +142,8 @@ impl Servers {
     /// Verifies the chain that the server at `host` has sent.
     fn check(&self, sent: Sent<'_>, host: &str, now: UnixTime) -> Result<(), Error> {
         let Some(trusted) = &self.trusted else {
-            // As in etcd, an allowed name needs a verified chain.
+            // As in etcd, an allow list of names can be satisfied only by a verified certificate
+            // chain.
             if self.allowed != Allowed::default() {
                 return Err(refusal("client certificate authentication failed".to_owned()));
             }

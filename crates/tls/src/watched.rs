@@ -1,4 +1,4 @@
-//! A value that is loaded from files and reloaded when they change. Not here: the values (`acceptor`, `connector`).
+//! A value that is loaded from files and reloaded when they change.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -42,9 +42,10 @@ struct State<T> {
     value: Arc<T>,
     stamps: Vec<Option<Stamp>>,
     texts: Vec<Vec<u8>>,
-    /// Whether a change of a file would show in its stamp.
+    /// Whether all files were old enough at the last read that another write would change their
+    /// timestamps. If not, the contents are compared on the next access.
     settled: bool,
-    /// Whether the files could not be used when they were last read.
+    /// Whether the last attempt to read and load the files failed.
     has_failed: bool,
 }
 
@@ -84,7 +85,7 @@ impl<T> Watched<T> {
         (Arc::clone(&state.value), event)
     }
 
-    /// Whether the value is older than the files, because they could not be used when they were last read.
+    /// Returns whether the last reload failed, so that the previous value is still in use.
     pub(crate) fn has_failed(&self) -> bool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).has_failed
     }
@@ -116,7 +117,7 @@ impl<T> Watched<T> {
                 state.has_failed = false;
                 Some(event)
             }
-            // Reported once per change, not per connection.
+            // Report a failed reload once for each change of the files, not for every connection.
             Err(why) => (!seen).then_some(Event::Kept(why)),
         }
     }

@@ -1,4 +1,5 @@
-//! Which certificates are accepted: the table of docs/certificates.md, and chains that are made to be refused.
+//! Tests of which certificates are accepted: the cases in the table of docs/certificates.md, and
+//! deliberately invalid chains.
 
 use rcgen::{
     Certificate as Made, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer,
@@ -10,7 +11,8 @@ use super::*;
 use crate::certificate::Certificate;
 use crate::chain::{Purpose, Trusted};
 
-/// A certificate with its key, which may sign others whatever the certificate says.
+/// A certificate with its private key. Tests can sign other certificates with it, even if it is not
+/// a CA.
 struct Signer {
     made: Made,
     issuer: Issuer<'static, KeyPair>,
@@ -67,7 +69,7 @@ fn verdict(trusted: &[&[u8]], leaf: &[u8], sent: &[&[u8]]) -> String {
     }
 }
 
-/// An element of DER.
+/// Encodes a DER element.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = content.len();
     let mut der = match length {
@@ -79,7 +81,7 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     der
 }
 
-/// The same certificate in version 1, which has no extensions.
+/// Converts a certificate to X.509 version 1 by removing its extensions, and signs it again.
 fn version1(cert: &[u8], issuer: &KeyPair) -> Vec<u8> {
     let split = |der: &[u8]| {
         let (_, content, rest) = crate::signature::element(der).expect("DER");
@@ -88,7 +90,7 @@ fn version1(cert: &[u8], issuer: &KeyPair) -> Vec<u8> {
     let (parts, _) = split(cert);
     let (mut fields, rest) = split(&parts);
     let (algorithm, _) = split(&rest);
-    // The version comes first.
+    // Drop the first field, the version. A certificate without that field is version 1.
     let (_, after) = split(&fields);
     fields = after;
     let mut tbs = Vec::new();
@@ -156,7 +158,7 @@ fn only_authorities_vouch_for_others() {
     };
     for (params, name) in [
         (no_ca("alice"), "alice"),
-        // Version 3 without basic constraints.
+        // An X.509 version 3 certificate without the basic constraints extension.
         (named("alice"), "alice"),
         (no_signing, "signs nothing"),
     ] {
@@ -167,7 +169,8 @@ fn only_authorities_vouch_for_others() {
         }
     }
 
-    // Version 1 has no CA flag. Old roots are like that; a certificate from another issuer is no root.
+    // X.509 version 1 has no CA flag. A self-issued version 1 certificate counts as a root CA, but
+    // a version 1 certificate from another issuer does not.
     let old_root = Signer::root(named("old"));
     let old = version1(&der(&old_root), old_root.issuer.key());
     assert_eq!(verdict(&[&old], &der(&old_root.sign(named("ann"))), &[]), "yes");
@@ -176,7 +179,7 @@ fn only_authorities_vouch_for_others() {
     assert_eq!(verdict(&[&old], &old, &[]), "yes");
     assert_eq!(verdict(&[&old], &der(&client.sign(named("ann"))), &[]), alone("old"));
 
-    // The same holds for intermediates.
+    // An intermediate certificate must also be a CA to sign other certificates.
     let middle = root.sign(ca("middle"));
     let leaf = der(&middle.sign(named("ann")));
     assert_eq!(verdict(&[&der(&root)], &leaf, &[&der(&middle)]), "yes");
@@ -226,7 +229,8 @@ fn authorities_stay_within_their_limits() {
     );
 }
 
-/// CAs with one name that have all signed each other: the number of candidate chains explodes.
+/// Many CAs with the same name that have all signed each other form a huge number of candidate
+/// chains. The search must stop at the limit of signature checks.
 #[test]
 fn a_maze_of_authorities_is_left_early() {
     let key = KeyPair::generate().expect("a key");
@@ -245,7 +249,8 @@ fn a_maze_of_authorities_is_left_early() {
     assert_eq!(why, "signature check attempts limit reached");
 }
 
-/// Certificates are parsed before their sender is authenticated.
+/// Certificates are parsed before their sender is authenticated, so a corrupted certificate must be
+/// rejected without a panic.
 #[test]
 fn damaged_certificates_are_no_danger() {
     let root = Signer::root(ca("root"));
@@ -274,7 +279,8 @@ fn damaged_certificates_are_no_danger() {
     assert_eq!(accepted, [], "of {leaf:x?}");
 }
 
-/// rustls' own functions refuse certificates of version 1 in several places.
+/// Tests complete handshakes with X.509 version 1 certificates, which rustls' own functions refuse
+/// in several places.
 #[tokio::test]
 async fn both_sides_may_have_certificates_of_version_1() {
     let files = Files::new();
@@ -300,7 +306,8 @@ async fn both_sides_may_have_certificates_of_version_1() {
             key_file: files.path("old-client-key.pem"),
             ..options
         };
-        // Its certificate has no name that could be checked.
+        // The client skips verification, because the server's version 1 certificate has no SANs to
+        // match.
         let (met, _) = members::meet(&acceptor, client, true, "localhost").await;
         assert_eq!(met.expect("let in").common_name.as_deref(), Some("old-client"), "{version:?}");
     }

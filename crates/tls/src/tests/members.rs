@@ -1,8 +1,10 @@
-//! Members that connect to each other: certificates, names, and files that change.
+//! Tests of TLS between members: certificate verification, allowed names, and reloading of changed
+//! files.
 
 use super::*;
 
-/// One handshake between a member and the port of another; the second value is what the dialling side got.
+/// Runs one handshake between two members. Returns the results of the accepting side and of the
+/// dialing side.
 pub(super) async fn meet(
     acceptor: &Acceptor,
     tls: Options,

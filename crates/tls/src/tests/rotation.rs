@@ -1,4 +1,4 @@
-//! Authorities that are replaced while ports and members are in use.
+//! Tests of CA rotation while acceptors and connectors are in use.
 
 use std::os::unix::fs::symlink;
 
@@ -6,7 +6,8 @@ use rustls::HandshakeKind;
 
 use super::*;
 
-/// An old and a new authority of the same name, and a port or member whose file of authorities changes.
+/// A fixture for CA rotation: an old and a new CA with the same name, and the recorded reload
+/// events.
 struct Rotation {
     old: Files,
     new: Files,
@@ -35,7 +36,7 @@ impl Rotation {
         Acceptor::new(options, self.tell()).expect("good files")
     }
 
-    /// Trusts the old authority, the new one, or both.
+    /// Rewrites the trusted CA file so that it contains exactly these CAs.
     fn trust(&self, authorities: &[&Files]) {
         let text: String = authorities.iter().map(|files| files.authority.pem()).collect();
         self.old.write("ca.pem", &text);
@@ -48,7 +49,8 @@ impl Rotation {
         client
     }
 
-    /// Whether clients with a certificate of the old and of the new authority are let in.
+    /// Returns whether the acceptor accepts a client certificate from the old CA, and one from the
+    /// new CA.
     async fn lets_in(&self, acceptor: &Acceptor) -> [bool; 2] {
         let mut done = [false; 2];
         for (done, files) in done.iter_mut().zip([&self.old, &self.new]) {
@@ -79,7 +81,8 @@ async fn an_authority_counts_while_it_is_in_the_file() {
     }
 }
 
-/// Resumption skips the check of the certificate.
+/// Sessions with a client certificate must not be resumed, because resumption would skip the
+/// certificate's verification.
 #[tokio::test]
 async fn a_session_with_a_certificate_is_never_resumed() {
     for version in [Version::Tls12, Version::Tls13] {
@@ -155,7 +158,8 @@ async fn open_connections_are_counted_by_authority() {
     assert_eq!(counts(&acceptor.by_authority()), [(true, 1), (true, 2)]);
     assert!(acceptor.by_authority().iter().all(|of| of.authority.contains("CN=ours")));
 
-    // Seen at once, without a new connection.
+    // Removing the old CA shows in `by_authority` at once, without a new connection to trigger the
+    // reload.
     r.trust(&[&r.new]);
     assert_eq!(counts(&acceptor.by_authority()), [(false, 2), (true, 1)]);
     drop(first);
@@ -186,7 +190,8 @@ async fn a_member_takes_the_members_of_the_authorities_in_its_file() {
     let r = Rotation::new();
     let options = PeerClientOptions { tls: r.old.mutual(), ..PeerClientOptions::default() };
     let connector = Connector::new(options, r.tell()).expect("good files");
-    // Other members, which ask for no certificate.
+    // Two peers, with a server certificate from the old and from the new CA. They do not request
+    // client certificates.
     let [old, new] =
         [&r.old, &r.new].map(|files| Acceptor::new(files.options(), silent()).expect("good files"));
     let takes = async || {
