@@ -1,5 +1,8 @@
-//! Following new peer URLs in the list. Members first reach each other where they answer, which needs no quorum, and then
-//! each writes its own URL into the table. Not here: whether a member may start at a new URL (`identity`).
+//! Handles peer URLs that have changed in the auto-join list.
+//!
+//! Members first dial each other at the new URLs, which needs no quorum. Each member then writes
+//! its own new URL into the member table. `identity` decides whether a member may start at a new
+//! URL.
 
 use etch_disk::mutant;
 
@@ -8,7 +11,8 @@ use crate::survey::label;
 use crate::{Answer, Machine, MemberStatus, Survey};
 
 impl<M: Machine> Agent<'_, M> {
-    /// Has the member dial the others where they run, if its table has other URLs.
+    /// Makes the local member dial each peer at the URL where the peer answered the survey, if the
+    /// member table lacks that URL.
     pub fn find_moved(&self, survey: &Survey, us: &MemberStatus) {
         mutant!(MovedMemberNotDialed, return);
         for (url, _, them) in survey.running().filter(|(.., them)| them.cluster == us.cluster) {
@@ -19,13 +23,14 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Writes this process's URL into the member's row, once after each start. A later `member update` prepares a move,
-    /// and is not undone.
+    /// Writes this process's peer URL into its row of the member table, once after each start. A
+    /// later `member update` by the operator prepares a move, so it is not undone.
     pub async fn update_own_url(&mut self, us: &MemberStatus) -> Result<(), Wait> {
         let own = &self.machine.settings().url;
         let Some(row) = us.row().filter(|_| !self.has_own_url) else { return Ok(()) };
         if row.peer_urls.contains(own) {
-            // An older entry may have had the same URL.
+            // Trust the row only once the member has caught up: the URL may come from an old log
+            // entry that a later entry overrides.
             self.has_own_url = self.machine.is_up_to_date().await
                 && self.machine.member().is_ok_and(|now| now.row() == Some(row));
             return Ok(());
@@ -42,8 +47,8 @@ impl<M: Machine> Agent<'_, M> {
         self.machine.update_url(us.id, own).await.map_err(|error| Wait::failed(&what, error))
     }
 
-    /// Repeats the update of another member if this one has applied it, and still has the old URL. etcd up to 3.5.19 did
-    /// not write it to the database.
+    /// Proposes another member's peer URL update again if the local member has applied the update
+    /// but still has the old URL. etcd up to 3.5.19 did not write such updates to the database.
     pub async fn repeat_lost_update(&self, survey: &Survey, us: &MemberStatus) {
         for (_, status, them) in survey.managed_voters(us.cluster) {
             let has_url = |table: &MemberStatus| {
@@ -63,7 +68,7 @@ impl<M: Machine> Agent<'_, M> {
                 && self.machine.is_up_to_date().await
                 && self.machine.member().is_ok_and(still_lacks)
             {
-                // The next round tries again.
+                // Ignore a failure: the next round retries the update.
                 let _ = self.machine.update_url(them.id, &status.url).await;
             }
         }
@@ -76,7 +81,8 @@ impl<M: Machine> Agent<'_, M> {
         Answer::check_own(survey.answers.get(url), url, self.machine.instance())
     }
 
-    /// What to say if the list has another name or URL for this process than at its start.
+    /// Returns a message for the operator if this process's name or peer URL in the auto-join list
+    /// has changed since the process started.
     pub fn changed_entry(&self) -> Option<String> {
         let (own, list) = (self.machine.settings(), self.machine.list());
         let new = list.entries().iter().find(|e| (e.name == own.name) != (e.url == own.url))?;

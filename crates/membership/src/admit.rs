@@ -1,5 +1,5 @@
-//! Before a stored member sends its first raft message, its process asks the others who they are. Not here: the rules
-//! (`identity`).
+//! Probes the peers before a member starts from its data directory, and delays the start until the
+//! checks in `identity` pass.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -10,10 +10,12 @@ use crate::identity::{Check, Claim, Objection};
 use crate::{Answer, Machine, Start, State, Stored, Survey, majority};
 
 impl<M: Machine> Agent<'_, M> {
-    /// Returns when the member in the data directory may start. One that cannot be read fails at its start.
+    /// Waits until the member in the data directory may start. Returns at once if the directory
+    /// cannot be read, because starting the member then reports the error.
     pub async fn admit(&mut self) -> Start {
         let Some(stored) = self.machine.stored().await else { return Start::Stored };
-        // Before the survey, so that of two processes that start together at least one sees the other.
+        // Publish the stored member before probing the peers, so that if two processes start at the
+        // same time, at least one sees the other.
         self.stored = Some(stored.member.clone());
         self.report(State::Starting, None, false);
         if !stored.member.is_sole_voter()
@@ -39,7 +41,8 @@ impl<M: Machine> Agent<'_, M> {
         self.check(&self.survey_with(urls).await).start(stored)
     }
 
-    /// Leaves the data as it is, until the operator has acted.
+    /// Stays in [`State::Held`], without touching the data, until the operator restarts the
+    /// process.
     pub async fn hold_until_restart(&mut self, why: &str) -> ! {
         loop {
             self.hold(why).await;
@@ -53,7 +56,8 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// The answers of its own URL and of a majority of the list, so that a machine that hangs delays no start.
+    /// Probes the listed members, and returns as soon as this process's own URL and a majority of
+    /// the list have answered. A hanging machine therefore does not delay the start.
     async fn survey_majority(&self) -> Survey {
         let (list, own) = (self.machine.list(), &self.machine.settings().url);
         let others = list.entries().iter().map(|entry| &entry.url).filter(|url| *url != own);

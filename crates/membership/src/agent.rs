@@ -1,5 +1,5 @@
-//! The life of a process: it runs its member, and when it has none, it gets one. Not here: the steps (`join`, `found`,
-//! `serve`).
+//! The main loop of a process with `--auto-join` or `--observer`. The loop runs the member, and
+//! joins the cluster as a new member if the data is missing or damaged or the member was removed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,22 +8,27 @@ use crate::damage::Repair;
 use crate::join::Absence;
 use crate::{CallError, Ended, Machine, MemberStatus, ReasonKind, Report, State, Survey};
 
-/// The pause between two rounds that follow a change, and its limit while nothing changes.
+/// The pause between two rounds of the main loop after a state change. While nothing changes, the
+/// pause doubles up to `POLL_MAX_MS`.
 pub(crate) const POLL_MIN_MS: u64 = 100;
 const POLL_MAX_MS: u64 = 1000;
-/// The pause after a refused login. Each costs the cluster a password hash, and counts against its throttle.
+/// The pause after a refused login. Each attempt costs the cluster a password hash, and counts
+/// against the cluster's login throttle.
 const DENIED_POLL_MS: u64 = 5000;
 /// The backoff between repairs of one process, so that a failing disk does not copy the database all the time.
 const REPAIR_BACKOFF_MIN_MS: u64 = 10_000;
 const REPAIR_BACKOFF_MAX_MS: u64 = 3_600_000;
-/// How long a removed member stays away, so that the operator can stop it.
+/// How long a removed member waits before it rejoins, so that the operator can stop the process.
 const REJOIN_DELAY_MS: u64 = 60_000;
-/// The same for an observer, whose place the operator may need for another learner.
+/// How long a removed observer waits before it rejoins. The operator may need its learner slot for
+/// another learner.
 const OBSERVER_REJOIN_DELAY_MS: u64 = 600_000;
-/// How long a member must be silent before another takes its place: longer than a reboot.
+/// How long an unlisted voter or a learner must be unreachable before it may be removed. This is
+/// longer than a reboot takes.
 const SILENCE_TIMEOUT_MS: u64 = 300_000;
 
-/// Runs a process until it fails, and returns why. To stop the process, drop the future.
+/// Runs the membership loop until a fatal error occurs, and returns the error message. To stop the
+/// loop, drop the future.
 pub async fn run(machine: &impl Machine) -> String {
     let mut agent = Agent {
         machine,
@@ -44,19 +49,20 @@ pub async fn run(machine: &impl Machine) -> String {
     why
 }
 
-/// What a process remembers between rounds. None of it is needed after a crash.
+/// The in-memory state of the membership loop. None of this state is needed after a crash.
 pub(crate) struct Agent<'a, M> {
     pub machine: &'a M,
     last: Report,
     /// The pause before the next round.
     pub poll_ms: u64,
-    /// Since when the members that may have to go are silent.
+    /// Since when each candidate for removal has been unreachable.
     silent: Timers,
-    /// Since when members are in no list.
+    /// Since when each unlisted member has been missing from all auto-join lists.
     pub unlisted: Timers,
-    /// The member in the data directory, while it does not run.
+    /// The status of the member in the data directory. Set only while that member is not running.
     pub stored: Option<MemberStatus>,
-    /// The member's row has had this process's URL since its start.
+    /// Whether the member table has had this process's peer URL at some time since the member
+    /// started.
     pub has_own_url: bool,
     /// The member was a voter with a leader in its last round.
     pub had_quorum: bool,
@@ -66,7 +72,8 @@ pub(crate) struct Agent<'a, M> {
     last_repair: Option<(u64, u64)>,
     /// Set while the running member is damaged.
     pub repair: Option<Repair>,
-    /// It has founded the cluster, and fewer than a majority of the list vote.
+    /// Whether this process has created the cluster, and fewer than a majority of the listed
+    /// members are voters yet.
     pub is_founding: bool,
     pub is_recovering: bool,
 }
@@ -94,7 +101,8 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Removed, None) if self.machine.settings().is_observer => {
                     Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
                 }
-                // It was started after its removal, so it is meant to run.
+                // The process was started after the member's removal, so the operator wants it to
+                // run. Rejoin without a delay.
                 (Ended::Removed, None) if !self.has_taken_part => Absence::Removed { until: now },
                 (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
@@ -107,7 +115,8 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// When a repair of damage that is found now may begin.
+    /// Returns the earliest time at which newly found damage may be repaired, and advances the
+    /// backoff.
     pub fn next_repair(&mut self, now: u64) -> u64 {
         let recent = self.last_repair.filter(|(at, _)| now < at + 2 * REPAIR_BACKOFF_MAX_MS);
         let (at, backoff) = recent.map_or((now, REPAIR_BACKOFF_MIN_MS), |(at, backoff)| {
@@ -135,7 +144,7 @@ impl<M: Machine> Agent<'_, M> {
         self.machine.report(report);
     }
 
-    /// Publishes why a round could not go on.
+    /// Publishes the state together with the reason why the process is waiting.
     pub fn report_wait(&mut self, state: State, wait: Wait) {
         let (reason, reason_kind) = (Some(wait.reason), wait.kind);
         self.publish(Report { state, reason, reason_kind, ..Report::default() });
@@ -144,19 +153,20 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Probes the list and this process's own URL.
+    /// Probes the listed members and this process's own peer URL.
     pub async fn survey(&self) -> Survey {
         self.survey_with(Vec::new()).await
     }
 
-    /// Also probes these URLs.
+    /// Like [`Self::survey`], but also probes the URLs in `more`.
     pub async fn survey_with(&self, mut more: Vec<String>) -> Survey {
         let machine = self.machine;
         more.push(machine.settings().url.clone());
         Survey::take(machine.list(), &more, async |urls| machine.probe(urls).await).await
     }
 
-    /// Notes that exactly these members are silent now, and returns one that has been so for the whole timeout.
+    /// Records `silent` as the members that are unreachable now. Returns one of them that has been
+    /// unreachable for at least `SILENCE_TIMEOUT_MS`.
     pub fn longest_silent(&mut self, silent: &[u64]) -> Option<u64> {
         let now = self.machine.now_ms();
         self.silent.set(silent, now);
@@ -164,12 +174,13 @@ impl<M: Machine> Agent<'_, M> {
     }
 }
 
-/// Since when a condition has held for each of some members.
+/// Maps a member ID to the time since which a condition has been true for that member.
 #[derive(Default)]
 pub(crate) struct Timers(BTreeMap<u64, u64>);
 
 impl Timers {
-    /// It holds for exactly these now.
+    /// Records that the condition is now true for exactly `ids`. Their running timers continue, and
+    /// all other timers are dropped.
     pub fn set(&mut self, ids: &[u64], now: u64) {
         self.0 = ids.iter().map(|id| (*id, now - self.elapsed(*id, now))).collect();
     }
@@ -179,7 +190,7 @@ impl Timers {
     }
 }
 
-/// Why a round cannot go on.
+/// The reason why the membership loop must wait and retry in its next round.
 pub(crate) struct Wait {
     pub reason: String,
     kind: ReasonKind,
@@ -187,13 +198,13 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Only `cluster init` is missing.
+    /// The process is only waiting for the operator to run `cluster init`.
     pub fn for_init() -> Self {
         let kind = ReasonKind::AwaitsInit;
         Self { reason: kind.prefix().into(), kind, is_denied: false }
     }
 
-    /// A failed call, which was made in order to do `what`.
+    /// Describes a failed call to the cluster as "cannot `what`", followed by the error.
     pub fn failed(what: &str, error: CallError) -> Self {
         let is_denied = matches!(error, CallError::Denied(_));
         let why = match error {

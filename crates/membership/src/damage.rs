@@ -1,6 +1,8 @@
-//! What a running member does about damage in its database. Its log is intact and every read is checked, so it keeps
-//! its vote until a quorum has removed it, and it serves while no intact voter can. Not here: finding damage
-//! (`etch_disk`), and the new member (`join`).
+//! Self-repair of a running member whose database is damaged.
+//!
+//! The member's log is intact and every read is verified, so the member keeps its vote until a
+//! quorum has removed it. It also keeps serving clients while no intact voter can. After the
+//! removal, `join` adds the process as a new member.
 
 use etch_disk::mutant;
 
@@ -8,11 +10,12 @@ use crate::agent::{Agent, Wait};
 use crate::survey::label;
 use crate::{Answer, Ended, Machine, MemberStatus, Mode, Roster, Row, State, Survey, majority};
 
-/// How long a repair waits for that of another member, so that the cluster keeps as many copies as it can.
+/// How long a repair waits for another member's repair to finish. Repairing one member at a time
+/// keeps as many copies of the data as possible.
 const TURN_TIMEOUT_MS: u64 = 60_000;
 
 impl MemberStatus {
-    /// What the member has found damaged in its own database.
+    /// Describes the damage that the member has found in its own database, if any.
     pub fn damage(&self) -> Option<&str> {
         self.integrity.as_ref()?.damage.as_deref()
     }
@@ -21,15 +24,19 @@ impl MemberStatus {
         self.integrity.as_ref().is_some_and(|integrity| integrity.is_outvoted)
     }
 
-    /// The difference from other voters for which it refuses clients.
+    /// Describes how the member's data differs from that of other voters, if the member refuses
+    /// clients because of the difference.
     pub fn withheld(&self) -> Option<&str> {
         self.integrity.as_ref().filter(|integrity| integrity.is_withheld)?.difference.as_deref()
     }
 }
 
-/// The voter that takes the place of the damaged member `us`: it gets the leadership and the clients. It knows of no
-/// damage, has a leader, and has what `us` had applied before the survey: one that is behind may need a snapshot, which
-/// a damaged leader cannot send. Without such a voter the damaged member goes on.
+/// Returns the voter that can take over the leadership and the clients from the damaged member
+/// `us`. Without such a voter, the damaged member keeps serving.
+///
+/// The voter must report no damage, have a leader, and have all entries that `us` had applied
+/// before the survey. A voter that is behind may need a snapshot, which a damaged leader cannot
+/// send.
 pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Row> {
     let is_intact = |member: &MemberStatus| {
         mutant!(LastCopyGivenUp, return true);
@@ -52,7 +59,7 @@ pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Ro
     voters.max_by_key(|(last_index, row)| (*last_index, row.id)).map(|(_, row)| row)
 }
 
-/// The damage of the running member.
+/// A pending repair of the running member.
 pub(crate) struct Repair {
     pub why: String,
     /// When the backoff ends.
@@ -60,7 +67,8 @@ pub(crate) struct Repair {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    /// The round of a damaged member. It ends the member once a quorum has removed it.
+    /// Runs one round of the membership loop for a damaged member. Returns [`Ended::Removed`] once
+    /// a quorum has removed the member.
     pub async fn repair(&mut self, us: &MemberStatus, why: &str) -> Result<(), Ended> {
         let from = match &self.repair {
             Some(repair) => repair.from,
@@ -86,7 +94,8 @@ impl<M: Machine> Agent<'_, M> {
         if us.leader == us.id {
             return Err("hands over its leadership".to_owned().into());
         }
-        // The member's own table is outdated if it is stalled.
+        // Ask the cluster for the member table: the local table is outdated if the damage keeps
+        // this member from applying entries.
         let via = survey.callable(us.cluster);
         let roster = self.roster(survey, us.cluster, &via).await?;
         let Some(own) = roster.members.iter().find(|row| row.id == us.id) else { return Ok(()) };
@@ -97,7 +106,8 @@ impl<M: Machine> Agent<'_, M> {
         };
         if !own.is_learner {
             check_quorum_without(us.id, survey, &roster)?;
-            // A stalled member accepts entries only for a while, and its removal may need its vote.
+            // A stalled member, which cannot apply entries, does not wait for other repairs. It
+            // accepts new entries only for a while, and its removal may need its own vote.
             let is_stalled = us.integrity.as_ref().is_some_and(|integrity| integrity.is_stalled);
             if !is_stalled && waited < TURN_TIMEOUT_MS {
                 check_turn(us.id, survey)?;
@@ -119,7 +129,8 @@ fn check_quorum_without(us: u64, survey: &Survey, roster: &Roster) -> Result<(),
     Err(format!("the quorum needs its vote until {} is back", down.join(" or ")))
 }
 
-/// Members that are getting their data go first, and then damaged ones by their ids.
+/// Fails if another member must be repaired first. Members that are still joining go first, and
+/// then damaged members in the order of their IDs.
 fn check_turn(us: u64, survey: &Survey) -> Result<(), String> {
     let goes_first = |url: &&String| {
         let managed = survey

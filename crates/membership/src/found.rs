@@ -1,6 +1,8 @@
-//! Founding a cluster exactly once. Empty disks look the same on the first day and after a total loss, so a member
-//! founds only on the operator's command, and only if every listed member says that it is empty. Not here: writing the
-//! files (`etch_node`).
+//! Creates ("founds") a cluster exactly once.
+//!
+//! Empty disks look the same on the first day and after a total data loss. A member therefore
+//! creates a cluster only on the operator's command, and only if every listed member reports an
+//! empty data directory.
 
 use std::fmt;
 
@@ -9,12 +11,12 @@ use etch_disk::mutant;
 use crate::agent::Agent;
 use crate::{Answer, CommandError, Entry, Machine, Mode, State, Survey};
 
-/// Why no cluster may be founded.
+/// Why `cluster init` must not create a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FoundingError {
     /// A listed member runs in the cluster with this id.
     Exists(u64),
-    /// A member does not answer or still starts, which may pass.
+    /// A member does not answer or is still starting. A retry may succeed.
     NotYet(String),
     /// The operator must change something.
     Refused(String),
@@ -35,10 +37,12 @@ impl From<FoundingError> for CommandError {
     }
 }
 
-/// Checks that all listed members are empty and have the same list. Returns their instances, in the list's order.
+/// Checks that all listed members have no data and have the same auto-join list. Returns their
+/// instance IDs in the order of the list.
 ///
 /// # Errors
-/// The cause, with the member's name. One that will not pass by itself comes first.
+/// Returns the cause, with the member's name. An error that needs the operator takes precedence
+/// over a temporary error.
 pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
     if let Some(conflict) = survey.conflict() {
         return Err(FoundingError::Refused(conflict));
@@ -114,10 +118,11 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Foun
 }
 
 impl<M: Machine> Agent<'_, M> {
-    /// Founds the cluster on this member.
+    /// Creates a new cluster with this process as its first member.
     ///
-    /// An instance never goes from having data to being empty. So if two surveys find the same empty instances, all
-    /// disks were empty at one moment between them, and no cluster of these members is left.
+    /// A process never goes from having data to being empty under one instance ID. So if two
+    /// surveys find the same empty instances, all disks were empty at one moment between the
+    /// surveys, and no cluster of these members is left.
     pub async fn found(&mut self) -> Result<(), CommandError> {
         let callers = self.machine.callers().await;
         let first = self.survey_with(self.machine.probers()).await;
@@ -128,7 +133,8 @@ impl<M: Machine> Agent<'_, M> {
                 format!("only {founder}, the first name of the list, founds the cluster").into()
             );
         }
-        // The list may have been shortened, and the rest of the cluster be outside it.
+        // Incoming raft requests show that a cluster exists. Its other members may be missing from
+        // the survey because the list was shortened.
         if let Some(caller) = callers.first() {
             return Err(format!(
                 "{caller} has data of a cluster and calls this member; stop it first"

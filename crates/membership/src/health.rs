@@ -1,5 +1,5 @@
-//! The one judgment of a cluster's health, for `cluster status`, the console and the metric. Not here: gathering the
-//! evidence (`etch_server`, `etch_ctl`).
+//! Evaluates the health of a cluster from its members' answers. `cluster status`, the console and
+//! the health metric all use this evaluation.
 
 mod checks;
 mod cluster;
@@ -19,39 +19,40 @@ pub use self::checks::{Archive, Certificate, Checks, RepairTest, Replica, Vitals
 pub use self::view::View;
 use crate::{MemberStatus, Survey};
 
-/// What is known beside the survey. Members are named by peer URL.
+/// Inputs of the health evaluation other than the [`Survey`]. Members are identified by peer URL.
 #[derive(Clone, Debug, Default)]
 pub struct Evidence {
     /// Milliseconds since 1970, for the expiry of certificates.
     pub now_ms: u64,
-    /// What members without a status page have told on their client ports. It has no member table.
+    /// The status that etcd members, which have no status page, reported on their client ports.
+    /// These values have no member table.
     pub etcds: BTreeMap<String, MemberStatus>,
-    /// The members whose last syncs were slow. That takes two surveys to see.
+    /// The members whose recent WAL syncs were slow. Detecting this takes two surveys.
     pub slow_disks: BTreeSet<String>,
 }
 
-/// What a finding means for the judgment, the worst first.
+/// The severity of a finding, ordered from most to least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
     /// Something is wrong: the cluster is not healthy.
     Problem,
-    /// Evidence is missing that can be had: the cluster does not count as healthy.
+    /// A check lacks data that should be available. The cluster does not count as healthy.
     Unknown,
     /// The cluster is healthy, but needs attention.
     Warning,
-    /// A remark, such as a check that a member's program does not have.
+    /// A remark, for example that a member's version does not support a check.
     Note,
 }
 
-/// One result of the judgment.
+/// One problem, warning or note from the health evaluation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What it means for the judgment.
+    /// The severity.
     pub level: Level,
     /// Clients are refused now, or soon will be, or can get wrong answers.
     pub is_emergency: bool,
-    /// The name of the member that it is about; none for the whole cluster.
+    /// The name of the affected member, or `None` if the finding is about the whole cluster.
     pub member: Option<String>,
     /// What was found.
     pub text: String,
@@ -88,22 +89,23 @@ impl fmt::Display for Finding {
 /// The health of a cluster at the time of a survey.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Judgment {
-    /// Those about members first.
+    /// All findings. Findings about single members come before those about the whole cluster.
     pub findings: Vec<Finding>,
 }
 
 impl Judgment {
-    /// Whether nothing is wrong, and nothing unknown that could be known.
+    /// Returns `true` if no finding has the level [`Level::Problem`] or [`Level::Unknown`].
     pub fn is_healthy(&self) -> bool {
         self.faults().next().is_none()
     }
 
-    /// The findings for which the cluster is not healthy.
+    /// Returns the findings that make the cluster unhealthy.
     pub fn faults(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(|finding| finding.level <= Level::Unknown)
     }
 
-    /// Whether only evidence is missing, which a later survey may have.
+    /// Returns `true` if the cluster is unhealthy only because data is missing, which a later
+    /// survey may provide.
     pub fn is_undecided(&self) -> bool {
         self.findings.iter().map(|finding| finding.level).min() == Some(Level::Unknown)
     }
@@ -119,7 +121,7 @@ impl Judgment {
     }
 }
 
-/// Judges a survey that was just taken.
+/// Evaluates the cluster's health. The survey must be recent.
 pub fn judge(survey: &Survey, evidence: &Evidence) -> Judgment {
     let (view, mut judgment) = (View::new(survey, evidence), Judgment { findings: Vec::new() });
     process::judge(&view, &mut judgment);

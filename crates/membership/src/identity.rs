@@ -1,5 +1,7 @@
-//! Whether a process may run the member that its data directory has. The directory may be left from an install, swapped,
-//! cloned or rolled back, and raft notices none of that reliably. Not here: asking the others, and waiting (`admit`).
+//! Decides whether a process may run the member that is stored in its data directory.
+//!
+//! The directory may be left over from an installation, swapped, cloned or rolled back. Raft
+//! detects none of these cases reliably.
 
 use etch_disk::mutant;
 
@@ -8,14 +10,14 @@ use crate::{Answer, List, MemberStatus, Mode, Row, Settings, State, Stored, Surv
 
 const MOVE_AWAY: &str = "stop it, move `member` out of its data directory, and start it again";
 
-/// What a stored member is to the entry of the process that has it.
+/// Whether the data directory belongs to this process's entry in the auto-join list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// Its row has the entry's URL.
+    /// The stored member has this process's peer URL, or is not in a member table yet.
     Own,
-    /// Its row has another URL, and is not that of another entry.
+    /// The stored member has another peer URL, but does not belong to another list entry.
     Moved,
-    /// The process must not run it, for this reason.
+    /// The process must not run the stored member, for the given reason.
     Refused(String),
 }
 
@@ -23,7 +25,7 @@ pub(crate) enum Claim {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Objection {
     pub why: String,
-    /// It still holds when the member that has shown it is gone.
+    /// Whether the objection persists even after the peer that caused it has stopped.
     pub is_final: bool,
 }
 
@@ -36,14 +38,16 @@ impl MemberStatus {
         self.is_voter() && self.voters().count() == 1
     }
 
-    /// How often its cluster was recovered or restored. A billion writes also count as once.
+    /// Estimates from the revision how often the cluster was recovered or restored. Each recovery
+    /// or restore raises the revision by a billion, so a billion ordinary writes also count as one.
     pub(crate) fn era(&self) -> u64 {
         self.revision.unsigned_abs() / etch_state::offline::REVISION_RAISE
     }
 }
 
-/// Compares a member's row with the entry of its process. Either name or URL may have changed; or both, if no other entry
-/// has the old ones.
+/// Compares the stored member's `row` in the member table with this process's name and peer URL.
+/// Either the name or the URL may have changed. Both may have changed only if no other list entry
+/// has the old name or URL.
 pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: &List) -> Claim {
     let Some(row) = row.filter(|row| !row.peer_urls.contains(&own.url)) else { return Claim::Own };
     let is_listed = list.has_row(row) || list.entries().iter().any(|entry| entry.name == row.name);
@@ -71,7 +75,7 @@ pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: 
     Claim::Moved
 }
 
-/// A process, and the answers that it has got.
+/// The inputs of the identity checks: this process's settings and the answers of its peers.
 pub(crate) struct Check<'a> {
     pub own: &'a Settings,
     pub instance: u64,
@@ -79,11 +83,12 @@ pub(crate) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Whether the stored member may start, and how it relates to the entry.
+    /// Checks whether the stored member may start, and returns whether its peer URL has changed.
     pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
         let us = &stored.member;
         let passing = |why| Objection { why, is_final: false };
-        // Only the others' tables have a member that has just joined, or a `member update` since its stop.
+        // Search the peers' member tables too. The local table lacks a member that has just joined,
+        // and any `member update` made while the member was stopped.
         let rows = || {
             us.row().into_iter().chain(self.survey.rows(us.cluster).filter(|row| row.id == us.id))
         };
@@ -110,7 +115,8 @@ impl Check<'_> {
         self.survey.answers.iter().filter(move |(_, answer)| !is_us(answer))
     }
 
-    /// Two disks under one id would each vote once, and forget what the other has acknowledged.
+    /// Fails if another process has the same member ID. Two data directories with one ID could vote
+    /// twice in a term, and each would lack entries that the other has acknowledged.
     fn no_twin(&self, us: &MemberStatus, row: Option<&Row>, ours: &Claim) -> Result<(), Objection> {
         let is_same = |them: &MemberStatus| (them.cluster, them.id) == (us.cluster, us.id);
         for (url, answer) in self.others() {
@@ -131,8 +137,11 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// A directory with a new URL may be a volume of another cluster, or a copy for practice. Its member would dial the
-    /// stored URLs, and take its place there.
+    /// Checks that the auto-join list describes the stored member's cluster.
+    ///
+    /// A data directory at a new URL may be a volume of another cluster, or a copy made for
+    /// testing. Its member would dial the stored peer URLs, and replace the original member in that
+    /// cluster.
     fn list_is_of_cluster(&self, us: &MemberStatus) -> Result<(), String> {
         let list = &self.survey.list;
         let clusters = self.others().filter_map(|(url, answer)| Some((url, cluster_of(answer)?)));
@@ -170,7 +179,8 @@ impl Check<'_> {
         }
     }
 
-    /// Whether the process at an unlisted URL is a voter that neither expects this one, nor is listed in another spelling.
+    /// Returns `true` if the process at the unlisted `url` is a voter that does not list this
+    /// process, and is not itself listed under another spelling of its URL.
     fn is_stranger(&self, url: &str) -> bool {
         let mut listed = self
             .others()
@@ -186,7 +196,7 @@ impl Check<'_> {
                 .any(|s| (s.instance, &s.name) == (status.instance, &status.name))
     }
 
-    /// The other listed members of which it is not known what data they have.
+    /// Returns the names of the other listed members that have not reported what data they have.
     fn untold(&self) -> Vec<&str> {
         let has_told = |url| match self.survey.answers.get(url) {
             None | Some(Answer::Silent(_)) => false,
@@ -197,7 +207,8 @@ impl Check<'_> {
         others.filter(|entry| !has_told(&entry.url)).map(|entry| entry.name.as_str()).collect()
     }
 
-    /// The old machine of a member that has moved comes back, with the old list.
+    /// Fails if the member has moved to another URL and this data directory is an old copy. This
+    /// happens when the old machine comes back with the old list.
     fn not_moved_away(&self, us: &MemberStatus) -> Result<(), String> {
         for (url, status, them) in self.survey.managed_voters(us.cluster) {
             let Some(row) = them.members.iter().find(|row| row.id == us.id) else { continue };
@@ -216,8 +227,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Fails if the leader of another history expects this process among its members. A wrong list alone does not stop
-    /// a member.
+    /// Fails if the leader of another cluster, or of a diverged copy of this cluster, expects this
+    /// process as a member. A wrong auto-join list alone does not stop a member.
     pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), String> {
         let listed = |cluster: u64| {
             let answers = self.others().filter(|(url, _)| self.survey.list.has_url(url));
@@ -243,8 +254,10 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// A sole voter knows the whole history of its cluster: each other voter that it ever had is removed, and no member
-    /// has applied more.
+    /// Fails if a peer has data that cannot come from this sole voter's log.
+    ///
+    /// A sole voter knows the whole history of its cluster: every other voter that the cluster ever
+    /// had is recorded as removed, and no member has applied more entries.
     fn no_other_history(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
         let us = &stored.member;
         let is_unknown =
@@ -256,7 +269,7 @@ impl Check<'_> {
             let differs = match them {
                 _ if cluster != us.cluster => self.survey.list.has_url(url),
                 Some(them) if them.era() != us.era() => them.era() > us.era(),
-                // Each has recovered the cluster.
+                // Two sole voters: each has recovered the cluster on its own.
                 Some(them) if them.is_sole_voter() => true,
                 Some(them)
                     if them.applied > us.last_index && !stored.removed.contains(&them.id) =>
@@ -272,8 +285,11 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// A sole voter needs no other member to take writes, so silence must not be enough. After a recovery the operator
-    /// has confirmed that the others are off.
+    /// Fails until enough listed members have reported their data to rule out another cluster.
+    ///
+    /// A sole voter accepts writes without any other member, so it must not start merely because
+    /// its peers are unreachable. A recovered cluster is exempt, because the operator has confirmed
+    /// that the other members are off.
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
         let (entries, silent) = (self.survey.list.entries(), self.untold());
         let was_recovered = stored.member.era() > 0 && !stored.removed.is_empty();
@@ -303,7 +319,8 @@ impl Check<'_> {
     }
 }
 
-/// Whether an entry has this member's host and port, with any scheme.
+/// Returns `true` if an entry of `list` has the host and port of one of `row`'s peer URLs, with any
+/// scheme.
 fn has_address(list: &List, row: &Row) -> bool {
     let is_same = |a: &str, b: &str| a.split(':').skip(1).eq(b.split(':').skip(1));
     list.entries().iter().any(|entry| row.peer_urls.iter().any(|url| is_same(url, &entry.url)))
@@ -313,7 +330,8 @@ fn cluster_of(answer: &Answer) -> Option<u64> {
     answer.table().map(|(id, _)| id).or(competitor(answer, &Claim::Moved).map(|them| them.cluster))
 }
 
-/// The stored member of a process that may start it, with a claim that is as good as `ours`.
+/// Returns the member in the data directory of a peer that is waiting to start it, if the peer's
+/// [`Claim`] is at least as strong as `ours`.
 fn competitor<'a>(answer: &'a Answer, ours: &Claim) -> Option<&'a MemberStatus> {
     let status = answer.status().filter(|s| matches!(s.state, State::Starting | State::Held))?;
     let (them, is_observer) = (status.stored.as_ref()?, status.mode == Mode::Observer);

@@ -1,6 +1,8 @@
-//! A process without a running member gets one: it removes its old self from the cluster, sets its data aside and is
-//! added as a learner. Each round begins with what the cluster says, so a crash at any step needs no journal. Not here:
-//! getting the vote (`serve`).
+//! Joins a cluster when the process has no running member.
+//!
+//! The process removes its old member from the cluster, sets the old data aside, and is added as a
+//! learner. Each round begins by querying the cluster, so a crash at any step needs no journal.
+//! `serve` promotes the learner afterwards.
 
 use etch_disk::mutant;
 
@@ -14,12 +16,12 @@ const OUTLIVED_RECOVERY: &str = "had a quorum while another member recovered the
 /// Why no member runs.
 pub(crate) enum Absence {
     Empty,
-    /// The repair waits `until` this time.
+    /// The member's data is damaged. The repair must not begin before `until`.
     Damaged {
         why: String,
         until: u64,
     },
-    /// The member stays away `until` this time.
+    /// The member was removed, and must not rejoin before `until`.
     Removed {
         until: u64,
     },
@@ -34,7 +36,8 @@ impl Absence {
         }
     }
 
-    /// The reason to report: what is waited for, and the damage.
+    /// Builds the reason to report from `wait` and, for a damaged member, the description of the
+    /// damage.
     pub fn explain(&self, wait: Option<String>) -> Option<String> {
         match (self, wait) {
             (Self::Damaged { why, .. }, Some(wait)) => Some(format!("{wait}; the damage: {why}")),
@@ -45,7 +48,8 @@ impl Absence {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    /// Returns when a member can start.
+    /// Waits until this process has joined, created or recovered a cluster, and returns how to
+    /// start the member.
     ///
     /// # Errors
     /// The data directory cannot be changed.
@@ -77,7 +81,8 @@ impl<M: Machine> Agent<'_, M> {
                 Some(Command::Init) => {
                     let founded = self.found().await;
                     self.machine.answer(founded.clone());
-                    // Founding may also fail after its last rename.
+                    // `found` can fail after its last rename, when the new cluster is already on
+                    // disk.
                     let is_written = matches!(absence, Absence::Empty) && !self.machine.is_empty();
                     if founded.is_ok() || is_written {
                         return Ok(Start::Stored);
@@ -91,15 +96,18 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Whether the member was part of a majority that went on beside a recovery, in a split network.
+    /// Returns `true` if the member was part of a working majority while another member recovered
+    /// the cluster, which can happen in a network partition.
     fn has_outlived_recovery(&self, survey: &Survey) -> bool {
         let Some(us) = self.stored.as_ref().filter(|_| self.had_quorum) else { return false };
-        // A member that was removed in the usual way has applied that.
+        // After an ordinary removal, the member would have applied the removal and no longer be a
+        // voter in its own table.
         us.is_voter()
             && survey.running().any(|(.., m)| m.cluster == us.cluster && m.era() > us.era())
     }
 
-    /// Returns the voters to call and the members, once a quorum has confirmed that none has this process's URL.
+    /// Removes any old member that has this process's peer URL. Returns the voters to send calls
+    /// to, and the remaining members as a quorum has confirmed them.
     async fn make_room(
         &mut self,
         survey: &Survey,
@@ -116,7 +124,8 @@ impl<M: Machine> Agent<'_, M> {
                 .into());
         }
         self.machine.check_room(survey.database_bytes(cluster)).await?;
-        // By id, and never by name. An id is not taken over either: its owner may have acknowledged entries, or voted.
+        // Remove the old member by ID, never by name. Do not reuse its ID either: the old member
+        // may have acknowledged entries or voted.
         while let Some(old) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
             if self.machine.settings().is_observer && !old.is_learner {
                 let old = label(old);
@@ -134,11 +143,12 @@ impl<M: Machine> Agent<'_, M> {
         Ok((via, roster))
     }
 
-    /// The checks that need no call. Returns the id of the cluster.
+    /// Checks the conditions for joining that need no call to the cluster. Returns the cluster ID.
     fn check_may_join(&self, survey: &Survey, absence: &mut Absence) -> Result<u64, Wait> {
         let (machine, url) = (self.machine, &self.machine.settings().url);
         if !machine.settings().is_observer && !survey.list.has_url(url) {
-            // It has left by the list, so the list alone brings it back.
+            // The member was removed for being unlisted, so it may rejoin without a delay once it
+            // is listed again.
             if let Absence::Removed { until } = absence {
                 *until = 0;
             }
@@ -208,8 +218,8 @@ impl<M: Machine> Agent<'_, M> {
         })
     }
 
-    /// Checks that the cluster expects this member. Voters with a list must all have it. If no voter has a list, this
-    /// member's own must describe the cluster.
+    /// Checks that the cluster expects this member. Every voter with `--auto-join` must list this
+    /// member. If there is no such voter, this member's own list must contain all voters.
     pub fn check_listed(&self, survey: &Survey, roster: &Roster) -> Result<(), String> {
         let settings = self.machine.settings();
         if settings.is_observer {
@@ -234,8 +244,9 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Whether this row's URL leads to this process, however it is spelled. The URL of another entry in the list never
-    /// counts: an outdated DNS record can lead it here.
+    /// Returns `true` if one of `row`'s peer URLs leads to this process, however the URL is
+    /// spelled. The URL of another list entry never counts, because an outdated DNS record can
+    /// point it at this process.
     fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
         let answers_here = |url: &String| {
             !survey.list.has_url(url)
@@ -247,7 +258,8 @@ impl<M: Machine> Agent<'_, M> {
                 return true;
             }
         );
-        // Damaged data may have moved here before its member could write the new URL.
+        // Match by ID too: a damaged data directory may have been moved here before its member
+        // could update the peer URL.
         self.stored.as_ref().is_some_and(|stored| stored.id == row.id)
             || row
                 .peer_urls
@@ -281,7 +293,8 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Removes a learner that is in the way of a voter: an observer, or one that has been silent for long.
+    /// Frees a learner slot for a future voter by removing an observer, or a learner that has been
+    /// unreachable for a long time. Returns the reason to report until the next attempt to join.
     async fn free_place(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Wait {
         let learners: Vec<&Row> = roster.members.iter().filter(|row| row.is_learner).collect();
         let observes = |row: &&&Row| {

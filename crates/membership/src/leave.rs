@@ -1,5 +1,7 @@
-//! Removing the voters that are in no list any more. A listed voter is never removed: that would gain no tolerance of
-//! faults, and turn a reboot into a repair. Not here: a member that removes its own old id (`join`).
+//! Removes the voters that are no longer in any member's auto-join list.
+//!
+//! A listed voter is never removed here. Removing it would not improve fault tolerance, and would
+//! turn a reboot into a repair.
 
 use etch_disk::mutant;
 
@@ -7,12 +9,12 @@ use crate::agent::{Agent, Wait};
 use crate::survey::label;
 use crate::{List, Machine, MemberStatus, Mode, Row, State, Survey, majority};
 
-/// How long a running member must be in no list before it leaves. A template or an editor can cut a list short for a
-/// moment.
+/// How long a running member must be missing from all lists before it is removed. A template or an
+/// editor can briefly truncate a list file.
 const UNLISTED_TIMEOUT_MS: u64 = 30_000;
 
 impl<M: Machine> Agent<'_, M> {
-    /// Fails until this member has been unlisted for the whole timeout.
+    /// Fails until the member `id` has been unlisted for `UNLISTED_TIMEOUT_MS`.
     pub fn check_has_lasted(&self, id: u64, name: &str) -> Result<(), String> {
         mutant!(ShortListActsAtOnce, return Ok(()));
         if self.unlisted.elapsed(id, self.machine.now_ms()) < UNLISTED_TIMEOUT_MS {
@@ -24,7 +26,7 @@ impl<M: Machine> Agent<'_, M> {
     /// Takes one step towards the removal of the unlisted voters.
     ///
     /// # Errors
-    /// Why such a voter stays for now.
+    /// Returns the reason why an unlisted voter cannot be removed yet.
     pub async fn remove_unlisted(
         &mut self,
         survey: &Survey,
@@ -61,7 +63,8 @@ impl<M: Machine> Agent<'_, M> {
         };
         let others: Vec<&Row> = us.voters().filter(|row| row.id != leaving.id).collect();
         let stays = |row: &&&Row| survey.may_run(us.cluster, row) && is_wanted(row);
-        // Those that leave next do not count. Otherwise the last of them could not leave without the quorum.
+        // Also require a running majority of the listed voters alone. Otherwise removing the last
+        // unlisted voter would lose the quorum.
         let wanted = others.iter().filter(|row| is_wanted(row)).count();
         let up = others.iter().filter(|row| survey.may_run(us.cluster, row)).count();
         if up < majority(others.len()) || others.iter().filter(stays).count() < majority(wanted) {
@@ -79,7 +82,7 @@ impl<M: Machine> Agent<'_, M> {
         }
         let mut via = survey.callable(us.cluster);
         via.retain(|row| row.id != leaving.id);
-        // This member's table may be behind.
+        // Confirm the voters with a linearizable read, because the local member table may be stale.
         let roster = self.roster(survey, us.cluster, &via).await.map_err(|wait| wait.reason)?;
         let voters = roster.members.iter().filter(|row| !row.is_learner);
         if !same(voters, us.voters()) {
@@ -90,8 +93,8 @@ impl<M: Machine> Agent<'_, M> {
     }
 }
 
-/// Whether a list has this member. Its name is enough, since a URL can be spelled in several ways, unless a successor
-/// answers at the listed URL.
+/// Returns `true` if `list` contains the member of `row`. A URL can be spelled in several ways, so
+/// a matching name is enough, unless a replacement for the member answers at the listed URL.
 fn is_listed(survey: &Survey, list: &List, row: &Row) -> bool {
     let has_successor = |url| {
         survey.status(url).is_some_and(|status| {
@@ -107,7 +110,8 @@ fn is_listed(survey: &Survey, list: &List, row: &Row) -> bool {
         || list.entries().iter().any(|e| e.name == row.name && !has_successor(&e.url))
 }
 
-/// Why no voter leaves now, if one is not in this member's list.
+/// Fails with the reason why no voter is removed now, if a voter is missing from this member's
+/// list.
 fn explain(
     survey: &Survey,
     us: &MemberStatus,
@@ -120,7 +124,8 @@ fn explain(
             label(row)
         ));
     }
-    // One wrong list must not remove healthy members that have no list to object with.
+    // A single wrong list must not remove healthy members that run without `--auto-join`, and so
+    // have no list of their own to contradict it.
     if let Some(row) = running.first() {
         return Err(format!(
             "{} is not listed, but runs without --auto-join; list it or stop it",

@@ -1,8 +1,15 @@
-//! How members found, join, repair and leave their cluster by themselves (`--auto-join`, `--observer`). [`run`] is the
-//! whole life of one process, written against the trait [`Machine`], which the server and the simulator implement.
-//! `etchctl cluster` reads the same [`Status`] and makes the same checks.
+//! Automatic membership (`--auto-join`, `--observer`): members create, join and leave their
+//! cluster, and repair themselves.
 //!
-//! Not here: clocks, sockets, threads, files.
+//! [`run`] is the main loop of one process. It is written against the trait [`Machine`], which the
+//! server and the simulator implement. `etchctl cluster` reads the same [`Status`] and makes the
+//! same checks.
+//!
+//! The *auto-join list* ([`List`]) names the members that should exist. The *member table* is the
+//! actual raft membership, with one [`Row`] for each member. A *survey* ([`Survey`]) is the result
+//! of probing all peer ports once.
+//!
+//! This crate must not use clocks, sockets, threads or files directly.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

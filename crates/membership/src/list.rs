@@ -1,4 +1,4 @@
-//! The list of the members that should exist. Not here: reading it from flags or a file (`etch_config`).
+//! The auto-join list: the names and peer URLs of the members that should exist.
 
 use std::fmt;
 
@@ -9,9 +9,9 @@ use crate::Row;
 /// A member that should exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its peer URL.
+    /// The member's peer URL.
     pub url: String,
 }
 
@@ -20,7 +20,7 @@ pub struct Entry {
 pub struct List(Vec<Entry>);
 
 impl List {
-    /// A list of these entries, in any order.
+    /// Creates a list from `entries`, which may be in any order.
     ///
     /// # Errors
     /// There is no entry, or a name or a URL occurs twice.
@@ -40,7 +40,7 @@ impl List {
         Ok(Self(entries))
     }
 
-    /// The entries. The first is the member that founds the cluster.
+    /// Returns the entries, sorted by name. The first entry is the member that creates the cluster.
     pub fn entries(&self) -> &[Entry] {
         &self.0
     }

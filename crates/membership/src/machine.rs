@@ -1,4 +1,5 @@
-//! What the decisions need from their surroundings. Not here: implementations (`etch_server`, the simulator).
+//! The [`Machine`] trait, through which the membership loop reaches the clock, the network, the
+//! data directory and the local member. The server and the simulator implement it.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +10,25 @@ use crate::{Answer, Integrity, List, MemberStatus, ReasonKind, Row, State};
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its advertised peer URL.
+    /// The advertised peer URL.
     pub url: String,
-    /// `--observer`.
+    /// Whether `--observer` is set.
     pub is_observer: bool,
 }
 
 /// What a process shows in its log, `/readyz`, its metrics and its [`Status`](crate::Status).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// What it is to its cluster.
+    /// The membership state of the process.
     pub state: State,
-    /// What it waits for, or what is wrong.
+    /// What the process is waiting for, or what is wrong.
     pub reason: Option<String>,
-    /// The kind of that reason.
+    /// The kind of `reason`.
     pub reason_kind: ReasonKind,
-    /// Whether load balancers should send it clients, if its other checks pass.
+    /// Whether load balancers should send clients to this process, provided that the other
+    /// readiness checks pass.
     pub is_ready: bool,
     /// See [`Status::is_recovering`](crate::Status::is_recovering).
     pub is_recovering: bool,
@@ -44,7 +46,7 @@ pub struct CommandError {
 }
 
 impl CommandError {
-    /// One after which the command may be repeated.
+    /// Creates an error after which the command may be retried.
     pub fn temporary(why: impl Into<String>) -> Self {
         Self { why: why.into(), is_temporary: true }
     }
@@ -59,9 +61,10 @@ impl<T: Into<String>> From<T> for CommandError {
 /// The member in the data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Its ids, its position, and its table with the changes that are only in the log.
+    /// The member's IDs, log position and member table. The table includes changes that are only in
+    /// the log so far.
     pub member: MemberStatus,
-    /// The members that it knows to be removed.
+    /// The IDs of the members that the data directory records as removed.
     pub removed: BTreeSet<u64>,
 }
 
@@ -94,7 +97,7 @@ pub enum Command {
 /// How a member starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// From its data directory.
+    /// The member starts from its existing data directory.
     Stored,
     /// On an empty directory, as a learner that a cluster has just added.
     Joined(Added),
@@ -103,13 +106,14 @@ pub enum Start {
 /// Why a member does not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Its data is damaged. If the next start would not find that again, the machine has marked the directory.
+    /// The member's data is damaged. If the next start would not detect the damage again, the
+    /// [`Machine`] has marked the data directory as damaged.
     Damaged(String),
-    /// It was removed from its cluster.
+    /// The member was removed from its cluster.
     Removed,
-    /// Another history has its place.
+    /// Another cluster, or a diverged copy of this cluster, expects this process as a member.
     Displaced,
-    /// Another failure, which new data would not cure. The process ends.
+    /// Any other failure, which replacing the data would not fix. The process exits.
     Failed(String),
 }
 
@@ -118,7 +122,7 @@ pub enum Ended {
 pub struct Roster {
     /// The cluster's id.
     pub cluster: u64,
-    /// Its members.
+    /// The cluster's members.
     pub members: Vec<Row>,
 }
 
@@ -133,43 +137,47 @@ pub struct Added {
     pub others: Vec<Row>,
 }
 
-/// Why a call to the cluster has failed. A change may take effect all the same.
+/// Why a call to the cluster failed. A membership change may take effect despite the error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallError {
     /// The cluster has as many learners as it allows.
     TooManyLearners,
     /// The credentials are missing or wrong. The text names the flag.
     Denied(String),
-    /// Any other cause. The text must not vary while the cause stays, since each new one is logged.
+    /// Any other cause. The message must stay the same while the cause does, because each new
+    /// message is logged.
     Other(String),
 }
 
 /// The process in which [`run`](crate::run) runs. It may crash during any call. No call waits without a timeout.
 #[expect(async_fn_in_trait, reason = "the futures stay on one thread")]
 pub trait Machine {
-    /// The settings.
+    /// Returns the settings of the process.
     fn settings(&self) -> &Settings;
-    /// The list now.
+    /// Returns the current auto-join list.
     fn list(&self) -> List;
-    /// A monotonic time.
+    /// Returns the time on a monotonic clock, in milliseconds.
     fn now_ms(&self) -> u64;
-    /// Replaces the report. The first is `Report::default()`.
+    /// Publishes `report` in place of the previous report. The initial report is
+    /// `Report::default()`.
     fn report(&self, report: Report);
     /// The [`Status::instance`](crate::Status::instance) of this process.
     fn instance(&self) -> u64;
-    /// Draws a new instance.
+    /// Chooses a new random instance ID.
     fn new_instance(&self);
-    /// Sleeps. Returns early with a command, and may do so when the running member ends.
+    /// Sleeps for `ms` milliseconds. Returns early when an operator command arrives, and may return
+    /// early when the running member stops.
     async fn pause(&self, ms: u64) -> Option<Command>;
     /// Answers the last command.
     fn answer(&self, result: Result<(), CommandError>);
 
     /// Asks these peer URLs for their status, all at once. The answers have the same order.
     async fn probe(&self, urls: &[String]) -> Vec<Answer>;
-    /// Describes the members of any cluster that have just sent raft requests to this process. It first waits until the
-    /// process has listened long enough to be called.
+    /// Describes the members of any cluster that have recently sent raft requests to this process.
+    /// First waits until the peer port has been open long enough for such requests to arrive.
     async fn callers(&self) -> Vec<String>;
-    /// The peer URLs of the processes that have lately probed this one while it had no member.
+    /// Returns the peer URLs of the processes that recently probed this process while it had no
+    /// member.
     fn probers(&self) -> Vec<String>;
 
     /// A linearizable `MemberList`, from one of the voters `via`.
@@ -181,13 +189,16 @@ pub trait Machine {
     /// `MemberPromote`, through the `leader`.
     async fn promote(&self, leader: &Row, id: u64) -> Result<(), CallError>;
 
-    /// Whether the data directory has no member, or one that has never received anything.
+    /// Returns `true` if the data directory has no member, or a member that has never received any
+    /// data.
     fn is_empty(&self) -> bool;
-    /// The member in the data directory, if that can be read. None may run.
+    /// Reads the member in the data directory, or returns `None` if it cannot be read. The member
+    /// must not be running.
     async fn stored(&self) -> Option<Stored>;
     /// Tests whether the directory can take a new member with a database of this size, beside its present data.
     async fn check_room(&self, database_bytes: u64) -> Result<(), String>;
-    /// Writes a cluster of one with a random token into the empty directory, as the last [`Command::Init`] asks.
+    /// Writes a single-member cluster with a random cluster token into the empty data directory,
+    /// using the options of the last [`Command::Init`].
     async fn found(&self) -> Result<(), CommandError>;
     /// Renames the member's data to `member.old`, which leaves the directory empty.
     async fn set_aside(&self) -> Result<(), String>;
@@ -200,9 +211,11 @@ pub trait Machine {
     fn member(&self) -> Result<MemberStatus, Ended>;
     /// Whether the member gets a read index and applies it within an election timeout.
     async fn is_up_to_date(&self) -> bool;
-    /// Has the member also dial the member `id` at this URL, until its row changes.
+    /// Makes the local member also dial the member `id` at `url`, until the row of `id` in the
+    /// member table changes.
     fn dial(&self, id: u64, url: &str);
-    /// Proposes a new peer URL for a member, through this one's own node: the client URLs may be outdated too.
+    /// Proposes a new peer URL for the member `id`. The proposal goes through the local raft node,
+    /// because the stored client URLs may be outdated too.
     async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError>;
     /// Begins a transfer of the leadership to this voter.
     async fn transfer_leadership(&self, to: u64);

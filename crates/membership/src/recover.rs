@@ -1,5 +1,8 @@
-//! Recovery from a lost quorum. It is never automatic, since a partition looks the same. `etchctl` makes the plan, the
-//! operator confirms it, and the chosen member makes it again before it acts. Not here: changing the files (`etch_node`).
+//! Recovery from a lost quorum.
+//!
+//! Recovery is never automatic, because a network partition looks the same as lost members.
+//! `etchctl` computes a plan and the operator confirms it. The chosen member computes the plan
+//! again before it acts.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,15 +16,16 @@ use crate::{Answer, Machine, MemberStatus, Mode, State, Status, Survey, majority
 /// The member from which the cluster is recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Its peer URL.
+    /// The chosen member's peer URL.
     pub url: String,
-    /// Its id.
+    /// The chosen member's ID.
     pub id: u64,
-    /// The term and index of its last entry.
+    /// The term and index of the chosen member's last log entry.
     pub last: (u64, u64),
     /// The voters that are down or have lost their data. Writes that only they had are lost.
     pub lost: Vec<String>,
-    /// The damaged survivors whose logs are more advanced, with their last indexes. Writes in that part are lost.
+    /// The names and last indexes of damaged survivors whose logs are ahead of the chosen member's.
+    /// The writes in their extra entries are lost.
     pub passed_over: Vec<(String, u64)>,
     /// A checksum of the survivors and their positions, which the operator confirms.
     pub code: String,
@@ -86,7 +90,8 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         survivors().map(|(.., m)| [m.cluster, m.id, m.last_term, m.last_index]).collect();
     let last = (chosen.last_term, chosen.last_index);
     let ahead = || survivors().filter(|(.., m)| (m.last_term, m.last_index) > last);
-    // A code that was confirmed before the damage was found must not confirm the further loss.
+    // Include the skipped survivors in the code. A code that the operator confirmed before their
+    // damage was found must not also confirm the loss of their entries.
     let numbers = positions.into_iter().flatten().chain(ahead().map(|(.., m)| m.id));
     let bytes: Vec<u8> = numbers.flat_map(u64::to_be_bytes).collect();
     Ok(Plan {
@@ -99,7 +104,8 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     })
 }
 
-/// The chosen data becomes that of all members, and no later comparison can find it wrong.
+/// Fails if the chosen member's data may be wrong. All members will copy this data, so no later
+/// comparison could detect a fault in it.
 fn check_trusted(
     name: &str,
     chosen: &MemberStatus,
@@ -129,7 +135,8 @@ fn check_trusted(
     Ok(())
 }
 
-/// The members that have data. Removed ones count, unless they are from before an earlier recovery or restore.
+/// Returns the members that have data. Removed members count too, unless their data predates an
+/// earlier recovery or restore.
 fn survivors(survey: &Survey) -> Vec<(&str, &Status, &MemberStatus)> {
     let removed = survey.answers.iter().filter_map(|(url, answer)| {
         let status = answer.status().filter(|s| s.state == State::Removed && s.member.is_none())?;
@@ -143,7 +150,7 @@ fn survivors(survey: &Survey) -> Vec<(&str, &Status, &MemberStatus)> {
 }
 
 fn check_comparable(survey: &Survey) -> Result<(), String> {
-    // A learner keeps a leader that is gone.
+    // Consider only voters: a learner keeps reporting a leader that is gone.
     if let Some((url, ..)) = survey.running().find(|(.., m)| m.is_voter() && m.leader != 0) {
         return Err(format!("{} has a leader, so the quorum is not lost", survey.name(url)));
     }
@@ -174,7 +181,8 @@ fn check_comparable(survey: &Survey) -> Result<(), String> {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    /// Answers `cluster recover`. Returns whether the member was stopped for it, and must start again.
+    /// Handles `cluster recover`. Returns `true` if the member was stopped for the recovery and
+    /// must be started again.
     pub async fn recover(&mut self, code: &str) -> bool {
         let us = self.stored.clone().or_else(|| self.machine.member().ok()).map(|member| member.id);
         let plan = plan_recovery(&self.survey().await).and_then(|plan| {

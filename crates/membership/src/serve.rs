@@ -1,13 +1,14 @@
-//! The rounds of a process whose member runs: a learner gets its vote, and a member that has missed its own removal
-//! finds out. Not here: removing others (`leave`), recovery (`recover`).
+//! The membership loop while the member is running. The loop promotes a learner that has caught up,
+//! and detects a removal that the member has missed.
 
 use crate::agent::{Agent, POLL_MIN_MS, Wait};
 use crate::{Command, Ended, Machine, MemberStatus, Start, State, Survey, majority};
 
-/// How long a learner must keep up before it asks for its vote. The leader's own test allows a tenth of the whole log
-/// to be missing.
+/// How long a learner must keep up with the leader before it asks for promotion. The leader's own
+/// check is not enough, because it allows a tenth of the whole log to be missing.
 const PROBATION_MS: u64 = 5000;
-/// How long a member is cut off before it asks the others whether it still belongs to them.
+/// How long a member must be without a leader before it asks its peers whether it is still a
+/// member.
 const CUT_OFF_TIMEOUT_MS: u64 = 5000;
 
 /// Whether the member is in touch with a leader, and since when that is so.
@@ -67,7 +68,8 @@ impl<M: Machine> Agent<'_, M> {
             return self.repair(&before, why).await;
         }
         self.repair = None;
-        // A learner has no election timer, so it keeps a leader that is gone.
+        // A learner has no election timer, so it keeps reporting a leader that is gone. Test a
+        // learner's contact with a read index instead.
         let is_good =
             if before.is_voter() { before.leader != 0 } else { self.machine.is_up_to_date().await };
         let (us, now) = (self.machine.member()?, self.machine.now_ms());
@@ -89,7 +91,8 @@ impl<M: Machine> Agent<'_, M> {
                 State::Voter => "has no leader".into(),
                 _ => "catches up with the leader".into(),
             };
-            // The member's own checks tell whether a voter can serve.
+            // Report a voter as ready: the member's other readiness checks decide whether it can
+            // serve.
             self.report(state, Some(reason), state == State::Voter && !self.is_founding);
         } else if let Some(why) = us.withheld() {
             self.report(state, Some(why.into()), false);
@@ -111,8 +114,11 @@ impl<M: Machine> Agent<'_, M> {
         Ok(())
     }
 
-    /// Returns why the member has no leader. Members that have never heard of it do not tell it of its removal, as after
-    /// a recovery from a member that lacks its addition; so it asks them.
+    /// Asks the peers whether this member is still in the cluster, and returns why it has no
+    /// leader.
+    ///
+    /// Peers that have never heard of this member do not notify it of its removal. This happens
+    /// after a recovery from a member whose log lacks this member's addition.
     async fn check_cut_off(&self, us: &MemberStatus) -> Result<String, Ended> {
         let survey = self.survey().await;
         self.find_moved(&survey, us);
@@ -125,13 +131,15 @@ impl<M: Machine> Agent<'_, M> {
                 Ok("the cluster has a leader that does not reach this member".into())
             }
             Ok(_) => Ok("catches up with the leader".into()),
-            // It has no entry of its cluster, which may be gone. While it runs, `init` would say that the cluster exists.
+            // The member has never received a log entry, and its cluster may be gone. Stop the
+            // member, or `cluster init` would keep saying that the cluster exists.
             Err(_) if us.last_index == 0 && via.is_empty() => Err(Ended::Removed),
             Err(wait) => Ok(survey.conflict().unwrap_or(wait.reason)),
         }
     }
 
-    /// Asks for the vote; or leaves, if the list has changed meanwhile.
+    /// Asks the leader to promote this learner. Leaves the cluster instead if the learner is no
+    /// longer listed.
     async fn promote(&mut self, us: &MemberStatus) -> Result<(), Wait> {
         let survey = self.survey().await;
         let via = survey.callable(us.cluster);
@@ -154,7 +162,8 @@ impl<M: Machine> Agent<'_, M> {
         promoted.map_err(|error| Wait::failed("be promoted", error))
     }
 
-    /// The round of a voter that has a leader. It sends nothing while the voters are those of the list.
+    /// Runs one round of the membership loop for a voter that has a leader. Sends no requests while
+    /// the voters match the auto-join list.
     async fn tend(&mut self, us: &MemberStatus) -> Result<(), Ended> {
         let list = self.machine.list();
         let missing: Vec<&str> = list.without_vote(&us.members).map(|e| e.name.as_str()).collect();

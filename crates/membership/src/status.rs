@@ -1,5 +1,5 @@
-//! The paths and JSON bodies of etch's pages on the peer port. Members of different releases read them from each other,
-//! so fields are only ever added. Not here: serving them (`etch_server`).
+//! The paths and JSON bodies of etch's pages on the peer port. Members of different releases read
+//! them from each other, so fields are only ever added.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::{List, Row};
 
 /// `GET`: the [`Status`] of a process.
 pub const STATUS_PATH: &str = "/etch/status";
-/// `POST`: founds the cluster, with an [`InitQuery`]. The body is a snapshot file, or empty.
+/// `POST` with an [`InitQuery`]: creates the cluster. The body is a snapshot file, or empty.
 pub const INIT_PATH: &str = "/etch/init";
 /// `POST` of a [`RecoverRequest`]: makes this member the only one of its cluster.
 pub const RECOVER_PATH: &str = "/etch/recover";
@@ -19,9 +19,10 @@ pub const ARCHIVE_PATH: &str = "/etch/archive";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReasonKind {
-    /// The process knows of nothing against founding.
+    /// The process is waiting for `cluster init`, and knows of nothing that prevents it.
     AwaitsInit,
-    /// The founder restores from the archive. The reason changes as long as that goes on.
+    /// The first member is restoring from the archive. The reason text keeps changing while the
+    /// restore makes progress.
     Restoring,
     /// A recovery that was accepted has failed.
     RecoveryFailed,
@@ -32,7 +33,8 @@ pub enum ReasonKind {
 }
 
 impl ReasonKind {
-    /// The beginning of the reason. Version 0.1 sends and reads only this, so it must not change.
+    /// Returns the text with which a reason of this kind begins. Version 0.1 recognizes the kind
+    /// only by this prefix, so the prefix must not change.
     pub fn prefix(self) -> &'static str {
         match self {
             Self::AwaitsInit => {
@@ -45,45 +47,48 @@ impl ReasonKind {
     }
 }
 
-/// Who decides on the membership of a process.
+/// How the membership of a process is managed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// `--auto-join`.
+    /// `--auto-join`: the process joins as a voter and repairs itself.
     AutoJoin,
-    /// `--observer`.
+    /// `--observer`: the process joins as a permanent learner.
     Observer,
-    /// `--replica-of`: it is no member.
+    /// `--replica-of`: the process is a read replica, not a member.
     Replica,
-    /// The operator, as with etcd.
+    /// The operator manages the membership, as with etcd.
     #[default]
     #[serde(other)]
     Manual,
 }
 
-/// What a process is to its cluster.
+/// The membership state of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// It has no data, and has found no cluster.
+    /// The process has no data, and has found no cluster.
     Empty,
-    /// It has no data, and asks a cluster to add it; a replica asks for a copy.
+    /// The process has no data, and is asking a cluster to add it. A read replica is asking for a
+    /// copy of the database.
     Joining,
-    /// Its data is damaged, and is to be replaced.
+    /// The data is damaged, and will be replaced.
     Damaged,
-    /// Its member was removed from the cluster.
+    /// The member was removed from the cluster.
     Removed,
-    /// Its data may be another member's or another history, so it neither uses nor replaces it.
+    /// The data directory may belong to another member or to a diverged cluster, so the process
+    /// neither uses nor replaces the data.
     Held,
-    /// It runs without a vote.
+    /// The member is running as a learner.
     Learner,
-    /// It runs without a vote, and asks for none.
+    /// The member is running as a learner that never asks for promotion.
     Observer,
-    /// It serves a copy, and is no member.
+    /// The process is a read replica: it serves a copy of the data, and is not a member.
     Replica,
-    /// It runs with a vote.
+    /// The member is running as a voter.
     Voter,
-    /// It reads its data. An unknown state counts as this one, which prevents founding and recovery.
+    /// The process is reading its data. An unknown state also deserializes to `Starting`, which
+    /// blocks `cluster init` and `cluster recover`.
     #[default]
     #[serde(other)]
     Starting,
@@ -104,7 +109,7 @@ impl State {
         Self::Replica,
     ];
 
-    /// Its name in logs, metrics and JSON.
+    /// Returns the name of the state in logs, metrics and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -121,37 +126,42 @@ impl State {
     }
 }
 
-/// The status of a process. It needs neither a quorum nor a login.
+/// The status of a process, served at [`STATUS_PATH`]. Reading the status needs neither a quorum
+/// nor a login.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// A random number, drawn at the start and again whenever the data directory gets data.
+    /// A random instance ID, chosen when the process starts and again whenever the data directory
+    /// gets data.
     pub instance: u64,
     /// The member's name.
     pub name: String,
-    /// The peer URL of its own entry; empty in [`Mode::Manual`], and in older releases.
+    /// The process's own peer URL in the auto-join list. Empty in [`Mode::Manual`] and in older
+    /// releases.
     pub url: String,
     /// The version of etch.
     pub version: String,
-    /// Who decides on its membership.
+    /// How the membership of the process is managed.
     pub mode: Mode,
-    /// What it is to its cluster.
+    /// The membership state of the process.
     pub state: State,
-    /// What it waits for, or what is wrong.
+    /// What the process is waiting for, or what is wrong.
     pub reason: Option<String>,
-    /// The kind of the reason. Version 0.1 has none, so read it with [`Status::reason_of`].
+    /// The kind of `reason`. Version 0.1 does not send this field, so use [`Status::reason_of`] to
+    /// test the kind.
     pub reason_kind: Option<ReasonKind>,
-    /// Its list; empty in [`Mode::Manual`].
+    /// The process's auto-join list. Empty in [`Mode::Manual`].
     pub list: List,
-    /// It has recovered the cluster, and not all listed members vote again.
+    /// Whether this process has recovered the cluster, and some listed members are not voters again
+    /// yet.
     pub is_recovering: bool,
-    /// Its member, while that runs.
+    /// The status of the member, while the member is running.
     pub member: Option<MemberStatus>,
-    /// The member in its data directory, while that starts, is held or was removed.
+    /// The member in the data directory, while the state is `Starting`, `Held` or `Removed`.
     pub stored: Option<MemberStatus>,
-    /// What it has found out about itself. Older releases have none.
+    /// The results of the process's self-checks. Older releases do not send them.
     pub checks: Option<Checks>,
-    /// What this process has restored for `cluster init`.
+    /// The point in time that this process restored from the archive for `cluster init`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<Box<ArchivedMoment>>,
 }
@@ -166,25 +176,26 @@ impl Status {
     }
 }
 
-/// A moment of the archive.
+/// A point in time that can be restored from the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ArchivedMoment {
-    /// The number of its timeline.
+    /// The number of the archive timeline that contains this point.
     pub timeline: u32,
-    /// The index of its last entry.
+    /// The index of the last log entry at this point.
     pub index: u64,
-    /// Its revision.
+    /// The revision of the store at this point.
     pub revision: i64,
-    /// Its time, as `etch archive` takes it.
+    /// The time, in the format that `etch archive` accepts.
     pub time: String,
-    /// Its age when it was read.
+    /// How far in the past this point was when the archive was read.
     pub age_seconds: u64,
-    /// The warnings of its restore.
+    /// The warnings from restoring to this point.
     pub warnings: Vec<String>,
 }
 
-/// The last moment of a cluster that can be restored, if there is one, or why that is unknown.
+/// The latest point in time to which a cluster can be restored, if any. The error says why that
+/// point is unknown.
 pub type ArchiveEnd = Result<Option<ArchivedMoment>, String>;
 
 /// The status of a running member.
@@ -201,7 +212,7 @@ pub struct MemberStatus {
     pub term: u64,
     /// The term of the last entry of the log.
     pub last_term: u64,
-    /// The index of that entry.
+    /// The index of the last entry of the log.
     pub last_index: u64,
     /// The highest index that is applied.
     pub applied: u64,
@@ -213,7 +224,7 @@ pub struct MemberStatus {
     pub alarms: Vec<(u64, String)>,
     /// The member table, as far as it is applied here.
     pub members: Vec<Row>,
-    /// The state of its integrity checks. Older releases have none.
+    /// The results of the member's integrity checks. Older releases do not send them.
     pub integrity: Option<Integrity>,
 }
 
@@ -221,41 +232,45 @@ pub struct MemberStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Integrity {
-    /// `--integrity-checks`.
+    /// Whether `--integrity-checks` is on.
     pub is_on: bool,
-    /// The damage that it has found in its own database.
+    /// The damage that the member has found in its own database.
     pub damage: Option<String>,
-    /// The damage keeps it from applying or committing entries.
+    /// Whether the damage keeps the member from applying or committing entries.
     pub is_stalled: bool,
-    /// The share of the database's nodes that have checksums, rounded down.
+    /// The percentage of the database's B+tree nodes that have checksums, rounded down.
     pub checksummed_percent: u8,
-    /// The end of the last scrub since its start.
+    /// When the last scrub (a full check of the database file) ended. `None` if no scrub has ended
+    /// since the member started.
     pub scrubbed_at: Option<u64>,
-    /// When it was last found equal to another voter.
+    /// When the member's data last matched that of another voter.
     pub compared_at: Option<u64>,
-    /// Why no comparison succeeds now.
+    /// Why the member currently cannot compare its data with other members.
     pub uncompared: Option<String>,
-    /// How it differs from other members.
+    /// How the member's data differs from that of other members.
     pub difference: Option<String>,
-    /// A majority of the voters have its data, so a difference is the fault of others.
+    /// Whether a majority of the voters have the same data as this member. If so, any member that
+    /// differs is the faulty one.
     pub has_majority: bool,
-    /// It refuses clients because of a difference.
+    /// Whether the member refuses clients because its data differs from that of other members.
     pub is_withheld: bool,
-    /// The last majority that it has met had other data.
+    /// Whether the last majority of voters that this member was compared with had different data.
     pub is_outvoted: bool,
-    /// All other voters agree on other data, so it may replace its own.
+    /// Whether all other voters agree on different data, so that this member may replace its own
+    /// data.
     pub is_refuted: bool,
-    /// Why it must not get a vote now, if it is a learner.
+    /// Why the member must not be promoted now, if it is a learner.
     pub objection: Option<String>,
 }
 
 impl MemberStatus {
-    /// Whether it has a vote. A member that has just joined is not in its own table yet.
+    /// Returns `true` if the member is a voter in its own member table. A member that has just
+    /// joined is not in that table yet.
     pub fn is_voter(&self) -> bool {
         self.voters().any(|row| row.id == self.id)
     }
 
-    /// The voters of its table.
+    /// Returns the voters in the member table.
     pub fn voters(&self) -> impl Iterator<Item = &Row> {
         self.members.iter().filter(|row| !row.is_learner)
     }
@@ -264,18 +279,20 @@ impl MemberStatus {
 /// The query of [`INIT_PATH`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitQuery {
-    /// Authentication is to be on.
+    /// Whether to enable authentication in the new cluster.
     pub enables_auth: bool,
-    /// The moment of the archive from which the cluster starts, with the characters that a query allows.
+    /// The point in the archive from which to restore the cluster. Must contain only characters
+    /// that are valid in a URL query.
     pub moment: Option<String>,
-    /// The timeline of that moment.
+    /// The archive timeline that contains `moment`.
     pub timeline: Option<u32>,
     /// The cluster may start empty although the archive has data.
     pub is_empty: bool,
 }
 
 impl InitQuery {
-    /// Reads a query. An unknown parameter is an error, since it may ask for data that the cluster would lack.
+    /// Parses a query string. An unknown parameter is an error, because ignoring it could create a
+    /// cluster without data that the operator asked for.
     pub fn parse(query: &str) -> Result<Self, String> {
         let mut parsed = Self::default();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -293,7 +310,7 @@ impl InitQuery {
         Ok(parsed)
     }
 
-    /// The path with this query.
+    /// Returns [`INIT_PATH`] with this query appended.
     pub fn path(&self) -> String {
         let pairs = [
             self.enables_auth.then(|| "enable-auth=true".to_owned()),

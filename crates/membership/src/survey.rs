@@ -1,4 +1,4 @@
-//! The answers of all peer ports at one time. Not here: what follows from them.
+//! Surveys: probing the peer ports of all members once, and looking up their answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,11 @@ use crate::{List, MemberStatus, Mode, Roster, Row, Status};
 /// The answer of one peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// None, and why.
+    /// The peer did not answer, for the given reason.
     Silent(String),
-    /// The status page.
+    /// The status page of an etch process.
     Etch(Box<Status>),
-    /// `/members` of a server without that page.
+    /// The `/members` response of a server that has no status page, such as etcd.
     Etcd(Roster),
 }
 
@@ -21,7 +21,8 @@ impl Answer {
         if let Self::Etch(status) = self { Some(status) } else { None }
     }
 
-    /// Fails unless the answer at a process's own URL is from its instance.
+    /// Checks that `answer`, received from a process's own peer URL, carries that process's
+    /// `instance` ID.
     pub fn check_own(answer: Option<&Self>, url: &str, instance: u64) -> Result<(), String> {
         match answer {
             Some(Self::Etch(status)) if status.instance == instance => Ok(()),
@@ -45,10 +46,10 @@ impl Answer {
     }
 }
 
-/// The answers of the listed members, and of the other members that these know.
+/// The result of probing the listed members, and the other members in their member tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
-    /// The list.
+    /// The auto-join list that was probed.
     pub list: List,
     /// The answers by peer URL.
     pub answers: BTreeMap<String, Answer>,
@@ -125,7 +126,8 @@ impl Survey {
             .then(|| format!("the listed members are in different clusters: {shown}"))
     }
 
-    /// The name and the reason of a listed member that does not use its data.
+    /// Returns a message with the name and reason of the first listed member in the `Held` state,
+    /// in which a process refuses to use its data directory.
     pub(crate) fn held(&self) -> Option<String> {
         self.list.entries().iter().find_map(|entry| {
             let status = self.status(&entry.url).filter(|s| s.state == crate::State::Held)?;
@@ -140,7 +142,7 @@ impl Survey {
         silent.map(|entry| entry.name.as_str()).collect()
     }
 
-    /// The rows of all tables of this cluster.
+    /// Returns the rows of all member tables that members of `cluster` have reported.
     pub(crate) fn rows(&self, cluster: u64) -> impl Iterator<Item = &Row> {
         let tables = self.answers.values().filter_map(Answer::table);
         tables.filter(move |(id, _)| *id == cluster).flat_map(|(_, rows)| rows)
@@ -156,13 +158,14 @@ impl Survey {
         found.map(|(url, _)| url.as_str())
     }
 
-    /// The size of the largest database of this cluster. etcd does not tell it.
+    /// Returns the size of the largest database in `cluster`. etcd members do not report a size.
     pub(crate) fn database_bytes(&self, cluster: u64) -> u64 {
         let members = self.running().filter(|(.., member)| member.cluster == cluster);
         members.map(|(.., member)| member.db_size).max().unwrap_or(0)
     }
 
-    /// Whether a member of this cluster may run under this row's id. A process that has lost its data does not count.
+    /// Returns `true` if the member of `row` is or might be running in `cluster`. A process that
+    /// has lost its data does not count.
     pub(crate) fn may_run(&self, cluster: u64, row: &Row) -> bool {
         let may_be_it = |answer: &Answer| match answer {
             Answer::Silent(_) => false,
@@ -180,10 +183,12 @@ impl Survey {
         self.running().any(|(.., member)| member.id == row.id && member.damage().is_some())
     }
 
-    /// The members of this cluster that run and are voters in any table: calls go to them. Damaged ones refuse calls
-    /// while there are others.
+    /// Returns the members to send calls to: the running members of `cluster` that are voters in
+    /// any member table. Damaged members refuse calls while an intact voter exists, so they are
+    /// returned only if there is none.
     pub(crate) fn callable(&self, cluster: u64) -> Vec<Row> {
-        // A member's own row comes last, and so counts: other tables may have its old client URLs.
+        // Each member's own row comes last, so that it overrides the rows from other member tables,
+        // which may have its old client URLs.
         let own =
             self.running().filter(|(.., m)| m.cluster == cluster).filter_map(|(.., m)| m.row());
         let rows = self.rows(cluster).chain(own);
@@ -201,7 +206,8 @@ fn distinct<'a>(urls: impl Iterator<Item = &'a String>) -> Vec<String> {
     urls.collect::<BTreeSet<_>>().into_iter().cloned().collect()
 }
 
-/// A member's name for messages. One that has never started has none.
+/// Returns a member's name for messages. A member that has never started has no name, so its peer
+/// URLs are used instead.
 pub(crate) fn label(row: &Row) -> String {
     if row.name.is_empty() { row.peer_urls.join(",") } else { row.name.clone() }
 }

@@ -1,4 +1,4 @@
-//! Tests of the checks that need no machine. Not here: the loop, which the simulator runs.
+//! Tests of the checks that need no `Machine`. The simulator tests the membership loop.
 
 use crate::{
     Answer, Entry, FoundingError, Integrity, List, MemberStatus, Mode, Roster, Row, State, Status,

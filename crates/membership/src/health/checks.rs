@@ -1,5 +1,7 @@
-//! What a process tells about itself for the judgment. Members of different releases read it, so fields are only ever
-//! added. Ages are by the monotonic clock of that process. Not here: making the checks (`etch_server`).
+//! The self-check results that a process publishes for the health evaluation.
+//!
+//! Members of different releases read these types, so fields are only ever added. Ages are measured
+//! on the monotonic clock of the reporting process.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,25 +9,30 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Checks {
-    /// Why its list file cannot be used now.
+    /// Why the `--auto-join-file` cannot be used now.
     pub list_error: Option<String>,
-    /// For how long it has been neither a voter nor an observer.
+    /// How long the process has been neither a voter nor an observer.
     pub waiting_ms: u64,
-    /// The last test of what a repair needs; none if there was none with the present users.
+    /// The last test of whether the process could repair its member. `None` if no test has run with
+    /// the current set of users.
     pub repair: Option<RepairTest>,
-    /// The age of its member's last linearizable read; none before it has served.
+    /// The time since the member's last linearizable read. `None` until the member has begun to
+    /// serve.
     pub read_age_ms: Option<u64>,
-    /// The receiver's id and the error of each transfer of a snapshot that has failed, unless a later one has succeeded.
+    /// The receiver's ID and the error of each failed snapshot transfer, unless a later transfer
+    /// has succeeded.
     pub failed_snapshots: Vec<(u64, String)>,
-    /// The peer URLs of the observers that have answered its last survey, whether they are members or not.
+    /// The peer URLs of the observers that answered this process's last survey, whether or not they
+    /// are members.
     pub observers: Vec<String>,
-    /// The members with which it has no connection.
+    /// The IDs of the members to which this process has no peer connection.
     pub unconnected: Vec<u64>,
-    /// Whether authentication is on, if its member runs.
+    /// Whether authentication is enabled. `None` while the member is not running.
     pub has_auth: Option<bool>,
-    /// Its figures, if its member runs.
+    /// The member's statistics. `None` while the member is not running.
     pub vitals: Option<Vitals>,
-    /// The replicas that follow it, directly or not. A replica lists itself first.
+    /// The read replicas that follow this process, directly or through other replicas. A replica
+    /// lists itself first.
     pub replicas: Vec<Replica>,
 }
 
@@ -33,43 +40,44 @@ pub struct Checks {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Replica {
-    /// A random number, drawn at its start. Names may repeat.
+    /// A random ID, chosen when the replica starts. Names need not be unique.
     pub id: u64,
-    /// Its name.
+    /// The replica's name.
     pub name: String,
-    /// The name of its source; empty while it has none.
+    /// The name of the member or replica that this replica follows. Empty while there is none.
     pub source: String,
-    /// Its client URLs.
+    /// The replica's client URLs.
     pub client_urls: Vec<String>,
     /// The version of etch.
     pub version: String,
-    /// The revision of its store; 0 while it copies the database.
+    /// The revision of the replica's store; 0 while the replica is copying the database.
     pub revision: i64,
-    /// The entries that it knows to be committed, and has not applied.
+    /// The number of entries that the replica knows to be committed but has not applied.
     pub lag_entries: u64,
-    /// How long it takes to catch up with the cluster.
+    /// How long the replica takes to catch up with the cluster.
     pub lag_ms: u64,
 }
 
-/// Whether a process could replace its member now.
+/// The result of testing whether a process could repair itself now by rejoining as a new member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepairTest {
-    /// The time since the process has last found this result to be current.
+    /// The time since the process last confirmed this result.
     pub age_ms: u64,
-    /// What is wrong with its credentials and its directory.
+    /// The problems with the credentials or the data directory that would prevent a repair.
     pub obstacles: Vec<String>,
 }
 
-/// The figures of a running member. Times are milliseconds since 1970, and counts are since the start.
+/// Statistics of a running member. Times are milliseconds since 1970, and counters begin at the
+/// member's start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Vitals {
-    /// When the member has started.
+    /// When the member started.
     pub started: u64,
-    /// The milliseconds since then, by the monotonic clock.
+    /// The time since the member started, on the monotonic clock.
     pub uptime_ms: u64,
-    /// Reads and writes of keys.
+    /// The number of key read and write requests.
     pub requests: u64,
     /// The buckets of `etcd_disk_wal_fsync_duration_seconds`.
     pub syncs: Vec<u64>,
@@ -79,11 +87,11 @@ pub struct Vitals {
     pub quota: Option<u64>,
     /// Bytes of memory in use.
     pub memory: u64,
-    /// Their limit.
+    /// The memory limit in bytes.
     pub memory_limit: Option<u64>,
     /// The certificate that expires first.
     pub certificate: Option<Certificate>,
-    /// With `--archive-url`.
+    /// The state of the archive. `None` without `--archive-url`.
     pub archive: Option<Archive>,
 }
 
@@ -91,31 +99,31 @@ pub struct Vitals {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
-    /// Such as `CN=m1`.
+    /// The certificate's subject, such as `CN=m1`.
     pub subject: String,
-    /// The end of its validity.
+    /// When the certificate expires, in milliseconds since 1970.
     pub expires: u64,
 }
 
-/// The archive as a member knows it. A time of 0 is never.
+/// The state of the backup archive as one member sees it. A time of 0 means never.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Archive {
     /// The age of the oldest write that is not archived.
     pub lag_ms: u64,
-    /// For how long a base or a trial restore has been due.
+    /// How long a base snapshot or a trial restore has been overdue.
     pub overdue_ms: u64,
-    /// The oldest moment that can be restored.
+    /// The oldest point in time that can be restored.
     pub oldest: u64,
-    /// The newest trial restore that has passed.
+    /// The time of the last successful trial restore.
     pub last_trial: u64,
-    /// The newest one that has failed.
+    /// The time of the last failed trial restore.
     pub last_failure: u64,
     /// Whether another cluster writes to the same URL.
     pub is_shared: bool,
-    /// Whether the newest bases differ from the archived log.
+    /// Whether the newest base snapshots differ from the archived log.
     pub is_suspect: bool,
-    /// Whether some moments within the retention cannot be restored.
+    /// Whether some points in time within the retention period cannot be restored.
     pub has_holes: bool,
     /// For how long the member has tried to delete old objects without success.
     pub prune_failing_ms: u64,

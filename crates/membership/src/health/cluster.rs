@@ -1,4 +1,5 @@
-//! Findings on the cluster as a whole: its unity, leader, table, list and alarms. Not here: single processes (`process`).
+//! Health checks of the cluster as a whole: split brain, the leader, the member table, the
+//! auto-join list and alarms.
 
 use super::{Judgment, Level, View};
 use crate::survey::label;
@@ -55,7 +56,8 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
 }
 
 fn no_data(view: &View<'_>, out: &mut Judgment) {
-    // A member may know of a cluster outside the list.
+    // Advise `cluster init` only if no member objects: a member may know of a cluster outside the
+    // auto-join list.
     let all_agree = view.statuses().all(|(_, status)| {
         status.reason.is_none() || status.reason_of(ReasonKind::AwaitsInit).is_some()
     });
@@ -69,7 +71,8 @@ fn no_data(view: &View<'_>, out: &mut Judgment) {
     }
 }
 
-/// Each member runs where the table has it, and each that runs is in the table.
+/// Checks that each member runs at its URL in the member table, and that each running member is in
+/// the table.
 fn table(view: &View<'_>, out: &mut Judgment) {
     for row in view.table {
         let stored = row.peer_urls.join(",");
@@ -99,7 +102,8 @@ fn table(view: &View<'_>, out: &mut Judgment) {
 fn list(view: &View<'_>, out: &mut Judgment) {
     let Some((_, list)) = view.lists().next() else { return };
     for entry in list.without_vote(view.table) {
-        // A member without `--auto-join` keeps the spelling of its URL.
+        // Match by name too: a member without `--auto-join` does not update its peer URL to the
+        // spelling in the list.
         let votes = view.table.iter().any(|row| row.name == entry.name && !row.is_learner)
             && view.survey.status(&entry.url).is_none_or(|status| status.mode == Mode::Manual);
         if !votes && !out.faults().any(|fault| fault.member.as_ref() == Some(&entry.name)) {
@@ -136,7 +140,8 @@ fn alarms(view: &View<'_>, out: &mut Judgment) {
     }
 }
 
-/// These members can never tell, so a mixed cluster is judged by the rest.
+/// Adds a note about the checks that etcd and older etch members do not support. The health of a
+/// mixed cluster depends only on the remaining checks.
 fn unchecked(view: &View<'_>, out: &mut Judgment) {
     let mut names = [const { Vec::new() }; 2];
     for (url, answer) in &view.processes {

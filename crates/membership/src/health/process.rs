@@ -1,19 +1,21 @@
-//! Findings on single processes: whether each answers, serves, has intact data, and could repair itself. Not here: space,
-//! certificates and the archive (`resources`).
+//! Health checks of single processes: whether each process answers, serves clients, has intact
+//! data, and could repair itself.
 
 use super::{Checks, Judgment, Level, View};
 use crate::{Answer, Integrity, Mode, State, Status};
 
-/// Members read every 5 s, so one or two slow reads change nothing.
+/// The maximum age of a healthy member's last linearizable read. Members read every 5 s, so one or
+/// two slow reads stay within the limit.
 const READ_AGE_MAX_MS: u64 = 20_000;
-/// A round of the test takes this long only if the disk hangs.
+/// The maximum age of a self-repair test result. The test takes this long only if the disk hangs.
 const REPAIR_TEST_AGE_MAX_MS: u64 = 120_000;
 const MINUTE_MS: u64 = 60_000;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, answer) in &view.survey.answers {
         let Answer::Silent(why) = answer else { continue };
-        // Only an outdated table may have the URL, or the member may have several.
+        // Not every unreachable URL is a problem: the URL may come from an outdated member table,
+        // or the member may answer at another of its URLs.
         if view.survey.list.has_url(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none())
         {
             let finding = out.problem(format!("no answer: {why}")).about(&view.name(url));
@@ -56,14 +58,16 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
             None => return problem(format!("is not in service ({})", status.state.name())),
         }
     }
-    // Without a leader the rest holds for all members, and is said once.
+    // Without a leader, the checks below would fail on every member. The missing leader is reported
+    // once for the whole cluster instead.
     let member =
         view.member(url).filter(|m| view.has_leader() && Some(m.cluster) == view.cluster)?;
     if Some(member.leader) != view.leader {
         return problem("does not follow the leader".into());
     }
     let checks = status?.checks.as_ref()?;
-    // Two followers need each other only when the leader is lost. Right after a start the connection is about to come.
+    // A missing connection is only `Unknown`: two followers need each other only when the leader is
+    // lost, and right after a start they may still be connecting.
     let mut apart =
         view.table.iter().filter(|row| !row.is_learner && checks.unconnected.contains(&row.id));
     if let Some(other) = apart.find_map(|row| view.url_of(row)).filter(|_| member.is_voter()) {
@@ -80,14 +84,16 @@ fn is_in_service(status: &Status) -> bool {
     matches!(status.state, State::Voter | State::Observer)
 }
 
-/// How long a process has been out of service, and the last error on its way back.
+/// Reports how long a process has been out of service, and any failed snapshot transfer to its
+/// member.
 fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
     let minutes = status.checks.as_ref().map_or(0, |checks| checks.waiting_ms / MINUTE_MS);
     if minutes > 0 && status.state != State::Empty {
         out.problem(format!("has been out of service for {minutes} min"));
     }
     let Some(member) = &status.member else { return };
-    // Each side sees only a broken connection if the cause is on the other.
+    // Report the errors of both sender and receiver: each sees only a broken connection if the
+    // cause is on the other side.
     for (url, other) in view.statuses() {
         let failed = other.checks.iter().flat_map(|checks| &checks.failed_snapshots);
         for (_, error) in failed.filter(|(to, _)| *to == member.id) {
@@ -150,7 +156,7 @@ fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judg
         Mode::AutoJoin if view.table.iter().filter(|row| !row.is_learner).count() > 1 => {
             Level::Problem
         }
-        // The cluster does not depend on it.
+        // Only a warning, because the cluster does not depend on an observer.
         Mode::Observer => Level::Warning,
         _ => return,
     };

@@ -1,14 +1,17 @@
-//! The read replicas that the members report. The cluster does not depend on one, so none makes it unhealthy. Not here:
-//! replicas without a source, of which no member knows.
+//! Health checks of the read replicas that the members report.
+//!
+//! The cluster does not depend on replicas, so a replica never makes it unhealthy. Replicas without
+//! a source are not covered, because no member knows of them.
 
 use super::{Judgment, Level, Replica, View};
 use crate::Survey;
 
-/// A replica that is further behind lets reads time out.
+/// The lag above which reads on a replica time out.
 const LAG_MAX_MS: u64 = 5000;
 
 impl Survey {
-    /// The replicas by name. One that has changed its source may be reported twice for a while.
+    /// Returns the read replicas, sorted by name and without duplicates. A replica that has changed
+    /// its source may be reported by both sources for a while.
     pub fn replicas(&self) -> Vec<Replica> {
         let mut all: Vec<Replica> = self.checks().flat_map(|c| &c.replicas).cloned().collect();
         all.sort_by(|a, b| (&a.name, a.id, a.lag_ms).cmp(&(&b.name, b.id, b.lag_ms)));

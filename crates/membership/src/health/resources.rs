@@ -1,11 +1,11 @@
-//! Findings on load, space, certificates and the archive, with the thresholds of `docs/monitoring/alerts.yaml`. What
-//! comes and goes with the load is only a warning. Not here: whether members serve (`process`).
+//! Health checks of load, space, certificates and the archive, with the thresholds of
+//! `docs/monitoring/alerts.yaml`. Conditions that vary with the load are only warnings.
 
 use super::{Certificate, Judgment, Level, View, Vitals};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// From this number of entries that are not applied, etcd refuses a member's writes.
+/// The number of unapplied entries above which an etcd member refuses writes.
 const MAX_LAG: u64 = 5000;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
@@ -45,7 +45,8 @@ fn space(name: &str, vitals: &Vitals, out: &mut Judgment) {
     }
 }
 
-/// Some CAs issue certificates for a day, so only an expired one is a problem.
+/// Reports a certificate that has expired or expires soon. Some CAs issue certificates that are
+/// valid for only a day, so an upcoming expiry is only a warning.
 fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
     let left = certificate.expires.saturating_sub(now_ms);
     let (level, when) = match left.div_ceil(DAY_MS) {
@@ -62,14 +63,16 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
         );
 }
 
-/// One member that is up to date is enough. One without a leader cannot tell.
+/// Checks the archive. The archive is up to date if any member says so. Members without a leader
+/// cannot know, and are ignored.
 fn archive(view: &View<'_>, out: &mut Judgment) {
     const LOGS: &str = "The members' logs have the cause.";
     let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
     let vitals = || led().filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref());
     let all = || vitals().filter_map(|vitals| vitals.archive.as_ref());
-    // A minute, since one look cannot tell whether a shorter lag lasts.
-    // The lag counts from a member's start, so a short one says nothing right after it.
+    // Report only a lag above a minute, because one sample cannot show whether a shorter lag
+    // persists. The lag counts from a member's start, so ignore a short lag on a member that has
+    // just started.
     let lags =
         vitals().filter_map(|v| Some((v.archive.as_ref()?.lag_ms / 1000, v.uptime_ms / 1000)));
     let lags = lags.filter(|(lag, uptime)| *uptime > 120 || !(1..=60).contains(lag));
@@ -88,7 +91,8 @@ fn archive(view: &View<'_>, out: &mut Judgment) {
     if all().map(|archive| archive.is_suspect).min() == Some(true) {
         out.problem("The newest bases of the archive differ from its log.").advise(LOGS);
     }
-    // These last for days, and the latest state is safe meanwhile.
+    // The remaining conditions are only warnings: they last for days, and the latest state can
+    // still be restored.
     if all().any(|archive| archive.has_holes) {
         out.add(Level::Warning, "Some past moments cannot be restored from the archive.")
             .advise("Check the store and its lifecycle rules: etch archive list");

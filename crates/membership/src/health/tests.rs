@@ -1,4 +1,5 @@
-//! Each test changes the answers of a healthy cluster of a, b and c. Not here: real members (`tests/interop`).
+//! Tests of the health evaluation. Each test alters the answers of a healthy cluster with the
+//! members a, b and c.
 
 use super::*;
 use crate::{Answer, Entry, Integrity, List, Mode, Roster, Row, State, Status};

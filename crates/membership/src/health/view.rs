@@ -1,4 +1,5 @@
-//! What the answers of a survey say together: the newest table, the leader, the alarms. Not here: what is wrong with it.
+//! Combines the answers of a survey into one view of the cluster: the newest member table, the
+//! leader and the alarms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,14 +8,15 @@ use crate::survey::label;
 use crate::{Answer, List, MemberStatus, Mode, Row, Status, Survey};
 
 impl Survey {
-    /// Adds the observers that members know of. One that was removed is in no list and no table.
+    /// Probes the observers that members know of, and adds their answers. A removed observer is in
+    /// no auto-join list and no member table, so the survey would otherwise miss it.
     pub async fn add_observers(&mut self, probe: impl AsyncFn(&[String]) -> Vec<Answer>) {
         let known = self.checks().flat_map(|checks| &checks.observers);
         let new: BTreeSet<&String> = known.filter(|url| !self.answers.contains_key(*url)).collect();
         let urls: Vec<String> = new.into_iter().cloned().collect();
         let answers = probe(&urls).await;
         for (url, answer) in urls.into_iter().zip(answers) {
-            // It may have been given to another cluster.
+            // The observer may have been reconfigured to follow another cluster.
             let is_ours =
                 |s: &Status| s.list.entries().iter().any(|e| self.answers.contains_key(&e.url));
             if answer.status().is_some_and(|s| s.mode == Mode::Observer && is_ours(s)) {
@@ -23,7 +25,7 @@ impl Survey {
         }
     }
 
-    /// The checks of all processes that have some.
+    /// Returns the self-check results of all processes that report them.
     pub fn checks(&self) -> impl Iterator<Item = &Checks> {
         self.answers.values().filter_map(|answer| answer.status()?.checks.as_ref())
     }
@@ -31,21 +33,21 @@ impl Survey {
 
 /// The cluster according to its most advanced members.
 pub struct View<'a> {
-    /// The answers.
+    /// The survey that this view is based on.
     pub survey: &'a Survey,
     pub(super) evidence: &'a Evidence,
     /// The processes that answer, each under one of its URLs.
     pub(super) processes: Vec<(&'a str, &'a Answer)>,
     /// The id of the cluster that has the newest member table.
     pub cluster: Option<u64>,
-    /// That table.
+    /// The newest member table.
     pub table: &'a [Row],
-    /// The leader's id, or 0; `None` if no member has told.
+    /// The leader's ID, or 0 if there is no leader. `None` if no member has reported either.
     pub leader: Option<u64>,
 }
 
 impl<'a> View<'a> {
-    /// Joins the answers.
+    /// Builds the view from the answers in `survey` and from `evidence`.
     pub fn new(survey: &'a Survey, evidence: &'a Evidence) -> Self {
         let rank = |answer: &&Answer| match answer.member() {
             Some(member) => (member.leader != 0 && member.is_voter(), member.applied),
@@ -61,12 +63,13 @@ impl<'a> View<'a> {
         view
     }
 
-    /// The member that runs at this URL, if it has told its state.
+    /// Returns the status of the member that runs at `url`, if the member has reported one.
     pub fn member(&self, url: &str) -> Option<&'a MemberStatus> {
         self.survey.answers.get(url)?.member().or(self.evidence.etcds.get(url))
     }
 
-    /// The row with this URL, in the table of the process there or else in the newest.
+    /// Looks up `url` in the member table of the process at that URL, or in the newest table if
+    /// that process has none.
     pub fn row(&self, url: &str) -> Option<&'a Row> {
         let own = self.survey.answers.get(url).and_then(Answer::table);
         row_at(own.map_or(self.table, |(_, rows)| rows), url)
@@ -80,7 +83,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The entries that another member of its cluster has applied, and this one has not.
+    /// Returns how many applied entries `member` is behind the most advanced member of its cluster.
     pub fn lag(&self, member: &MemberStatus) -> u64 {
         let same = self.members().filter(|(_, other)| other.cluster == member.cluster);
         same.map(|(_, other)| other.applied.saturating_sub(member.applied)).max().unwrap_or(0)
@@ -95,7 +98,8 @@ impl<'a> View<'a> {
             .collect()
     }
 
-    /// The signs that the processes are not one cluster. An election or a change of members shows some for a moment.
+    /// Describes each sign of a split brain, such as different cluster IDs or two leaders. An
+    /// election or a membership change can briefly cause some of these signs.
     pub fn splits(&self) -> Vec<String> {
         let tables = || self.processes.iter().filter_map(|(url, a)| Some((*url, a.table()?)));
         let ids = tables().map(|(url, (id, _))| (format!("{id:x}"), url));
@@ -121,7 +125,8 @@ impl<'a> View<'a> {
         found
     }
 
-    /// One text for each value, if the processes at these URLs do not all have the same.
+    /// Compares the values of `(value, peer URL)` pairs. Returns one message for each distinct
+    /// value, or no message if all values are equal.
     pub(super) fn differences(
         &self,
         what: &str,
@@ -147,7 +152,8 @@ impl<'a> View<'a> {
         self.processes.iter().filter_map(|(url, answer)| Some((*url, answer.status()?)))
     }
 
-    /// The lists of the processes with `--auto-join`. That of an observer only leads it to the cluster.
+    /// Returns the member lists of the processes with `--auto-join`. Observers are excluded,
+    /// because they use their lists only to find the cluster.
     pub(super) fn lists(&self) -> impl Iterator<Item = (&'a str, &'a List)> {
         self.statuses().filter(|(_, s)| s.mode == Mode::AutoJoin).map(|(url, s)| (url, &s.list))
     }
@@ -168,7 +174,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The URL at which this member runs, by preference one of its row.
+    /// Returns the URL at which the member of `row` runs, preferring the row's own peer URLs.
     pub(super) fn url_of(&self, row: &'a Row) -> Option<&'a String> {
         let identity = (self.cluster?, row.id);
         let mut urls = row.peer_urls.iter().chain(self.survey.answers.keys());
@@ -198,7 +204,8 @@ fn processes(survey: &Survey) -> Vec<(&str, &Answer)> {
     all
 }
 
-/// Names and client URLs are left out: old releases of etcd did not keep them in the database.
+/// Formats a member table for comparison. Names and client URLs are omitted, because old releases
+/// of etcd did not keep them in the database.
 fn describe(rows: &[Row]) -> String {
     let describe = |row: &Row| {
         let role = if row.is_learner { " (learner)" } else { "" };
