@@ -1,7 +1,6 @@
-//! What a long-running process owes to the machine that it runs on, the same for the server and the proxies:
-//! its log (`logging`), its metrics (`metrics`), word to the service manager (`notify`), the sockets that
-//! it listens on (`tcp`, `unix`), where its time goes (`profile`), the calls that differ between systems (`system`).
-//! Not here: accepting, flags, anything of etcd's.
+//! Operating system integration for the server and the proxies: logging (`logging`), metrics
+//! (`metrics`), systemd notifications (`notify`), listening sockets (`tcp`, `unix`), CPU profiling
+//! (`profile`) and platform-specific system calls (`system`).
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
 //! Notifies the service manager with `READY=1` and `STOPPING=1` over systemd's socket. Without
-//! `NOTIFY_SOCKET` it does nothing. Not here: when to notify.
+//! `NOTIFY_SOCKET` it does nothing.
 
 use std::ffi::OsStr;
 use std::io;
@@ -22,7 +22,7 @@ fn tell(socket: Option<&OsStr>, message: &[u8]) -> io::Result<bool> {
     Ok(true)
 }
 
-/// A path, or after an `@` a name outside of the file system.
+/// Parses `NOTIFY_SOCKET`: a path, or `@` followed by the name of an abstract socket.
 fn address(path: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = path.as_encoded_bytes().strip_prefix(b"@") {

@@ -1,5 +1,6 @@
-//! Where the processor's time goes, for `--enable-pprof`: what `/debug/pprof/` answers, in the format that
-//! `go tool pprof` reads. Not here: the ports. Of Go's own profiles (heap, goroutine, mutex and others) there are none.
+//! CPU profiling for `--enable-pprof`. Answers requests under `/debug/pprof/` in the format that
+//! `go tool pprof` reads. Go's other profiles, such as heap, goroutine and mutex, are not
+//! available.
 
 use std::collections::HashMap;
 use std::env;
@@ -9,11 +10,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use pprof::{Frames, ProfilerGuardBuilder, Report};
 use prost::Message;
 
-/// Samples a second, as Go takes them.
+/// Samples per second, as in Go.
 const FREQUENCY: i32 = 100;
-/// How long a profile takes if nothing is said of that, as in Go, and at the most.
+/// The default duration of a profile, as in Go, and the maximum duration.
 const SECONDS: (u64, u64) = (30, 600);
-/// A signal that comes while the stack is walked must not walk it again.
+/// Libraries in which no samples are taken. A profiling signal that arrives during stack unwinding
+/// must not unwind the stack again.
 const LEFT_OUT: [&str; 2] = ["libgcc", "vdso"];
 
 const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n\
@@ -22,12 +24,12 @@ const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n\
     <li><a href=\"cmdline\">cmdline</a>: the command line</li>\n\
     </ul>\n</body></html>\n";
 
-/// What a request below `/debug/pprof/` is answered.
+/// The HTTP response to a request under `/debug/pprof/`.
 #[derive(Debug)]
 pub struct Answer {
-    /// The status of HTTP.
+    /// The HTTP status code.
     pub status: u16,
-    /// The type of the body.
+    /// The `Content-Type` of the body.
     pub kind: &'static str,
     /// The body.
     pub body: Vec<u8>,
@@ -39,8 +41,10 @@ impl Answer {
     }
 }
 
-/// Answers a request; `path` is whole. A profile takes as long as it is asked for: to be called where that may be
-/// waited for.
+/// Handles a request. `path` includes the prefix `/debug/pprof/`.
+///
+/// A profile request blocks for the requested duration, so call this function on a thread that may
+/// block.
 pub fn answer(path: &str, query: Option<&str>) -> Answer {
     match path.strip_prefix("/debug/pprof/") {
         Some("") => Answer { status: 200, kind: "text/html; charset=utf-8", body: INDEX.into() },
@@ -63,8 +67,8 @@ fn time(query: Option<&str>) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Watches the whole process for so long, on this thread, and gives the profile's bytes. Not if one is being made
-/// already, or if the kernel gives no timer.
+/// Profiles the whole process for `time`, blocking this thread, and returns the encoded profile.
+/// Fails if another profile is in progress, or if the kernel provides no timer.
 fn cpu(time: Duration) -> Result<Vec<u8>, pprof::Error> {
     let watch = ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&LEFT_OUT);
     let watch = watch.build()?;
@@ -98,7 +102,8 @@ fn encode(report: &Report) -> Profile {
     profile
 }
 
-/// The places of a stack, innermost first. A place is known by all that was inlined into it.
+/// Returns the location IDs of a stack, innermost first, and adds new locations to `profile`. A
+/// location is identified by all the functions that are inlined at it.
 fn stack(
     frames: &Frames,
     names: &mut Names,
@@ -126,7 +131,7 @@ fn stack(
     ids
 }
 
-/// The strings of a profile, each once; the first is empty.
+/// The string table of a profile, without duplicates. The first string is empty.
 struct Names {
     list: Vec<String>,
     places: HashMap<String, i64>,
@@ -156,7 +161,7 @@ impl Names {
     }
 }
 
-// The parts of pprof's `profile.proto` that are written, by the numbers that it gives them.
+// The messages and fields of pprof's `profile.proto` that etch writes.
 
 #[derive(Clone, PartialEq, Message)]
 struct Profile {
@@ -264,7 +269,7 @@ mod tests {
             let busy = thread::Builder::new().name("busy".into());
             busy.spawn_scoped(scope, || burns_the_processor(&stop)).expect("a thread");
             let found = loop {
-                // A machine with much to do may not come to it in the first second.
+                // On a loaded machine the busy thread may get no samples in the first second.
                 let bytes = cpu(Duration::from_secs(1)).expect("nobody else makes one");
                 let profile = Profile::decode(&bytes[..]).expect("a profile");
                 if let Some(sample) = in_it(&profile) {

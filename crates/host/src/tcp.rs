@@ -1,5 +1,5 @@
-//! TCP as Go's library sets it up: which address of a name is listened on, and how a peer that is gone without a word is
-//! found out. Not here: accepting.
+//! TCP listeners and socket options that match Go's `net` package: which address of a host name is
+//! bound, and how keepalive detects a dead peer.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener};
@@ -10,19 +10,22 @@ use rustix::net::{AddressFamily, bind, listen, sockopt};
 
 use crate::system::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
 
-/// Connections that the kernel may have accepted and we have not yet; its own limit is below this, if at all. std asks for
-/// 128, which is too few when all clients come back at once.
+/// The listen backlog, which the kernel may cap at a lower value. The standard library's 128 is too
+/// small when all clients reconnect at once.
 const BACKLOG: i32 = 4096;
-/// Time between two probes of a quiet connection: Go's.
+/// The time between two TCP keepalive probes on an idle connection, as in Go.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unanswered probes in a row before the connection is closed, as in Go.
 const PROBES: u32 = 9;
 
-/// Listens on `host:port`, without blocking. Of a name's addresses Go takes the first of IPv4, and a wildcard, also that of IPv4,
-/// is for both families. Where the port is shared, others may listen on it who share it as well.
+/// Creates a non-blocking listener on `host:port`.
+///
+/// As in Go, a host name is bound to its first IPv4 address if it has one, and a wildcard address,
+/// even `0.0.0.0`, accepts both IPv4 and IPv6. `shared` sets `SO_REUSEPORT`, so that other sockets
+/// with that option can listen on the same port.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the address is invalid, or cannot be resolved or bound.
 pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
     let found = match etch_net::split_host_port(address) {
         Some(("", port)) => vec![SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))],
@@ -34,7 +37,7 @@ pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
     };
     if address.ip().is_unspecified() {
         match open((Ipv6Addr::UNSPECIFIED, address.port()).into(), false, shared) {
-            // A system without IPv6.
+            // The system may lack IPv6, so fall back to the IPv4 wildcard.
             Err(_) if address.is_ipv4() => {}
             bound => return bound,
         }
@@ -42,18 +45,20 @@ pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
     open(address, address.is_ipv6(), shared)
 }
 
-/// A free port of the loopback address, which the kernel gives to no other socket that asks for any port. Connections to
-/// it are refused until a listener binds it by its number, and again when that is closed. On macOS it is only free now.
+/// A reserved loopback port, which the kernel does not assign to sockets that bind port 0.
+///
+/// A listener can bind the port by its number. Connections are refused while there is no such
+/// listener. On macOS the port is not reserved, but only free at the time of creation.
 pub struct ReservedPort {
     address: SocketAddr,
     _socket: Option<TcpListener>,
 }
 
 impl ReservedPort {
-    /// Reserves one.
+    /// Reserves a free port.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the socket cannot be created or bound.
     pub fn new() -> io::Result<Self> {
         let socket = TcpListener::from(tcp_socket(AddressFamily::INET)?);
         sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -64,7 +69,7 @@ impl ReservedPort {
         })
     }
 
-    /// Its URL without TLS.
+    /// Returns the `http://` URL of the port.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
@@ -89,13 +94,14 @@ fn open(address: SocketAddr, only_ipv6: bool, shared: bool) -> io::Result<TcpLis
     Ok(socket.into())
 }
 
-/// A connection's other end as people know it: an IPv4 client of a socket for both families has an IPv4 address.
+/// Converts an IPv4-mapped IPv6 address, which a dual-stack socket reports for an IPv4 client, to
+/// the plain IPv4 address.
 pub fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Nothing waits for more to send, and a peer that is gone without a word is noticed: after so long without traffic it is
-/// probed. A socket that does not take this serves without.
+/// Enables `TCP_NODELAY` and TCP keepalive. Keepalive probes begin after `probe_after` without
+/// traffic. Options that the socket rejects are skipped.
 pub fn tune(socket: impl AsFd, probe_after: Duration) {
     let socket = socket.as_fd();
     let _ = sockopt::set_tcp_nodelay(socket, true);
@@ -105,9 +111,12 @@ pub fn tune(socket: impl AsFd, probe_after: Duration) {
     let _ = sockopt::set_tcp_keepcnt(socket, PROBES);
 }
 
-/// Probes find a quiet peer that is gone; one that still has something to get is found out as soon by this, and not after
-/// the quarter of an hour that the kernel sends it anew. It also ends who reads nothing for so long, so it is only for
-/// protocols whose clients always read.
+/// Closes the connection if sent data stays unacknowledged for as long as keepalive takes to detect
+/// a dead peer.
+///
+/// Keepalive covers only idle connections; with data in flight, the kernel retransmits for about 15
+/// minutes. This timeout also disconnects a peer that stops reading, so use it only for protocols
+/// whose clients always read.
 pub fn limit_unacknowledged(socket: impl AsFd, probe_after: Duration) {
     set_send_timeout(socket, probe_after + KEEPALIVE_INTERVAL * PROBES);
 }
@@ -132,7 +141,7 @@ mod tests {
             let listener = listen_on(address, false).expect("it binds");
             let bound = listener.local_addr().expect("it is bound");
             if bound.is_ipv4() {
-                // A system without IPv6: nothing to see.
+                // The system has no IPv6, so there is nothing to test.
                 continue;
             }
             assert_eq!(bound.ip(), Ipv6Addr::UNSPECIFIED, "{address}");

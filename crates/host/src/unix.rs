@@ -1,11 +1,11 @@
-//! A Unix socket to listen on, whose file goes with it. Not here: accepting.
+//! A listening Unix socket that removes its socket file when dropped.
 
 use std::fs;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-/// A socket that is bound and does not block.
+/// A bound, non-blocking Unix socket listener.
 pub struct UnixSocket {
     listener: UnixListener,
     path: PathBuf,
@@ -15,7 +15,7 @@ impl UnixSocket {
     /// Binds the socket. A stale socket file is removed, but not one that a process listens on.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if a stale file cannot be removed, or if the socket cannot be bound.
     pub fn bind(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).is_err() && path.exists() {
             fs::remove_file(path)?;
@@ -25,15 +25,15 @@ impl UnixSocket {
         Ok(Self { listener, path: path.into() })
     }
 
-    /// A second handle of the socket, for accepting.
+    /// Returns a duplicate handle of the listener, for accepting connections.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the file descriptor cannot be duplicated.
     pub fn listener(&self) -> io::Result<UnixListener> {
         self.listener.try_clone()
     }
 
-    /// Where it is.
+    /// Returns the path of the socket file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -41,7 +41,7 @@ impl UnixSocket {
 
 impl Drop for UnixSocket {
     fn drop(&mut self) {
-        // It may have been removed already.
+        // The socket file may have been removed already.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -55,7 +55,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a directory");
         let dir = temp.path();
         let path = dir.join("socket");
-        // Dropped alone, a listener leaves its file.
+        // Dropping a plain `UnixListener` leaves a stale socket file.
         drop(UnixListener::bind(&path).expect("a socket"));
         let socket = UnixSocket::bind(&path).expect("what was left is replaced");
         let Err(error) = UnixSocket::bind(&path) else { panic!("taken from the living") };

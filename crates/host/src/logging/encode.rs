@@ -1,4 +1,4 @@
-//! A line's bytes. Not here: where they go.
+//! Formats log lines as JSON or for the console.
 
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -8,7 +8,7 @@ use time::UtcDateTime;
 use super::Level;
 use super::value::{Value, push_json_string};
 
-/// What stands in every line.
+/// The standard parts of every log line, which come before its fields.
 pub(super) struct Head<'a> {
     pub level: Level,
     pub now: SystemTime,
@@ -81,7 +81,8 @@ pub(super) fn console(out: &mut String, head: &Head<'_>, fields: impl FnOnce(&mu
     }
 }
 
-/// `crates/server/src/http/pages.rs` says `server/http/pages.rs:12`: the parts that tell something.
+/// Appends the source location in short form: line 12 of `crates/server/src/http/pages.rs` becomes
+/// `server/http/pages.rs:12`.
 fn push_caller(out: &mut String, file: &str, line: u32) {
     let file = file.rfind("crates/").map_or(file, |at| &file[at + "crates/".len()..]);
     match file.split_once("src/") {
@@ -94,7 +95,8 @@ fn push_caller(out: &mut String, file: &str, line: u32) {
     let _ = write!(out, ":{line}");
 }
 
-/// UTC to the microsecond: `2006-01-02T15:04:05.999999Z`. Years before 1970 and after 9999 are clamped.
+/// Appends `now` in UTC with microseconds, as in `2006-01-02T15:04:05.999999Z`. Years before 1970
+/// and after 9999 are clamped.
 pub(super) fn push_timestamp(out: &mut String, now: SystemTime) {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
@@ -103,18 +105,19 @@ pub(super) fn push_timestamp(out: &mut String, now: SystemTime) {
     let _ = write!(out, "{date}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros());
 }
 
-/// Times of lines that come close upon each other: what a second has in common is formatted once.
+/// A timestamp formatter with a cache. Within one second, only the microseconds are formatted
+/// again.
 #[derive(Debug, Default)]
 pub struct Timestamps {
     second: u64,
     text: String,
 }
 
-/// The length of a time up to its microseconds.
+/// The length of the part of a timestamp that comes before the microseconds.
 const UP_TO_MICROS: usize = "2006-01-02T15:04:05.".len();
 
 impl Timestamps {
-    /// A time as every line has it, without quotes.
+    /// Formats `now` as the timestamp of a log line, without quotes.
     pub fn at(&mut self, now: SystemTime) -> &str {
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         if self.text.is_empty() || self.second != since.as_secs() {

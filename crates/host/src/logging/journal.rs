@@ -1,5 +1,5 @@
-//! The journal of systemd (`--log-outputs=systemd/journal`). Each line goes there with its priority, by which
-//! `journalctl -p` selects. Not here: lines on standard error, which the journal takes as they are.
+//! Logging to the systemd journal (`--log-outputs=systemd/journal`). Each line is sent with its
+//! priority, so that `journalctl -p` can filter by level.
 
 use std::env;
 use std::io;
@@ -10,16 +10,16 @@ use super::Level;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Where the journal takes entries.
+/// A datagram socket that sends entries to journald.
 pub(super) struct Journal {
     socket: UnixDatagram,
     path: PathBuf,
-    /// This program's name, by which `journalctl -t` selects.
+    /// The program's name, sent as `SYSLOG_IDENTIFIER` so that `journalctl -t` can filter by it.
     program: String,
 }
 
 impl Journal {
-    /// The journal of this machine; an error if it has none.
+    /// Opens this machine's journal. Fails if journald is not running.
     pub(super) fn open() -> io::Result<Journal> {
         Journal::at(Path::new(SOCKET))
     }
@@ -31,7 +31,7 @@ impl Journal {
         Ok(Journal { socket: UnixDatagram::unbound()?, path: path.into(), program })
     }
 
-    /// Writes a line. One that is too long for a single message is an error.
+    /// Sends a log line to the journal. Fails if the line does not fit into one datagram.
     pub(super) fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
         self.socket.send_to(&self.entry(level, line), &self.path).map(|_| ())
     }
@@ -47,7 +47,7 @@ impl Journal {
         let text = line.strip_suffix(b"\n").unwrap_or(line);
         let program = &self.program;
         let head = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={program}\nMESSAGE\n");
-        // With its length before it, the text may have more than one line.
+        // The length-prefixed form of a journal field allows line breaks in the message.
         let length = (text.len() as u64).to_le_bytes();
         [head.as_bytes(), &length, text, b"\n"].concat()
     }

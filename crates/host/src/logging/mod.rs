@@ -1,8 +1,8 @@
-//! The log: lines as zap writes them for etcd (`level`, `ts`, `caller`, `msg`, then the fields), to the
-//! outputs that `--log-outputs` names. Not here: what is logged, and the rotation of files (`rotate`).
+//! Structured logging in the format of etcd's logger, zap: `level`, `ts`, `caller`, `msg`, and then
+//! the fields. Lines go to the targets of `--log-outputs`.
 //!
-//! A line is formatted into a buffer of its own thread and leaves in one `write`. Below the level, a call
-//! costs one atomic load: its fields are not even evaluated.
+//! Each line is formatted into a thread-local buffer and written with one `write`. A call below the
+//! log level costs one comparison, and does not evaluate its fields.
 
 mod encode;
 mod journal;
@@ -34,7 +34,7 @@ pub enum Level {
     Error,
     /// An operation cannot continue.
     Panic,
-    /// The server ends.
+    /// The server is about to exit.
     Fatal,
 }
 
@@ -51,7 +51,7 @@ impl Level {
         }
     }
 
-    /// The level of this name, in any case; nothing means info.
+    /// Parses a level name, ignoring case. An empty name means `Info`.
     pub fn parse(name: &str) -> Option<Level> {
         Some(match name.to_ascii_lowercase().as_str() {
             "debug" => Level::Debug,
@@ -65,12 +65,12 @@ impl Level {
     }
 }
 
-/// How a line looks.
+/// The format of a log line (`--log-format`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// One JSON object.
     Json,
-    /// Columns for people, the fields as JSON behind them.
+    /// Tab-separated columns for human readers, followed by the fields as JSON.
     Console,
 }
 
@@ -91,32 +91,34 @@ thread_local! {
     static LINE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// A line longer than this gives its buffer back.
+/// The thread-local line buffer is freed after use if it has grown beyond this many bytes.
 const KEEP_BUFFER: usize = 64 * 1024;
 
 impl Logger {
-    /// A log of everything from `level` on.
+    /// Creates a logger that writes lines of severity `level` and above.
     pub fn new(level: Level, format: Format, outputs: Outputs) -> Logger {
         Logger { inner: Arc::new(Inner { level, format, outputs }), name: None }
     }
 
-    /// JSON on stderr from info on: for what has to be said before the configuration is known.
+    /// Creates a logger for use before the configuration is loaded. It writes JSON to stderr at
+    /// info level.
     pub fn bootstrap() -> Logger {
         Logger::new(Level::Info, Format::Json, Outputs::stderr())
     }
 
-    /// A log that keeps nothing.
+    /// Creates a logger that discards all lines.
     pub fn discard() -> Logger {
         Logger::new(Level::Fatal, Format::Json, Outputs::none())
     }
 
-    /// The same log under a name of a part (`"logger":"raft"`).
+    /// Returns a logger with the same outputs that adds a component name to each line, as in
+    /// `"logger":"raft"`.
     #[must_use]
     pub fn named(&self, name: &'static str) -> Logger {
         Logger { inner: Arc::clone(&self.inner), name: Some(name) }
     }
 
-    /// True if lines of this level are kept.
+    /// Returns `true` if lines of this level are written.
     pub fn enabled(&self, level: Level) -> bool {
         level >= self.inner.level
     }
@@ -141,7 +143,8 @@ impl Logger {
         });
     }
 
-    /// Not generic, so that it is compiled once and not for each line of code that logs.
+    /// The non-generic part of [`Self::write`], which is compiled once instead of once for each
+    /// call site.
     fn write_line(
         &self,
         level: Level,
@@ -152,7 +155,8 @@ impl Logger {
     ) {
         let now = SystemTime::now();
         LINE.with(|buffer| {
-            // A value's Display that logs would find the buffer taken: its line gets one of its own.
+            // If formatting a field logs a line itself, the thread-local buffer is already
+            // borrowed. The nested line then uses a temporary buffer.
             let mut own = String::new();
             let mut shared = buffer.try_borrow_mut().ok();
             let out = shared.as_deref_mut().unwrap_or(&mut own);
@@ -214,7 +218,7 @@ macro_rules! log_error {
     ($log:expr, $($rest:tt)+) => { $crate::log_at!($log, $crate::logging::Level::Error, $($rest)+) };
 }
 
-/// Logs at fatal level; ending the process is the caller's.
+/// Logs at fatal level. This does not exit the process; the caller must do that.
 #[macro_export]
 macro_rules! log_fatal {
     ($log:expr, $($rest:tt)+) => { $crate::log_at!($log, $crate::logging::Level::Fatal, $($rest)+) };

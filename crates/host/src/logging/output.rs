@@ -1,4 +1,4 @@
-//! Where lines go: the targets of `--log-outputs`. Not here: how a file is rotated.
+//! The log targets of `--log-outputs`, and the file of the access log.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,8 +13,8 @@ use super::rotate::{BY_UMASK, OWNER_ALONE, RotatedFile, Rotation};
 /// Receives each line, without its line break, on the thread that logs it.
 pub type Callback = Box<dyn Fn(Level, &str) + Send + Sync>;
 
-/// The targets of one log. Each takes a line in one write; an error is dropped, for there is nowhere to
-/// report it.
+/// The targets of one logger. Each target receives a line in one write. Write errors are ignored,
+/// because there is nowhere to report them.
 pub struct Outputs(Vec<Output>);
 
 enum Output {
@@ -23,17 +23,17 @@ enum Output {
     Journal(Journal),
     File(File),
     Rotated(Mutex<RotatedFile>),
-    /// The wrapper keeps the types that hold a log unwind-safe.
+    /// `AssertUnwindSafe` keeps types that contain a logger unwind-safe.
     Callback(AssertUnwindSafe<Callback>),
 }
 
 impl Outputs {
-    /// Nowhere.
+    /// Creates an empty set of targets, which discards all lines.
     pub fn none() -> Outputs {
         Outputs(Vec::new())
     }
 
-    /// Standard error.
+    /// Creates a set whose only target is standard error.
     pub fn stderr() -> Outputs {
         Outputs(vec![Output::Stderr])
     }
@@ -45,8 +45,9 @@ impl Outputs {
         self
     }
 
-    /// Opens the targets of `--log-outputs`: `default`, `stderr`, `stdout`, `systemd/journal`, or the path of a file,
-    /// which is appended to. Without a journal its lines go to stderr.
+    /// Opens the targets of `--log-outputs`: `default`, `stderr`, `stdout`, `systemd/journal`, or
+    /// the path of a file to append to. `systemd/journal` falls back to stderr if journald is not
+    /// running.
     pub fn open(targets: &[String], rotation: Option<&Rotation>) -> io::Result<Outputs> {
         let mut outputs = Vec::with_capacity(targets.len());
         for target in targets {
@@ -61,7 +62,7 @@ impl Outputs {
         Ok(Outputs(outputs))
     }
 
-    /// Writes a line to each.
+    /// Writes a line to every target.
     pub(super) fn write(&self, level: Level, line: &[u8]) {
         for output in &self.0 {
             let _ = output.write(level, line);
@@ -70,7 +71,8 @@ impl Outputs {
 }
 
 impl Output {
-    /// As in etcd, rotation also makes a missing directory.
+    /// Opens a log file. As in etcd, a missing parent directory is created only if rotation is
+    /// enabled.
     fn file(path: &str, rotation: Option<&Rotation>) -> io::Result<Output> {
         let Some(rotation) = rotation else {
             return Ok(Output::File(OpenOptions::new().append(true).create(true).open(path)?));
@@ -89,7 +91,7 @@ impl Output {
                 stdout.write_all(line)?;
                 stdout.flush()
             }
-            // As in etcd, a line that the journal does not take is not lost.
+            // As in etcd, fall back to stderr if the journal rejects the line.
             Output::Journal(journal) => {
                 journal.write(level, line).or_else(|_| io::stderr().lock().write_all(line))
             }
@@ -99,7 +101,8 @@ impl Output {
             }
             Output::Callback(callback) => {
                 let line = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
-                // A panic would interrupt the caller, which may be about to report a failure.
+                // Catch a panic in the callback. It would unwind into the code that logs, which may
+                // be about to report a failure.
                 let _ = catch_unwind(|| (**callback)(level, &line));
                 Ok(())
             }
@@ -107,12 +110,14 @@ impl Output {
     }
 }
 
-/// A target for one thread that writes many lines at a time.
+/// A log file, or standard output, to which one thread writes lines in batches. The access log uses
+/// this type.
 pub struct LineFile(Option<RotatedFile>);
 
 impl LineFile {
-    /// Opens the file at this path, which is appended to; `-` is standard output. Without `rotation` it grows for ever.
-    /// A new file is for its owner only, since the lines have keys and user names.
+    /// Opens the file at `path` for appending; `-` means standard output. Without `rotation`, the
+    /// file grows without limit. A new file is readable only by its owner, because the lines
+    /// contain keys and user names.
     pub fn open(path: &str, rotation: Option<&Rotation>) -> io::Result<LineFile> {
         if path == "-" {
             return Ok(LineFile(None));
@@ -133,13 +138,13 @@ impl LineFile {
         }
     }
 
-    /// Why a full file could not be set aside, or an old one not removed, since this was last asked. Lines are written all
-    /// the same.
+    /// Returns and clears the last error from rotating the file or deleting an old file. Such
+    /// errors do not prevent lines from being written.
     pub fn rotation_trouble(&mut self) -> io::Result<()> {
         self.0.as_mut().map_or(Ok(()), RotatedFile::trouble)
     }
 
-    /// Goes on in a file of the same name if the one that is open was renamed or removed, as logrotate does it.
+    /// Reopens the path if the open file was renamed or removed, for example by logrotate.
     pub fn follow_name(&mut self) -> io::Result<()> {
         self.0.as_mut().map_or(Ok(()), RotatedFile::follow_name)
     }

@@ -1,5 +1,5 @@
-//! Log rotation (`--enable-log-rotation`): a full log file is renamed and a new one begins, under the names that etcd
-//! has for them. Not here: other outputs.
+//! Log rotation (`--enable-log-rotation`). A full log file is renamed and a new file is started.
+//! Rotated files are named as in etcd.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -15,27 +15,27 @@ use serde::Deserialize;
 
 use super::encode::push_timestamp;
 
-/// Permissions of a new file: those that the umask leaves.
+/// The mode of a new file whose permissions only the umask restricts.
 pub(super) const BY_UMASK: u32 = 0o666;
 /// Permissions of a new file that only its owner can read.
 pub(super) const OWNER_ALONE: u32 = 0o600;
 
-/// The form of the time in the name of a file that was set aside; `0` stands for a digit.
+/// The pattern of the timestamp in a rotated file's name; `0` stands for any digit.
 const STAMP: &str = "0000-00-00T00-00-00.000";
 
-/// `--log-rotation-config-json`.
+/// The rotation settings of `--log-rotation-config-json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Rotation {
-    /// A file is set aside before it outgrows this many MiB.
+    /// The log file is rotated before it exceeds this many MiB.
     pub maxsize: u64,
-    /// Files set aside are removed after this many days; 0 is never.
+    /// Rotated files are deleted after this many days; 0 means never.
     pub maxage: u64,
     /// The number of rotated files to keep; 0 keeps all.
     pub maxbackups: usize,
-    /// Accepted; names are in UTC.
+    /// Accepted but ignored: the timestamps in file names are always in UTC.
     pub localtime: bool,
-    /// Files set aside are packed with gzip.
+    /// Whether rotated files are compressed with gzip.
     pub compress: bool,
 }
 
@@ -45,7 +45,7 @@ impl Default for Rotation {
     }
 }
 
-/// An open file that knows its size.
+/// An open log file that is rotated when it reaches its size limit.
 pub(super) struct RotatedFile {
     path: PathBuf,
     file: File,
@@ -53,9 +53,9 @@ pub(super) struct RotatedFile {
     rules: Rotation,
     /// The permissions with which a missing file is created. A rotation copies those of the full file instead.
     mode: u32,
-    /// Why the last rotation was not done, or not all of it.
+    /// The last rotation error that has not been reported yet.
     trouble: Option<io::Error>,
-    /// The thread that has packed old files, or still does.
+    /// The thread that compresses rotated log files. It may have finished already.
     packing: Option<JoinHandle<()>>,
 }
 
@@ -67,8 +67,8 @@ impl RotatedFile {
         Ok(RotatedFile { path, file, size, rules, mode, trouble: None, packing: None })
     }
 
-    /// Writes to the file, or to the next one if this one is full. Trouble with that does not keep lines from being
-    /// written: [`Self::trouble`] has it.
+    /// Appends `line`, first rotating the file if it is full. If the rotation fails, the line is
+    /// still written, and [`Self::trouble`] returns the error.
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let limit = if self.rules.maxsize == 0 { 100 } else { self.rules.maxsize } << 20;
         if self.size > 0 && self.size + line.len() as u64 > limit {
@@ -79,12 +79,12 @@ impl RotatedFile {
         Ok(())
     }
 
-    /// Why a rotation has failed since this was last asked.
+    /// Returns and clears the last rotation error.
     pub(super) fn trouble(&mut self) -> io::Result<()> {
         self.trouble.take().map_or(Ok(()), Err)
     }
 
-    /// Opens the file anew if another one or none has its name by now.
+    /// Reopens the path if it no longer refers to the open file.
     pub(super) fn follow_name(&mut self) -> io::Result<()> {
         let id = |file: &fs::Metadata| (file.dev(), file.ino());
         let named = fs::metadata(&self.path).ok();
@@ -99,7 +99,7 @@ impl RotatedFile {
     fn rotate(&mut self) -> io::Result<()> {
         let now = SystemTime::now();
         match fs::rename(&self.path, self.aside(now)) {
-            // Another process has rotated it.
+            // Another process has already rotated the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
@@ -116,8 +116,9 @@ impl RotatedFile {
         Ok(())
     }
 
-    /// Packs files on a thread of its own, since that takes seconds, and lines must not wait for it. What is left out
-    /// because the thread still runs, or fails, is tried again at the next rotation.
+    /// Compresses rotated files on a separate thread, because compression takes seconds and must
+    /// not block logging. If the previous thread is still running or compression fails, the next
+    /// rotation tries again.
     fn pack(&mut self, files: Vec<PathBuf>) {
         if self.packing.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
@@ -130,7 +131,8 @@ impl RotatedFile {
         self.packing = thread::Builder::new().name("log-gzip".into()).spawn(pack_all).ok();
     }
 
-    /// `etcd.log` is set aside as `etcd-2006-01-02T15-04-05.000.log`: names sort by age.
+    /// Returns the path for the rotated file: `etcd.log` becomes
+    /// `etcd-2006-01-02T15-04-05.000.log`. These names sort by age.
     fn aside(&self, now: SystemTime) -> PathBuf {
         let (stem, extension) = self.name_parts();
         self.path.with_file_name(format!("{stem}-{}{extension}", stamp_of(now)))
@@ -147,8 +149,8 @@ impl RotatedFile {
         (text(self.path.file_stem()), extension)
     }
 
-    /// Removes the files that are too old or too many, those of an etcd that has run here before among them. Gives the
-    /// others.
+    /// Deletes the rotated files that exceed `maxage` or `maxbackups`, including files that etcd
+    /// has left here. Returns the remaining files.
     fn remove_old(&self, now: SystemTime) -> io::Result<Vec<PathBuf>> {
         let (stem, extension) = self.name_parts();
         let folder = match self.path.parent() {
@@ -158,13 +160,14 @@ impl RotatedFile {
         let found = fs::read_dir(folder)?.filter_map(|entry| {
             let path = entry.ok()?.path();
             let name = path.file_name()?.to_str()?.strip_prefix(&stem)?.strip_prefix('-')?;
-            // etcd packs them if it is told to.
+            // With the `compress` option, rotated files end in `.gz`.
             let names = [name, name.strip_suffix(".gz").unwrap_or(name)];
             let mut stamps = names.iter().filter_map(|name| name.strip_suffix(&extension));
             let stamp = stamps.find_map(stamp_in)?;
             Some((stamp, path))
         });
-        // A file that is being packed is there twice, in part and whole, and counts once.
+        // Group the files by timestamp. A file that is being compressed also exists as a partial
+        // `.gz`, and must count only once.
         let mut aside: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         for (stamp, path) in found {
             aside.entry(stamp).or_default().push(path);
@@ -190,14 +193,15 @@ fn append(path: &Path, mode: u32) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(mode).open(path)
 }
 
-/// Gives a new file the owner and the permissions of the full one, so that the same programs can read it. What the
-/// system does not allow is left out.
+/// Copies the owner and permissions of the rotated file to a new file, so that the same programs
+/// can read it. Failures are ignored.
 fn give_same_access(file: &File, full: &fs::Metadata) {
     let _ = fchown(file, Some(full.uid()), Some(full.gid()));
     let _ = file.set_permissions(full.permissions());
 }
 
-/// Removes a file. One that was being packed may have gone meanwhile.
+/// Removes a file. A missing file is not an error, because the compression thread may have just
+/// removed it.
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -205,23 +209,24 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Packs a file, and removes it once that is done.
+/// Compresses a file with gzip, and then removes the original.
 fn pack(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".gz");
     let mut file = File::open(path)?;
-    // Whatever a run that was cut short has left there.
+    // Overwrite any partial `.gz` file that an interrupted compression has left.
     let packed =
         File::options().write(true).create(true).truncate(true).mode(OWNER_ALONE).open(&name)?;
     give_same_access(&packed, &file.metadata()?);
     let mut packer = GzEncoder::new(packed, Compression::default());
     let done = io::copy(&mut file, &mut packer).and_then(|_| packer.finish());
-    // A part by itself is of no use, and a full disk needs its room.
+    // After a failure, remove the partial `.gz` file instead of the original. It is useless, and
+    // the disk may be full.
     fs::remove_file(if done.is_ok() { path } else { Path::new(&name) })?;
     done.map(drop)
 }
 
-/// The time in the name of a file that is set aside.
+/// Formats `time` for the name of a rotated file.
 fn stamp_of(time: SystemTime) -> String {
     let mut stamp = String::new();
     push_timestamp(&mut stamp, time);
@@ -229,7 +234,8 @@ fn stamp_of(time: SystemTime) -> String {
     stamp.replace(':', "-")
 }
 
-/// The time in a part of a name, if it is one. Some files have it as milliseconds since 1970, in 13 digits.
+/// Parses a part of a file name as a timestamp, and returns it in the form of `STAMP`. Also accepts
+/// 13 digits of milliseconds since 1970, which some rotated files have.
 fn stamp_in(text: &str) -> Option<String> {
     if is_stamp(text) {
         return Some(text.to_owned());
@@ -238,7 +244,8 @@ fn stamp_in(text: &str) -> Option<String> {
     Some(stamp_of(UNIX_EPOCH + Duration::from_millis(ms)))
 }
 
-/// Whether a part of a name is such a time. Other files may begin with the log's name, too.
+/// Returns `true` if `text` matches `STAMP`. This tells rotated files from unrelated files that
+/// begin with the log's name.
 fn is_stamp(text: &str) -> bool {
     let fits = |(byte, form): (u8, u8)| match form {
         b'0' => byte.is_ascii_digit(),
@@ -258,7 +265,7 @@ mod tests {
         RotatedFile::open(path.to_str().expect("UTF-8"), rules, BY_UMASK).expect("opened")
     }
 
-    /// Files as etcd leaves them, the older one packed.
+    /// Names of files that etcd has rotated. The older file is compressed.
     const OF_ETCD: [&str; 2] =
         ["x-2001-02-03T04-05-06.007.log.gz", "x-2002-02-03T04-05-06.007.log"];
 
@@ -314,12 +321,13 @@ mod tests {
     fn of_what_cannot_be_packed_no_part_stays() {
         let temp = tempfile::tempdir().expect("a directory");
         let folder = temp.path();
-        // It can be opened, and not read.
+        // A directory can be opened but not read, so compression fails after creating the `.gz`
+        // file.
         pack(folder).expect_err("a folder is no log");
         assert!(folder.exists() && !folder.with_extension("gz").exists());
     }
 
-    /// Its packed half must not take the place of another file, nor its own.
+    /// A partial `.gz` file must not count against `maxbackups` in addition to its original.
     #[test]
     fn a_file_that_was_being_packed_counts_once() {
         let temp = tempfile::tempdir().expect("a directory");
@@ -370,7 +378,7 @@ mod tests {
     fn trouble_with_old_files_loses_no_line() {
         let temp = tempfile::tempdir().expect("a directory");
         let folder = temp.path();
-        // It has the name of an old file, and cannot be removed like one.
+        // A directory with the name of a rotated file makes the deletion of old files fail.
         fs::create_dir_all(folder.join(OF_ETCD[1])).expect("a folder");
         let path = folder.join("x.log");
         let rules = Rotation { maxsize: 1, maxbackups: 1, ..Rotation::default() };

@@ -1,4 +1,4 @@
-//! Lines as a reader of the log gets them.
+//! Tests of the logger's output.
 
 use std::fs;
 use std::sync::mpsc;

@@ -1,17 +1,18 @@
-//! What a field of a log line can hold, as JSON. Not here: the line around it.
+//! JSON encoding of the values of log fields.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use super::encode::push_timestamp;
 
-/// A value of a field.
+/// A type that can be the value of a log field.
 pub trait Value {
     /// Appends the value as JSON.
     fn json(&self, out: &mut String);
 }
 
-/// Appends a JSON string with its quotes, escaped as zap escapes: what is not a control character stays.
+/// Appends `text` as a quoted JSON string. As in zap, only quotes, backslashes and control
+/// characters are escaped.
 pub fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
     let mut plain = 0;

@@ -1,5 +1,5 @@
-//! Counters of gRPC calls by method: started, handled by code, messages in and out. Each network thread
-//! counts on its own cache lines. Not here: the calls.
+//! Counters of gRPC calls by method: started, handled by code, messages in and out. Each network
+//! thread counts on its own cache lines.
 
 use std::cell::Cell;
 use std::sync::atomic::AtomicUsize;
@@ -27,14 +27,14 @@ struct Counts {
 
 /// The counters of all methods.
 pub struct Grpc {
-    /// By shard, then by method.
+    /// The counters, indexed by shard and then by method.
     shards: Vec<Vec<Counts>>,
-    /// By method; with `--metrics=extensive`.
+    /// A histogram of call durations for each method. Present only with `--metrics=extensive`.
     times: Option<Vec<Histogram>>,
-    /// The methods in the order of the page. All appear from the start, except those of locks and elections and etch's
-    /// own, which appear after their first call.
+    /// The methods in the order of the `/metrics` output. Lock, election and etch-specific methods
+    /// appear there after their first call, and all other methods from the start.
     sorted: Vec<Method>,
-    /// Every series appears only after its first count.
+    /// Whether series are omitted while their count is zero.
     is_sparse: bool,
 }
 
@@ -54,7 +54,7 @@ fn shard() -> usize {
 }
 
 impl Grpc {
-    /// The counters of a proxy, which like etcd's shows no zeros.
+    /// Creates the counters of a proxy. As in etcd's proxy, series whose count is zero are omitted.
     pub fn sparse() -> Grpc {
         Grpc { is_sparse: true, ..Grpc::new(false) }
     }
@@ -85,7 +85,8 @@ impl Grpc {
         }
     }
 
-    /// Counts the end of a call, and for a unary call its response message. As in etcd, an error counts as one.
+    /// Counts the end of a call, and for a unary call its response message. As in etcd, an error
+    /// also counts as a sent message.
     pub fn handled(&self, method: Method, code: Code, took: Duration) {
         let counts = self.counts(method);
         counts.handled[code as usize].inc();

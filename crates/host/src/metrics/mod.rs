@@ -1,4 +1,4 @@
-//! Counters, gauges and histograms, and Prometheus' text format. Not here: etcd's metrics, the HTTP response.
+//! Counters, gauges and histograms, and Prometheus' text format.
 
 mod grpc;
 pub mod process;

@@ -1,5 +1,5 @@
-//! Metrics from the operating system: time, memory, files, network. Of Go's runtime metrics (`go_*`) it has
-//! those with a meaning here. Not here: the counters of the server and the proxy.
+//! Process metrics from the operating system: CPU time, memory, files and network. Also provides
+//! those Go runtime metrics (`go_*`) that have an equivalent in etch.
 
 use std::fs;
 use std::num::NonZero;
@@ -9,7 +9,7 @@ use super::Page;
 /// The unit of times in `/proc`: hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Adds them to a page.
+/// Adds the process metrics to `page`.
 pub fn write(page: &mut Page) {
     files(page);
     memory(page);
@@ -26,7 +26,7 @@ pub fn write(page: &mut Page) {
 
 /// The number of open files, and its limit.
 pub fn open_files() -> (u64, u64) {
-    // Reading the directory opens one more.
+    // Subtract the file descriptor that reading the directory itself opens.
     let used = fs::read_dir("/proc/self/fd")
         .or_else(|_| fs::read_dir("/dev/fd"))
         .map_or(0, |list| list.count().saturating_sub(1));
@@ -69,7 +69,8 @@ fn memory(page: &mut Page) {
 
 fn times(page: &mut Page) {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The second field is the name in brackets, and may hold anything.
+    // The second field is the command name in parentheses, and may itself contain spaces or
+    // parentheses.
     let fields: Vec<f64> = stat
         .rsplit_once(')')
         .map_or("", |(_, rest)| rest)

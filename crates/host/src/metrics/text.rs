@@ -1,4 +1,4 @@
-//! Prometheus' text format 0.0.4. Not here: the values.
+//! Prometheus' text format 0.0.4.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -50,42 +50,42 @@ impl<'a> Family<'a> {
     }
 }
 
-/// A label with its value, in which backslash, quote and line feed are escaped.
+/// Formats a label as `name="value"`, escaping backslashes, quotes and line feeds in the value.
 pub fn label(name: &str, value: &str) -> String {
     let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     format!("{name}=\"{value}\"")
 }
 
-/// Collects families and sorts them by name.
+/// The body of a `/metrics` response. Collects metric families and sorts them by name.
 #[derive(Default)]
 pub struct Page(BTreeMap<&'static str, String>);
 
-/// A value that makes a whole family.
+/// A value that can be written as a complete metric family.
 pub trait Metric {
-    /// The family's type.
+    /// The Prometheus metric type: `counter`, `gauge` or `histogram`.
     const TYPE: &'static str;
     /// Appends the samples.
     fn write(&self, family: &mut Family<'_>);
-    /// True if the family is left out.
+    /// Returns `true` if the metric has no samples, in which case its family is omitted.
     fn is_empty(&self) -> bool {
         false
     }
 }
 
 impl Page {
-    /// Adds a family.
+    /// Adds a metric family, unless `metric` is empty.
     pub fn add<M: Metric>(&mut self, name: &'static str, help: &str, metric: &M) {
         if !metric.is_empty() {
             metric.write(&mut self.family(name, M::TYPE, help));
         }
     }
 
-    /// Adds a family of one value.
+    /// Adds a metric family that has a single sample without labels.
     pub fn value(&mut self, name: &'static str, kind: &str, help: &str, value: f64) {
         self.family(name, kind, help).sample("", Float(value));
     }
 
-    /// Begins a family.
+    /// Writes the header of a metric family, and returns a writer for its samples.
     pub fn family(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
         let out = self.0.entry(name).or_default();
         out.clear();
@@ -122,7 +122,8 @@ impl Metric for Histogram {
     }
 }
 
-/// A fact in a label, whose value is 1. Without the fact there is no family.
+/// An info metric: a gauge that is always 1 and carries its information in a label. The metric is
+/// omitted until the label's value is set.
 #[derive(Debug)]
 pub struct Info {
     label: &'static str,
@@ -130,17 +131,17 @@ pub struct Info {
 }
 
 impl Info {
-    /// A fact still unknown.
+    /// Creates an info metric with the label name `label` and no label value yet.
     pub fn new(label: &'static str) -> Info {
         Info { label, fact: Mutex::new(None) }
     }
 
-    /// Sets the fact.
+    /// Sets the label's value.
     pub fn set(&self, fact: impl Into<String>) {
         *self.fact.lock().unwrap_or_else(PoisonError::into_inner) = Some(fact.into());
     }
 
-    /// The fact, if it is known.
+    /// Returns the label's value, if it has been set.
     pub fn get(&self) -> Option<String> {
         self.fact.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -160,19 +161,21 @@ impl Metric for Info {
     }
 }
 
-/// Values by labels, for what is counted seldom. A series exists once it has been touched.
+/// A metric family with `N` labels. Updates take a lock, so use it only for rare events. A series
+/// is created by its first update.
 #[derive(Debug)]
 pub struct Labelled<const N: usize, const COUNTER: bool> {
     labels: [&'static str; N],
     series: Mutex<BTreeMap<[String; N], i64>>,
 }
 
-/// Counters by labels.
+/// A family of counters with `N` labels.
 pub type Counters<const N: usize> = Labelled<N, true>;
-/// Gauges by labels.
+/// A family of gauges with `N` labels.
 pub type Gauges<const N: usize> = Labelled<N, false>;
 
-/// The most series of a family: label values may come from clients.
+/// The maximum number of series in a family. A limit is needed because label values may come from
+/// clients.
 const SERIES_MAX: usize = 1_000;
 
 impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
@@ -186,12 +189,12 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
         self.update(values, |value| *value += n);
     }
 
-    /// The series of these labels' values is at `n`.
+    /// Sets the series with these label values to `n`.
     pub fn set(&self, values: [&str; N], n: i64) {
         self.update(values, |value| *value = n);
     }
 
-    /// These series, with the sums of their values, take the place of all that there were.
+    /// Replaces all series with `values`. Values that have the same labels are summed.
     pub fn replace(&self, values: impl IntoIterator<Item = ([String; N], i64)>) {
         let mut series = BTreeMap::new();
         for (labels, n) in values {
@@ -200,7 +203,7 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
         *self.series.lock().unwrap_or_else(PoisonError::into_inner) = series;
     }
 
-    /// These series are at 1, and all others that there are at 0.
+    /// Sets the given series to 1, and all other existing series to 0.
     pub fn set_only(&self, values: impl IntoIterator<Item = [String; N]>) {
         let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
         series.values_mut().for_each(|value| *value = 0);
@@ -211,7 +214,7 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
         }
     }
 
-    /// True if there is such a series.
+    /// Returns `true` if a series with these label values exists.
     pub fn has(&self, values: [&str; N]) -> bool {
         let series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
         series.contains_key(&values.map(str::to_owned))

@@ -1,4 +1,4 @@
-//! Counters, gauges and histograms as relaxed atomics. Not here: their names.
+//! Counters, gauges and histograms as relaxed atomics.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -74,18 +74,18 @@ impl Drop for Held<'_> {
     }
 }
 
-/// How often values fell between which bounds. Values come as whole numbers of a small unit; `scale` turns
-/// them into the unit of the page.
+/// A Prometheus histogram. Values are recorded as integers in a small unit, such as nanoseconds,
+/// and multiplied by `scale` for export.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: Box<[u64]>,
-    /// One more than bounds: the last is for what is above all of them.
+    /// One count for each bound, and a last count for the values above all bounds.
     buckets: Box<[AtomicU64]>,
     sum: AtomicU64,
     scale: f64,
 }
 
-/// Bounds of a histogram in its page's unit: the first, and each twice the one before.
+/// Returns `N` bucket bounds that start at `first` and double each time.
 const fn doubling<const N: usize>(first: f64) -> [f64; N] {
     let mut bounds = [first; N];
     let mut at = 1;
@@ -104,60 +104,63 @@ impl Histogram {
         Histogram { bounds, buckets, sum: AtomicU64::new(0), scale }
     }
 
-    /// Times, shown in seconds: from 1 ms to 8.192 s.
+    /// Creates a histogram of durations, exported in seconds, with bounds from 1 ms to 8.192 s.
     pub fn millis() -> Histogram {
         Histogram::new(&doubling::<14>(0.001), 1e-9)
     }
 
-    /// Times, shown in seconds: from 0.1 ms to 52.4 s.
+    /// Creates a histogram of durations, exported in seconds, with bounds from 0.1 ms to 52.4 s.
     pub fn fine() -> Histogram {
         Histogram::new(&doubling::<20>(0.0001), 1e-9)
     }
 
-    /// Times, shown in seconds: `N` bounds from 10 ms on.
+    /// Creates a histogram of durations, exported in seconds, with `N` bounds that double from
+    /// 10 ms.
     pub fn centis<const N: usize>() -> Histogram {
         Histogram::new(&doubling::<N>(0.01), 1e-9)
     }
 
-    /// Times, shown in seconds: `N` bounds from 100 ms on.
+    /// Creates a histogram of durations, exported in seconds, with `N` bounds that double from
+    /// 100 ms.
     pub fn decis<const N: usize>() -> Histogram {
         Histogram::new(&doubling::<N>(0.1), 1e-9)
     }
 
-    /// Times, shown in milliseconds: `N` bounds from `first` on.
+    /// Creates a histogram of durations, exported in milliseconds, with `N` bounds that double from
+    /// `first`.
     pub fn in_millis<const N: usize>(first: f64) -> Histogram {
         Histogram::new(&doubling::<N>(first), 1e-6)
     }
 
-    /// Plain numbers: `N` bounds from 1 on.
+    /// Creates a histogram of plain numbers, with `N` bounds that double from 1.
     pub fn plain<const N: usize>() -> Histogram {
         Histogram::new(&doubling::<N>(1.0), 1.0)
     }
 
-    /// Times of calls, shown in seconds, with the bounds that Prometheus gives where none are asked for.
+    /// Creates a histogram of call durations, exported in seconds, with Prometheus' default bounds.
     pub fn calls() -> Histogram {
         let bounds = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
         Histogram::new(&bounds, 1e-9)
     }
 
-    /// Counts a time.
+    /// Records a duration.
     pub fn observe(&self, took: Duration) {
         self.record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    /// Counts a value in its small unit (nanoseconds for times).
+    /// Records an unscaled value. Durations are in nanoseconds.
     pub fn record(&self, value: u64) {
         self.record_many(value, 1);
     }
 
-    /// Counts `n` values at once, each of them `value`.
+    /// Records `value` `n` times.
     pub fn record_many(&self, value: u64, n: u64) {
         let at = self.bounds.iter().position(|bound| value <= *bound).unwrap_or(self.bounds.len());
         self.buckets[at].fetch_add(n, Relaxed);
         self.sum.fetch_add(value.saturating_mul(n), Relaxed);
     }
 
-    /// How many values there were.
+    /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum()
     }
@@ -167,9 +170,11 @@ impl Histogram {
         self.buckets.iter().map(|bucket| bucket.load(Relaxed)).collect()
     }
 
-    /// The value, in the page's unit, that this share of the values in `buckets` does not exceed, as Prometheus estimates
-    /// it: values are spread evenly over their bucket, and those above the last bound count as that. None if there are no
-    /// values.
+    /// Estimates the quantile `share` (0 to 1) of the counts in `buckets`, in the exported unit.
+    /// Returns `None` if all counts are zero.
+    ///
+    /// As in Prometheus, values are assumed to be spread evenly within a bucket, and values above
+    /// the last bound count as that bound.
     pub fn quantile(&self, share: f64, buckets: &[u64]) -> Option<f64> {
         let wanted = buckets.iter().sum::<u64>() as f64 * share;
         let (mut below, mut low) = (0.0, 0.0);
@@ -183,9 +188,9 @@ impl Histogram {
         (wanted > 0.0).then_some(low)
     }
 
-    /// Writes its samples under these labels.
+    /// Writes the histogram's samples with the given labels.
     pub fn write(&self, family: &mut Family<'_>, labels: &str) {
-        // Through the decimal places of the small unit, so that 0.1 is not 0.09999999999999999.
+        // Round after scaling, so that 0.1 is not printed as 0.09999999999999999.
         let scaled = |n: u64| rounded(n as f64 * self.scale);
         let mut count = 0;
         let cumulative = self.buckets.iter().map(|bucket| {
@@ -197,7 +202,7 @@ impl Histogram {
     }
 }
 
-/// The shortest number near `x` to the ninth decimal place.
+/// Rounds `x` to nine decimal places. Values of a million or more are returned unchanged.
 fn rounded(x: f64) -> f64 {
     if x.abs() < 1e6 { (x * 1e9).round() / 1e9 } else { x }
 }

@@ -1,4 +1,4 @@
-//! The calls of Linux. Not here: what other systems do instead (`portable`).
+//! The Linux implementation of the platform-specific system calls.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -7,7 +7,8 @@ use std::time::Duration;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use rustix::pipe::{self, PipeFlags, SpliceFlags};
 
-/// Sockets with `SO_REUSEADDR` can have one address while at most one of them listens.
+/// Whether two sockets can bind the same address. On Linux they can with `SO_REUSEADDR`, as long as
+/// at most one of them listens.
 pub const CAN_SHARE_A_BOUND_PORT: bool = true;
 
 /// A socket that does not block, and that child processes do not inherit.
@@ -20,21 +21,23 @@ pub fn set_send_timeout(socket: impl AsFd, timeout: Duration) {
     let _ = sockopt::set_tcp_user_timeout(socket, u32::try_from(timeout.as_millis()).unwrap_or(0));
 }
 
-/// Makes a blocked write go on as soon as a little was sent. Otherwise it waits for a third of the buffer, which on a
-/// link that has become narrow takes longer than a write timeout.
+/// Sets `TCP_NOTSENT_LOWAT`, so that a blocked write resumes as soon as a little data has been
+/// sent. Otherwise the write waits until a third of the send buffer is free, which can exceed the
+/// write timeout on a link that has become slow.
 pub fn limit_unsent(socket: impl AsFd) {
     let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(128 << 10);
 }
 
-/// Raises the nice value of this thread alone. If that fails, its work is still done.
+/// Raises the nice value of the calling thread only. A failure is ignored.
 pub fn lower_thread_priority(by: i32) {
     let _ = rustix::process::nice(by);
 }
 
-/// The reading and the writing end of a pipe for [`splice`], of up to `size` bytes; `None` if there is none.
+/// Creates a pipe of up to `size` bytes for [`splice`], and returns its read and write ends.
+/// Returns `None` if no pipe can be created.
 pub fn splice_pipe(size: usize) -> Option<(OwnedFd, OwnedFd)> {
     let (out, into) = pipe::pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
-    // The default size works too.
+    // Ignore a failure: the pipe also works with its default size.
     let _ = pipe::fcntl_setpipe_size(&into, size);
     Some((out, into))
 }

@@ -1,5 +1,7 @@
-//! The system calls that differ between Linux and macOS. Not here: those of files (`etch_disk`), and of the crates that
-//! also run on Windows (`etch_net`, `etch_tls`).
+//! The system calls that differ between Linux and macOS.
+//!
+//! File system calls are in `etch_disk`. `etch_net` and `etch_tls` also run on Windows, and make
+//! their own system calls.
 
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
@@ -15,9 +17,11 @@ pub fn file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Raises that limit as far as the system allows, as Go's runtime does for etcd. If that is refused, it stays.
+/// Raises the open file limit as far as the system allows, as Go's runtime does for etcd. A failure
+/// is ignored.
 pub fn raise_file_limit() {
-    /// The most that every version of macOS takes, although its hard limit is "unlimited".
+    /// The highest open file limit that every version of macOS accepts, although macOS reports its
+    /// hard limit as unlimited.
     const OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.unwrap_or(OPEN_MAX).max(file_limit());

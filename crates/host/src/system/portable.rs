@@ -1,4 +1,4 @@
-//! What macOS does instead of the calls of Linux. Not here: their descriptions (`linux`).
+//! Fallbacks for macOS of the system calls in `linux.rs`, which documents their purpose.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -7,10 +7,11 @@ use std::time::Duration;
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::net::{AddressFamily, SocketType, socket};
 
-/// Both sockets would need `SO_REUSEPORT`.
+/// On macOS, two sockets can bind the same address only if both have `SO_REUSEPORT`.
 pub const CAN_SHARE_A_BOUND_PORT: bool = false;
 
-/// The flags take calls of their own.
+/// Creates a non-blocking, close-on-exec TCP socket. On macOS each flag needs a separate system
+/// call.
 pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
     let socket = socket(family, SocketType::STREAM, None)?;
     fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
@@ -18,21 +19,21 @@ pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// The system's own timeout applies.
+/// Does nothing: the system's default retransmission timeout applies.
 pub fn set_send_timeout(_: impl AsFd, _: Duration) {}
 
-/// The system's own threshold applies.
+/// Does nothing: the system's default threshold for resuming a blocked write applies.
 pub fn limit_unsent(_: impl AsFd) {}
 
 /// Does nothing, since `nice` would slow the whole process.
 pub fn lower_thread_priority(_: i32) {}
 
-/// There is none, so callers copy.
+/// Returns `None`: macOS has no `splice`, so callers copy the data instead.
 pub fn splice_pipe(_: usize) -> Option<(OwnedFd, OwnedFd)> {
     None
 }
 
-/// It cannot be called without a pipe.
+/// Always fails. Callers never get here, because [`splice_pipe`] returns no pipe.
 pub fn splice(_: impl AsFd, _: impl AsFd, _: usize) -> io::Result<usize> {
     Err(io::ErrorKind::Unsupported.into())
 }
