@@ -1,4 +1,5 @@
-//! The `--archive-*` flags and their checks. Not here: the URL, the key and the credentials (`etch_archive_store`).
+//! The `--archive-*` flags and their validation. `etch_archive_store` validates the URL, the key
+//! and the credentials.
 
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The settings of continuous backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Archive {
-    /// Where it is, and how to read it.
+    /// The location of the archive, and how to access it.
     pub store: StoreFlags,
-    /// The time between two segments.
+    /// The time between two uploads of new log entries.
     pub interval: Duration,
-    /// The time between two bases.
+    /// The time between two base snapshots.
     pub base_interval: Duration,
-    /// How far back a restore reaches; zero is for ever.
+    /// How far into the past a restore can reach. Zero keeps everything.
     pub retention: Duration,
     /// The time between two trial restores; zero is never.
     pub verify_interval: Duration,
@@ -57,7 +58,7 @@ impl Default for Archive {
 }
 
 impl Archive {
-    /// Whether the member archives.
+    /// Whether the member writes backups to the archive.
     pub fn is_on(&self) -> bool {
         self.has_url() && !self.store.is_read_only
     }
@@ -122,7 +123,9 @@ pub(super) static ARCHIVE: &[Flag] = &[
 ];
 
 impl Config {
-    /// An error ends the start even if a variable or key has caused it: the operator would believe in a backup.
+    /// Validates the archive settings. An error stops the server even if the setting came from the
+    /// environment or the configuration file, because the operator would otherwise rely on a backup
+    /// that does not exist.
     pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> Result<(), String> {
         let archive = &self.archive;
         if !archive.has_url() {

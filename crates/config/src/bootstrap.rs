@@ -1,5 +1,5 @@
-//! Values that depend on several flags: the automatic compaction, the advertised addresses, and the initial cluster of
-//! a member for which only a name is given. Not here: how the cluster is found (`join` in `etch_member`).
+//! Values that depend on several flags: the automatic compaction, the advertised addresses, and the
+//! initial cluster of a member for which only a name is given.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -55,7 +55,8 @@ impl Config {
                     .map_err(|why| format!("error parsing CompactionRetention: {why}"))?;
                 match nanos {
                     ..=0 => AutoCompaction::Off,
-                    // As in etcd; `validate` warns of it.
+                    // As in etcd, the duration's nanoseconds count as revisions. `validate` warns
+                    // of this.
                     _ if revisions => AutoCompaction::Revision(nanos),
                     _ => AutoCompaction::Periodic(crate::table::non_negative(nanos)),
                 }
@@ -74,10 +75,11 @@ impl Config {
         addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
     }
 
-    /// Fills in values that follow from other flags: the host to advertise where the default would be unreachable for
-    /// others, and the initial cluster under the member's own name. Returns the host, if it was used.
+    /// Fills in defaults that depend on other flags. Advertises the machine's default host instead
+    /// of `localhost` if the member listens on `0.0.0.0`, and puts the member's name into the
+    /// default `--initial-cluster`. Returns the default host if it was used.
     pub(super) fn complete(&mut self) -> Option<String> {
-        // There the list decides.
+        // With `--auto-join` or `--observer`, these values come from the member list.
         if self.auto_join.is_active() {
             return None;
         }
@@ -127,7 +129,7 @@ fn default_host() -> Option<IpAddr> {
     })
 }
 
-/// `host:port` as a URL has it.
+/// Formats `host:port` for a URL, with brackets around an IPv6 address.
 fn with_port(host: IpAddr, port: &str) -> String {
     if host.is_ipv6() { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

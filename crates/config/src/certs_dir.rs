@@ -1,5 +1,8 @@
-//! `--certs-dir`: the TLS settings that it replaces, and its checks. An error ends the start even if a variable or key
-//! has caused it, since the ports would otherwise be open. Not here: the names of the files (`etch_tls::certs_dir`).
+//! `--certs-dir`: fills in the TLS settings from one directory, and validates them.
+//!
+//! An error stops the server even if the setting came from the environment or the configuration
+//! file, because the ports would otherwise be unprotected. `etch_tls::certs_dir` defines the file
+//! names.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,7 +19,8 @@ use crate::{Config, table};
 
 const FLAG: &str = "certs-dir";
 
-/// The flags that must keep their defaults, also with `peer-` before them.
+/// The flags that `--certs-dir` replaces. These flags and their `peer-` variants must keep their
+/// defaults.
 const REPLACED: [&str; 8] = [
     "cert-file",
     "key-file",
@@ -29,7 +33,8 @@ const REPLACED: [&str; 8] = [
 ];
 
 impl Config {
-    /// Fills in the TLS settings. `command_line` has only the flags.
+    /// Fills in the TLS settings from `--certs-dir`. `command_line` holds only the values from the
+    /// command line.
     pub(super) fn apply_certs_dir(
         &mut self,
         command_line: &Config,

@@ -1,5 +1,5 @@
-//! `--check-config`: reports what a start would say about its settings and files, without starting a server or creating
-//! a file. Not here: the checks of the settings (`validate`).
+//! `--check-config`: reports the warnings and errors that the server would give at startup, without
+//! starting a server or creating a file.
 
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[No
             (*key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
         });
         if note.kind == NoteKind::Ignored {
-            // A start survives this, but not with the setting that was meant.
+            // The server would start but ignore this setting, so the check reports an error.
             report.errors.extend(fields.filter(|(key, _)| *key == "error").map(|(_, why)| why));
         } else if note.kind != NoteKind::Refusal {
             let add = |line, (key, value)| format!("{line}; {key}: {value}");

@@ -1,6 +1,9 @@
-//! The variables and keys that etcd 3.7 ignores: those of etch's own flags, and of former flags. A set-up that starts
-//! etcd must start etch, so an invalid value is ignored with a warning. Not here: the command line, where etcd refuses
-//! these flags and an invalid value is an error; the stricter rules of the archive (`unread`).
+//! Handles the environment variables and configuration file keys that etcd 3.7 ignores: those of
+//! etch's own flags and of flags that etcd has removed.
+//!
+//! A configuration that starts etcd must also start etch, so an invalid value is ignored with a
+//! warning. On the command line, where etcd refuses these flags, an invalid value is an error.
+//! `unread` has stricter rules for the archive settings.
 
 use etch_host::logging::Level;
 use serde_json::json;
@@ -8,11 +11,12 @@ use serde_json::json;
 use crate::Config;
 use crate::parse::{Note, NoteKind};
 
-/// The message of the warning.
+/// The log message for an invalid setting that is ignored.
 pub(super) const IGNORED: &str = "ignored an invalid setting";
 
-/// For a flag without which the server must not start: fails if it was given and is invalid, empty, or hidden by the
-/// configuration file. `command_line` has only the flags.
+/// Checks a flag that must never be silently ignored. Fails if the flag was given but is invalid,
+/// empty, or overridden by the configuration file. `command_line` holds only the values from the
+/// command line.
 pub(super) fn require_read(
     flag: &str,
     value: fn(&Config) -> &String,
@@ -38,8 +42,10 @@ pub(super) fn require_read(
     Ok(())
 }
 
-/// Changes `config` with `set`, unless that fails or makes the configuration invalid; returns whether it did. `name` is
-/// the variable or key. Call it when etcd's settings have been read, since the value must be valid together with them.
+/// Applies `set` to `config` and returns `true`. If `set` fails or makes the configuration invalid,
+/// adds a warning and leaves `config` unchanged. `name` is the environment variable or file key.
+///
+/// Call this after reading etcd's own settings, because the value is validated together with them.
 pub(super) fn try_set(
     config: &mut Config,
     name: &str,
@@ -48,7 +54,7 @@ pub(super) fn try_set(
 ) -> bool {
     let mut changed = config.clone();
     let error = set(&mut changed).err().or_else(|| {
-        // An error that was there before is not this setting's.
+        // Do not blame this setting if the configuration was already invalid.
         changed.check_extensions().err().filter(|_| config.check_extensions().is_ok())
     });
     let Some(error) = error else {

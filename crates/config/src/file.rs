@@ -1,5 +1,5 @@
-//! The configuration file, in YAML or JSON, with the keys that etcd reads. Every error has the file, the line and the
-//! key. Not here: YAML itself (`etch_yaml`), the keys of groups (`groups`), and what the values are for.
+//! Reads the configuration file, in YAML or JSON, with the same keys as etcd. Error messages name
+//! the file, the line and the key.
 
 use std::fs;
 
@@ -28,9 +28,9 @@ const NOT_IN_FILE: &[&str] = &[
 /// Why a file was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FileError {
-    /// It cannot be read, is not YAML, or has invalid content.
+    /// The file cannot be read, is not YAML, or has invalid content.
     Invalid(String),
-    /// A URL in it is invalid; etcd reports this only on stderr.
+    /// A URL in the file is invalid. etcd prints this error to stderr instead of logging it.
     Url(String),
 }
 
@@ -62,7 +62,7 @@ pub(super) fn apply(
     let default_cluster = config.initial_cluster.clone();
     let mut reader = Reader { config, path, notes };
     reader.keys(None, &root)?;
-    // Only in the file, 0 means the default.
+    // In the configuration file, unlike on the command line, 0 means the default of one year.
     config.self_signed_cert_validity = config.self_signed_cert_validity.max(1);
     let discovers = !config.discovery.srv.is_empty() || !config.discovery.endpoints.is_empty();
     if discovers && config.initial_cluster == default_cluster {
@@ -71,12 +71,13 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Whether a flag has a top-level key. Those with a key in a group do not.
+/// Returns `true` if the flag is set by a top-level key of the file, and not by a key in a nested
+/// section.
 fn is_top_level(name: &str) -> bool {
     group_of(name).is_none() && !NOT_IN_FILE.contains(&name)
 }
 
-/// The group that has a key for this flag.
+/// Returns the nested section of the file that has a key for this flag.
 fn group_of(flag: &str) -> Option<&'static Group> {
     let sets = |target: &Target| matches!(target, Target::Flag(name) if *name == flag);
     GROUPS.iter().find(|group| group.keys.iter().any(|(_, target)| sets(target)))
@@ -93,7 +94,7 @@ struct Reader<'r> {
 }
 
 impl Reader<'_> {
-    /// Reads the top level of the file, or a group.
+    /// Reads the keys of the nested section `group`, or of the top level if `group` is `None`.
     fn keys(&mut self, group: Option<&'static Group>, node: &Node) -> Result<(), FileError> {
         let entries = match &node.value {
             Value::Null => return Ok(()),
@@ -106,7 +107,8 @@ impl Reader<'_> {
                 });
             }
         };
-        // `extension::try_set` needs etcd's settings first.
+        // Read etcd's keys before etch's own keys, which `extension::try_set` validates against
+        // them.
         let mut sorted: Vec<_> = entries.iter().collect();
         sorted.sort_by_key(|(key, _)| {
             table::find(&key.text.to_lowercase()).is_some_and(|flag| !flag.is_in_etcd)
@@ -175,8 +177,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Handles an unknown key. etcd ignores them, but a misspelt restriction would then admit every client, so they are
-    /// errors in `strict` groups.
+    /// Handles an unknown key. etcd ignores unknown keys, but ignoring a misspelt security setting
+    /// could admit every client, so an unknown key is an error in a `strict` section.
     fn unknown(
         &mut self,
         strict: Option<&Group>,
@@ -210,7 +212,7 @@ impl Reader<'_> {
     }
 }
 
-/// Sets one value. A key without one leaves the default.
+/// Sets one field of `config` from a YAML node. A key without a value keeps the default.
 fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Result<(), FileError> {
     let value = &node.value;
     if matches!(value, Value::Null) {

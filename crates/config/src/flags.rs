@@ -1,4 +1,4 @@
-//! Every flag of etcd's server, in the groups of the help text. Not here: how a flag is set (`table`).
+//! Every flag of etcd's server, in the groups of the help text.
 
 use crate::archive::ARCHIVE;
 use crate::integrity::INTEGRITY;

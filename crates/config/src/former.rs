@@ -1,5 +1,7 @@
-//! Flags of etcd 3.5 and 3.6 that etcd 3.7 has under another name. etcd 3.7 refuses them. Here they work, so that etch
-//! can replace an older etcd, such as that of an older kubeadm. Not here: flags that have no successor.
+//! Flags of etcd 3.5 and 3.6 that etcd 3.7 has renamed or replaced with feature gates.
+//!
+//! etcd 3.7 refuses the old names. etch accepts them, so that it can replace an older etcd, for
+//! example under an older kubeadm. Flags that have no successor are not included.
 
 use crate::table::{Flag, Kind, own};
 
@@ -11,7 +13,7 @@ const fn gate(name: &'static str, gate: &'static str) -> Flag {
     own(name, Kind::Gate(gate), "")
 }
 
-/// The flags, none of which is in the help text.
+/// The old flag names. The help text does not list them.
 pub(super) static FORMER: &[Flag] = &[
     renamed(
         "experimental-bootstrap-defrag-threshold-megabytes",
@@ -33,7 +35,7 @@ pub(super) static FORMER: &[Flag] = &[
     gate("experimental-initial-corrupt-check", "InitialCorruptCheck"),
     renamed("experimental-memory-mlock", "memory-mlock"),
     renamed("experimental-peer-skip-client-san-verification", "peer-skip-client-san-verification"),
-    // The name in the configuration file.
+    // The configuration file spells this name with `catch-up`.
     renamed("experimental-snapshot-catch-up-entries", "snapshot-catchup-entries"),
     renamed("experimental-snapshot-catchup-entries", "snapshot-catchup-entries"),
     gate("experimental-stop-grpc-service-on-defrag", "StopGRPCServiceOnDefrag"),

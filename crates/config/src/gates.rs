@@ -1,4 +1,4 @@
-//! The feature gates of `--feature-gates`. Not here: the features.
+//! The feature gates of `--feature-gates`.
 
 use etch_gotext::parse_bool;
 
@@ -16,7 +16,8 @@ const fn gate(name: &'static str, stage: &'static str, default: bool) -> Gate {
     Gate { name, stage, default }
 }
 
-/// Every gate of etcd 3.7, by name. The first two stand for all gates of a stage.
+/// Every feature gate of etcd 3.7, sorted by name. `AllAlpha` and `AllBeta` must come first; each
+/// sets all gates of its stage.
 pub const GATES: [Gate; 11] = [
     gate("AllAlpha", "ALPHA", false),
     gate("AllBeta", "BETA", false),
@@ -60,7 +61,7 @@ impl FeatureGates {
         GATES.iter().position(|gate| gate.name == name).is_some_and(|at| self.is_open(at))
     }
 
-    /// Whether the gate of this name was set explicitly, and not through its stage.
+    /// Whether the gate of this name was set explicitly, and not through `AllAlpha` or `AllBeta`.
     pub fn is_set(&self, name: &str) -> bool {
         GATES.iter().zip(self.set).any(|(gate, set)| gate.name == name && set.is_some())
     }
@@ -77,7 +78,7 @@ impl FeatureGates {
     }
 }
 
-/// The gates that were set, as the flag would set them.
+/// Formats the explicitly set gates in the syntax of `--feature-gates`.
 impl std::fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut comma = "";

@@ -1,4 +1,5 @@
-//! The groups of the configuration file, and what the keys in them set. Not here: how a file is read (`file`).
+//! The nested sections ("groups") of the configuration file, and the setting that each of their
+//! keys maps to.
 
 use std::rc::Rc;
 
@@ -7,20 +8,21 @@ use etch_yaml::{Key, Node, Value, scalar};
 
 use crate::table::Kind;
 
-/// A key that is a group of others.
+/// A nested section of the configuration file, such as `client-transport-security`.
 pub(super) struct Group {
-    /// Its dotted path from the top level.
+    /// The section's dotted path from the top level.
     pub path: &'static str,
-    /// The keys in it.
+    /// The section's keys, each with the setting that it maps to.
     pub keys: &'static [(&'static str, Target)],
-    /// Whether an unknown key stops the start, since it could be a security setting, unless it [`restricts_nothing`].
+    /// Whether an unknown key in this section is a startup error, because it could be a misspelt
+    /// security setting. Keys that pass [`restricts_nothing`] are exempt.
     pub is_strict: bool,
 }
 
-/// What a key in a group sets.
+/// The setting that a key in a nested section maps to.
 #[derive(Clone, Copy)]
 pub(super) enum Target {
-    /// The same as this flag.
+    /// The key is equivalent to the named flag.
     Flag(&'static str),
     /// A field that has no flag.
     Field(Kind),
@@ -28,7 +30,7 @@ pub(super) enum Target {
     Nothing,
 }
 
-/// Every group, including nested ones.
+/// All sections of the configuration file, including sections within sections.
 pub(super) static GROUPS: &[Group] = &[
     Group {
         path: "client-transport-security",
@@ -116,8 +118,9 @@ pub(super) static GROUPS: &[Group] = &[
     },
 ];
 
-/// Whether ignoring this unknown key admits no more clients than obeying it would. Many files that etcd accepts have
-/// such keys, from its sample for older releases and from the names of flags.
+/// Returns `true` if ignoring this unknown key admits no more clients than obeying it would. Many
+/// files that etcd accepts have such keys, copied from the sample file of older releases or from
+/// flag names.
 pub(super) fn restricts_nothing(name: &str, value: &Value, group: &[(Key, Rc<Node>)]) -> bool {
     let text = match value {
         Value::Null => return true,
@@ -132,7 +135,8 @@ pub(super) fn restricts_nothing(name: &str, value: &Value, group: &[(Key, Rc<Nod
             names_ca(group)
                 || has(group, "client-cert-auth", |text| scalar::boolean(text) == Some(true))
         }
-        // A group that demands certificates and names no CA trusts those of the system.
+        // Ignoring a CA key is safe only if `trusted-ca-file` is set too. Otherwise all of the
+        // system's CAs would be trusted.
         "ca-file" | "peer-ca-file" | "peer-trusted-ca-file" => names_ca(group),
         _ => false,
     }

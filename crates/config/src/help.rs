@@ -1,4 +1,4 @@
-//! The texts of `--help`, `--version` and an invalid flag. Not here: the flags themselves (`table`).
+//! The texts of `--help`, `--version` and an invalid flag.
 
 use std::fmt::Write as _;
 use std::sync::OnceLock;
@@ -25,7 +25,7 @@ pub(super) const USAGE: &str = "Usage:
                           are then ignored. Durations are like 10m, or whole numbers of nanoseconds
 ";
 
-/// Every flag with its default, by group.
+/// Returns the help text that lists every flag with its default, by group.
 pub(super) fn flags() -> String {
     let mut defaults = Config::default();
     let mut out = String::new();
@@ -69,7 +69,7 @@ pub(super) fn version() -> String {
 
 static GIT_SHA: OnceLock<&str> = OnceLock::new();
 
-/// Sets the commit that `--version` and the log name.
+/// Sets the Git commit that is shown in `--version` and in the log.
 pub fn set_git_sha(commit: &'static str) {
     let _ = GIT_SHA.set(commit);
 }
@@ -78,7 +78,7 @@ pub(super) fn git_sha() -> &'static str {
     GIT_SHA.get().copied().or(option_env!("ETCH_GIT_SHA")).unwrap_or("Not provided")
 }
 
-/// The operating system under Go's name.
+/// Returns the name of the operating system as Go spells it (`GOOS`).
 pub(super) fn go_os() -> &'static str {
     match std::env::consts::OS {
         "macos" => "darwin",
@@ -86,7 +86,7 @@ pub(super) fn go_os() -> &'static str {
     }
 }
 
-/// The architecture under Go's name.
+/// Returns the name of the architecture as Go spells it (`GOARCH`).
 pub(super) fn go_arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

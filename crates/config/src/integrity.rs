@@ -1,4 +1,4 @@
-//! The flags of the integrity checks. Not here: etcd's flags for its corruption checks (`flags`).
+//! The flags of etch's own integrity checks. The flags of etcd's corruption checks are in `flags`.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::table::{Flag, own};
 pub struct Integrity {
     /// `on` or `off`.
     pub checks: String,
-    /// The time between the beginnings of two scrubs; zero is never.
+    /// The time between the starts of two scrubs (full checks of the database file). Zero disables
+    /// scrubbing.
     pub scrub_interval: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! The configuration: every flag of etcd's server, from the command line, the environment or a file. `flags`
-//! has the table of their names, types and descriptions. Not here: the effect of the values.
+//! The configuration: every flag of etcd's server, from the command line, the environment or a
+//! file. `flags` has the table of their names, types and descriptions.
 
 #![forbid(unsafe_code)]
 
@@ -61,7 +61,7 @@ pub struct Config {
     pub max_snapshots: u64,
     /// WAL files kept; 0 is all.
     pub max_wals: u64,
-    /// A tick of raft, in milliseconds.
+    /// The heartbeat interval in milliseconds, which is also the length of a raft tick.
     pub heartbeat_interval: u64,
     /// The election timeout, in milliseconds.
     pub election_timeout: u64,
@@ -69,19 +69,21 @@ pub struct Config {
     pub initial_election_tick_advance: bool,
     /// The URLs to listen on for peers.
     pub listen_peer_urls: Vec<Url>,
-    /// The URLs to listen on for clients: gRPC, and HTTP unless that has ports of its own.
+    /// The URLs to listen on for clients. They serve gRPC, and also HTTP if
+    /// `listen_client_http_urls` is empty.
     pub listen_client_urls: Vec<Url>,
-    /// Ports for HTTP alone; where there is one, the client ports speak gRPC only.
+    /// The URLs to listen on for HTTP only. If any is set, `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
-    /// Ports for metrics and health alone.
+    /// The URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
-    /// Ports for the console.
+    /// The URLs that serve the web console.
     pub listen_console_urls: Vec<Url>,
-    /// Parts of a key by which requests are counted; 0 for no counts.
+    /// The number of leading key segments by which requests are grouped for `etchctl top`. 0
+    /// disables the counting.
     pub usage_depth: u32,
-    /// The characters that separate these parts.
+    /// The characters that separate the segments of a key, for `usage_depth`.
     pub usage_separators: String,
-    /// Keep the data in memory.
+    /// etcd's flag for locking the database in memory. It has no effect in etch.
     pub memory_mlock: bool,
     /// The space quota: 0 is 2 GiB, negative is unlimited.
     pub quota_backend_bytes: i64,
@@ -89,23 +91,23 @@ pub struct Config {
     pub backend_bbolt_freelist_type: String,
     /// The longest time between two commits of the backend; never zero.
     pub backend_batch_interval: Duration,
-    /// The most changes of one commit of the backend; more than 0.
+    /// The maximum number of changes in one backend commit; more than 0.
     pub backend_batch_limit: i64,
-    /// The most operations in a transaction.
+    /// The maximum number of operations in a transaction.
     pub max_txn_ops: u64,
-    /// The largest request.
+    /// The maximum size of a request.
     pub max_request_bytes: u64,
     /// The path of the limits file; empty is no limits.
     pub limits_file: String,
     /// Bytes of memory near which large requests are refused; 0 is the limit of the cgroup.
     pub memory_limit: u64,
-    /// The most concurrent streams on one connection.
+    /// The maximum number of concurrent streams on one connection.
     pub max_concurrent_streams: u32,
     /// A client that pings more often than this is disconnected.
     pub grpc_keepalive_min_time: Duration,
-    /// Idle time after which a client is pinged; zero is never.
+    /// The idle time after which a client is pinged. Zero is replaced with the default.
     pub grpc_keepalive_interval: Duration,
-    /// The timeout for the answer to a ping; zero is none.
+    /// The timeout for the answer to a ping. Zero is replaced with the default.
     pub grpc_keepalive_timeout: Duration,
     /// Listen with SO_REUSEPORT.
     pub socket_reuse_port: bool,
@@ -127,25 +129,26 @@ pub struct Config {
     pub initial_cluster: String,
     /// `new` or `existing`.
     pub initial_cluster_state: String,
-    /// A seed for the ids, so that those of different clusters differ.
+    /// A seed for the cluster and member IDs, so that different clusters get different IDs.
     pub initial_cluster_token: String,
     /// The URLs at which clients reach this member.
     pub advertise_client_urls: Vec<Url>,
     /// Refuse membership changes that would lose the quorum.
     pub strict_reconfig_check: bool,
-    /// Ask before an election whether it could be won.
+    /// Whether to use raft's pre-vote phase before an election.
     pub pre_vote: bool,
     /// `periodic` or `revision`.
     pub auto_compaction_mode: String,
-    /// As given; [`Config::auto_compaction`] says what it means.
+    /// The unparsed flag value. [`Config::auto_compaction`] interprets it.
     pub auto_compaction_retention: String,
     /// Accepted, and always `write-only`.
     pub v2_deprecation: String,
-    /// The discovery of the first members.
+    /// The settings for discovering the initial members.
     pub discovery: Discovery,
-    /// Joining and leaving by the list of members.
+    /// The settings of automatic membership (`--auto-join`, `--observer`).
     pub auto_join: AutoJoin,
-    /// The peer URLs of the sources, if the server is a read replica.
+    /// The comma-separated peer URLs that a read replica may follow. Empty unless the server is a
+    /// read replica.
     pub replica_of: String,
     /// Continuous backup.
     pub archive: Archive,
@@ -153,7 +156,8 @@ pub struct Config {
     pub integrity: Integrity,
 
     // Security.
-    /// The directory from which the two following fields are filled in; empty is none.
+    /// The certificate directory from which `client_tls` and `peer_tls` are filled in. Empty if not
+    /// set.
     pub certs_dir: String,
     /// TLS towards clients.
     pub client_tls: Tls,
@@ -181,7 +185,7 @@ pub struct Config {
     pub auth_token_ttl: u64,
 
     // Monitoring, logging, tracing.
-    /// Serve profiles.
+    /// Whether to serve CPU profiles under `/debug/pprof/`.
     pub enable_pprof: bool,
     /// `basic` or `extensive`.
     pub metrics: String,
@@ -199,7 +203,7 @@ pub struct Config {
     pub log_rotation_config_json: String,
     /// Where requests are logged: a file, or `-` for standard output; empty is nowhere.
     pub access_log: String,
-    /// One in this many requests is logged there; more than 0.
+    /// One in this many requests is written to the access log; more than 0.
     pub access_log_sample: u64,
     /// A unary call that takes longer is logged.
     pub warning_unary_request_duration: Duration,
@@ -221,7 +225,7 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     /// Defragment at the start if that frees at least this many MiB; 0 is never.
     pub bootstrap_defrag_threshold_megabytes: u64,
-    /// The most learners in a cluster.
+    /// The maximum number of learners in the cluster.
     pub max_learners: i64,
     /// Time between two checks whether a downgrade is complete.
     pub downgrade_check_time: Duration,
@@ -248,7 +252,7 @@ pub struct Config {
 /// The `--discovery-*` flags.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Discovery {
-    /// Token of the cluster to be found.
+    /// The discovery token of the new cluster.
     pub token: String,
     /// Endpoints of the discovery service.
     pub endpoints: BTreeSet<String>,
@@ -260,23 +264,23 @@ pub struct Discovery {
     pub keepalive_time: Duration,
     /// The timeout for the answer to a ping.
     pub keepalive_timeout: Duration,
-    /// Without TLS.
+    /// Connect to the discovery service without TLS.
     pub insecure_transport: bool,
     /// Use TLS without verifying the other side.
     pub insecure_skip_tls_verify: bool,
     /// The client certificate.
     pub cert: String,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: String,
     /// The trusted CAs.
     pub cacert: String,
     /// The user name.
     pub user: String,
-    /// Its password.
+    /// The user's password.
     pub password: String,
     /// A domain whose SRV records name the members.
     pub srv: String,
-    /// Suffix of the service's name there.
+    /// The suffix of the service name in the SRV records.
     pub srv_name: String,
     /// Only `exit` is accepted.
     pub fallback: String,
@@ -285,7 +289,8 @@ pub struct Discovery {
 /// The TLS flags for clients or for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// The files and checks. [`tls::options`] adds the versions and cipher suites, which both sides share.
+    /// The certificate files and verification settings. [`tls::options`] adds the TLS versions and
+    /// cipher suites, which client and peer ports share.
     pub options: etch_tls::Options,
     /// Generate a self-signed certificate.
     pub auto: bool,
@@ -298,7 +303,7 @@ pub struct Tls {
 pub struct Tracing {
     /// Send traces.
     pub enable: bool,
-    /// The collector.
+    /// The address of the trace collector.
     pub address: String,
     /// Name of the service.
     pub service_name: String,
@@ -447,8 +452,8 @@ impl Default for Tracing {
     }
 }
 
-/// Parses arguments (without the program's name) and the text of a configuration file as a start would, but does not
-/// validate or complete the result.
+/// Parses arguments (without the program's name) and the text of a configuration file as the server
+/// does at startup. Does not validate the result or fill in derived values.
 pub fn read(args: &[String], file: Option<&str>) -> Result<Config, String> {
     let mut config = Config::default();
     parse::command_line(&mut config, args).map_err(|error| format!("{error:?}"))?;

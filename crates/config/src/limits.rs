@@ -1,5 +1,5 @@
-//! The limits file (`--limits-file`), in YAML or JSON. Every error has the file and the line. Not here: what the limits
-//! do and when the file is read again (`usage::budgets` and `limits_thread` in `etch_server`).
+//! Parses the limits file (`--limits-file`), in YAML or JSON. Error messages name the file and the
+//! line. `etch_server` enforces the limits and reloads the file.
 
 use std::collections::HashSet;
 use std::fs;
@@ -12,34 +12,35 @@ use crate::Network;
 /// The content of a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Its entries, in their order.
+    /// The rules, in the order of the file.
     pub rules: Vec<Rule>,
-    /// What is probably a mistake, each with the file's path.
+    /// Warnings about probable mistakes. Each begins with the file's path.
     pub warnings: Vec<String>,
 }
 
 /// One entry of the file: the requests that it applies to, and their limits on this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// Its unique name, for errors and metrics.
+    /// The rule's unique name, for errors and metrics.
     pub name: String,
-    /// Whether the file has no name for it, so that `name` is made of what it selects.
+    /// Whether the file gives no name, so that `name` is generated from the rule's user,
+    /// certificate, address and prefix.
     pub is_unnamed: bool,
-    /// The requests of this user.
+    /// Matches the requests of this user.
     pub user: Option<String>,
-    /// The requests of connections whose certificate has this common name.
+    /// Matches connections whose client certificate has this common name.
     pub certificate: Option<String>,
-    /// The requests of connections from this address or network.
+    /// Matches connections from this address or network.
     pub address: Option<Network>,
-    /// The requests that are about keys with this prefix.
+    /// Matches requests for keys with this prefix.
     pub prefix: Option<String>,
-    /// Requests a second.
+    /// The maximum number of requests per second.
     pub requests: Option<u64>,
-    /// Bytes of requests and answers a second.
+    /// The maximum number of request and response bytes per second.
     pub bytes: Option<u64>,
-    /// Large ranges at a time.
+    /// The maximum number of concurrent large range requests.
     pub large_ranges: Option<u64>,
-    /// Watchers at a time.
+    /// The maximum number of concurrent watchers.
     pub watchers: Option<u64>,
     /// Bytes that the prefix may take in the database, with all versions of its keys.
     pub stored: Option<u64>,
@@ -53,7 +54,7 @@ pub fn read(path: &str) -> Result<Vec<u8>, String> {
     fs::read(path).map_err(|error| format!("open {path}: {}", os_error_text(&error)))
 }
 
-/// The limits in these bytes of the file at `path`.
+/// Parses the content of a limits file. `path` is used only in messages.
 pub fn parse(path: &str, bytes: &[u8]) -> Result<Limits, String> {
     let located = |Invalid { line, why }| format!("{path}:{line}: {why}");
     let mut duplicates = Vec::new();
@@ -74,7 +75,8 @@ fn invalid(line: usize, why: impl Into<String>) -> Invalid {
     Invalid { line, why: why.into() }
 }
 
-/// A warning if the key is twice in its group. That is what a forgotten `-` between two limits looks like.
+/// Returns a warning if the key occurs twice in its YAML mapping, which happens when the `-`
+/// between two rules is forgotten.
 fn duplicate(key: &Key) -> Option<Invalid> {
     let why = format!("`{}` is also in line {}, which is ignored", key.text, key.duplicate?);
     Some(invalid(key.line, why))
@@ -175,7 +177,7 @@ fn rule(node: &Node, duplicates: &mut Vec<Invalid>) -> Result<Rule, Invalid> {
 }
 
 impl Rule {
-    /// The default name of a rule.
+    /// Builds a name from what the rule matches, such as `user batch, prefix /jobs/`.
     fn default_name(&self) -> Option<String> {
         let address = self.address.map(|network| network.to_string());
         let parts = [

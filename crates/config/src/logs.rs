@@ -1,4 +1,4 @@
-//! Opens the server's log and the access log as the flags say. Not here: what is written to them.
+//! Opens the server's log and the access log as the flags say.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
@@ -10,7 +10,8 @@ use serde_json::{Map, Value};
 use crate::{Config, table};
 
 impl Config {
-    /// Opens the log's targets. A callback replaces the default target. The errors are etcd's.
+    /// Opens the log targets. A callback replaces the default target. The error messages match
+    /// etcd's.
     pub(super) fn open_log(&self, callback: Option<Callback>) -> Result<Logger, String> {
         let (level, format, rotation) = self.log_settings()?;
         let mut targets: Vec<String> = self.log_outputs.iter().cloned().collect();
@@ -61,7 +62,8 @@ impl Config {
     /// Checks that the access log can be opened, before the server touches its data. A pipe is skipped: closing it
     /// again would give its reader an end of file.
     pub(super) fn check_access_log(&self) -> Result<(), String> {
-        // A check may run as root, and the server could not write to a file that it leaves.
+        // `--check-config` must not create the file. The check may run as root, and the server
+        // could then not write to the file.
         if self.check_config {
             let dir = Path::new(&self.access_log).parent().filter(|dir| *dir != Path::new(""));
             return match dir.filter(|dir| !dir.is_dir()) {
@@ -80,7 +82,8 @@ impl Config {
         let no_file =
             |target: &&String| !matches!(target.as_str(), "default" | "stderr" | "stdout");
         let files = targets.iter().filter(no_file).count();
-        // With an access log there is something to rotate, wherever the server's own log goes.
+        // Rotation needs a file to rotate. An access log file is enough, even if the server's own
+        // log goes to stderr.
         let is_moot = files == 0 && targets.len() == 1 && !self.has_access_file();
         if files > 1 || is_moot {
             return Err("--log-outputs requires a single file path when \
@@ -90,8 +93,9 @@ impl Config {
         self.rotation_rules().map(Some)
     }
 
-    /// Keys are case-insensitive, as in Go: etcd's help writes `MaxSize`. As in etcd, a negative limit means unlimited,
-    /// and null leaves the default.
+    /// Parses `--log-rotation-config-json`. Keys are case-insensitive, as in Go; etcd's help writes
+    /// `MaxSize`. A negative limit counts as 0, which for `maxage` and `maxbackups` means
+    /// unlimited, as in etcd. A null value keeps the default.
     fn rotation_rules(&self) -> Result<Rotation, String> {
         let read = || -> Result<Rotation, serde_json::Error> {
             let keys: Map<String, Value> = serde_json::from_str(&self.log_rotation_config_json)?;

@@ -54,7 +54,7 @@ fn generated() -> String {
     out
 }
 
-/// The flags to remove on the way back to etcd.
+/// Lists the flags that etcd lacks, which an operator must remove when switching back to etcd.
 fn own_flags() -> String {
     let own = table::all().filter(|flag| !flag.is_in_etcd);
     let mut names: Vec<_> = own.map(|flag| flag.name).collect();

@@ -1,5 +1,4 @@
-//! Parses the command line as Go's `flag` package does, and the environment. Not here: the types of flags
-//! (`table`), checks across flags (`validate`).
+//! Parses the command line as Go's `flag` package does, and the environment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +17,15 @@ pub(super) struct Note {
     pub fields: Vec<(&'static str, serde_json::Value)>,
 }
 
-/// The notes that are more than a log line.
+/// Marks the notes that later steps act on, besides logging them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum NoteKind {
-    /// The field `setting` was ignored because of the field `error`.
+    /// A setting was ignored. The note's field `setting` has its name, and the field `error` has
+    /// the reason.
     Ignored,
-    /// The configuration file has the unknown field `key`.
+    /// The configuration file has an unknown key, whose name is in the note's field `key`.
     UnknownKey,
-    /// It repeats the error that ends the start, and is logged after it.
+    /// The note repeats the fatal startup error, and is logged after that error.
     Refusal,
     Other,
 }
@@ -51,7 +51,7 @@ impl Note {
 pub(super) enum CommandLineError {
     /// Help was asked for.
     Help,
-    /// The `flag` package's text.
+    /// An invalid flag or value, with the error message of Go's `flag` package.
     Flag(String),
     /// The name of a flag that does not exist.
     Unknown(String),
@@ -64,7 +64,8 @@ pub fn flag_names() -> impl Iterator<Item = &'static str> {
     table::all().map(|flag| flag.name)
 }
 
-/// The unknown flag for which the arguments after the program's name are refused.
+/// Returns the flag's name if parsing `args` fails because of an unknown flag. `args` excludes the
+/// program's name.
 pub fn unknown_flag(args: &[String]) -> Option<String> {
     match command_line(&mut Config::default(), args) {
         Err(CommandLineError::Unknown(name)) => Some(name),
@@ -122,7 +123,7 @@ pub(super) fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Flags that choose an action instead of a start, and have no variable.
+/// Flags that run an action instead of starting the server. They have no environment variable.
 const ACTIONS: [&str; 2] = ["version", "check-config"];
 
 /// Reads the environment into `config`, except for the flags on the command line.
@@ -137,7 +138,7 @@ pub(super) fn environment(
         config.given.iter().map(|flag| (variable(flag), flag.clone())).collect();
     let mut flags: Vec<_> = table::all().filter(|flag| !ACTIONS.contains(&flag.name)).collect();
     flags.sort_by_key(|flag| (!flag.is_in_etcd, flag.name));
-    // The former flags come last, when it is known which of the current ones are given.
+    // Read the deprecated flag names last, once it is known which of their replacements are set.
     for flag in flags.into_iter().chain(FORMER) {
         let name = variable(flag.name);
         let value = env.iter().find(|(key, value)| *key == name && !value.is_empty());
@@ -166,8 +167,9 @@ pub(super) fn environment(
     result
 }
 
-/// Warns of variables that no flag has used. One that is shadowed by a flag on the command line is an error,
-/// unless etcd ignores it. `given` has these flags by their variables.
+/// Warns of environment variables that no flag has used. A variable that is shadowed by a
+/// command-line flag is an error, unless etcd lacks that flag. `given` maps variable names to the
+/// flags on the command line.
 fn leftovers(
     env: &[(String, String)],
     used: &BTreeSet<String>,
@@ -206,7 +208,8 @@ fn leftovers(
     Ok(())
 }
 
-/// Warns of `ETCH_NAME` in place of `ETCD_NAME`. `unread` has stricter rules for those of the archive.
+/// Warns of variables that begin with `ETCH_` instead of `ETCD_`. `unread` has stricter rules for
+/// the archive's variables.
 pub(super) fn note_wrong_prefix(env: &[(String, String)], notes: &mut Vec<Note>) {
     for (name, _) in env {
         let Some(meant) = name.strip_prefix("ETCH_").map(|end| format!("ETCD_{end}")) else {
@@ -220,7 +223,8 @@ pub(super) fn note_wrong_prefix(env: &[(String, String)], notes: &mut Vec<Note>)
     }
 }
 
-/// A Secret that was made with `echo` ends with a line break.
+/// Strips trailing line breaks. A Kubernetes Secret that was created with `echo` ends with a line
+/// break.
 pub(super) fn without_line_break(value: &str) -> &str {
     value.trim_end_matches(['\r', '\n'])
 }

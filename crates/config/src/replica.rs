@@ -1,4 +1,4 @@
-//! `--replica-of` and its checks. Not here: following a source (`etch_server`).
+//! `--replica-of` and its checks.
 
 use etch_host::logging::Level;
 use serde_json::json;
@@ -13,7 +13,7 @@ impl Config {
         !self.replica_of.is_empty()
     }
 
-    /// The peer URLs of a replica's sources.
+    /// Returns the peer URLs in `--replica-of`, which the replica may follow.
     pub fn replica_sources(&self) -> Result<Vec<String>, String> {
         let given: Vec<&str> = self.replica_of.split(',').map(str::trim).collect();
         let mut sources = urls::parse_peer_urls(&given)
@@ -22,7 +22,9 @@ impl Config {
         Ok(sources)
     }
 
-    /// An error ends the start even if a variable or key has caused it: without the flag the server would found a cluster.
+    /// Validates and applies `--replica-of`. An error stops the server even if the setting came
+    /// from the environment or the configuration file, because without the setting the server would
+    /// create a new cluster.
     pub(super) fn apply_replica(
         &mut self,
         command_line: &Config,
@@ -46,11 +48,13 @@ impl Config {
         if let Some((_, flag)) = refused.iter().find(|(is_given, _)| *is_given) {
             return Err(format!("--replica-of cannot be used with {flag}: a replica is no member"));
         }
-        // Only other replicas need the port, and a member on this machine may have the default.
+        // Open no peer port by default. Only other replicas need it, and a member on this machine
+        // may already use the default port.
         if !self.given.contains("listen-peer-urls") {
             self.listen_peer_urls.clear();
         }
-        // It would pass anybody's requests about leases on, with its own certificate.
+        // On a peer port without TLS, the replica would forward unauthenticated lease requests to
+        // the cluster under its own certificate.
         if let Some(url) = self.listen_peer_urls.iter().find(|url| !url.is_tls())
             && !self.peer_tls.options.trusted_ca_file.is_empty()
         {

@@ -1,5 +1,5 @@
-//! Reads arguments and environment. The result is a configuration and a log, or an exit code if the process is to end,
-//! for example after `--help`. Not here: the server.
+//! Reads arguments and environment. The result is a configuration and a log, or an exit code if the
+//! process is to end, for example after `--help`.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::parse::{self, CommandLineError, Note, NoteKind};
 use crate::table::Kind;
 use crate::{Config, check, help, limits, unread};
 
-/// The server's check of the flags that this crate cannot judge: those of its optional features.
+/// A callback with which the server validates the flags of its optional features, which this crate
+/// cannot validate.
 pub type Check = fn(&Config) -> Result<(), String>;
 
 /// The outcome of loading a configuration.
@@ -65,8 +66,8 @@ pub fn start(
     }
 }
 
-/// The configuration and log of a server within another program: the environment is not read, and an error is returned
-/// instead of printed.
+/// Loads the configuration and opens the log for an embedded server. The environment is not read,
+/// and errors are returned instead of printed.
 pub fn from_flags(
     flags: impl IntoIterator<Item = String>,
     check: Check,
@@ -80,7 +81,7 @@ pub fn from_flags(
             Ok((finish(*config, &args, &log), log))
         }
         Loaded::Refuse(error) => Err(error),
-        // The usage follows the error.
+        // Keep only the first line, which is the error. The rest is the usage text.
         Loaded::Complain(text, _) => Err(text.lines().next().unwrap_or_default().to_owned()),
         Loaded::Print(_) => Err("--help, --version and --check-config start no server".to_owned()),
     }
@@ -156,7 +157,7 @@ pub(super) fn load(
     zero_is_the_default(&mut config);
     note_deprecated(&config, notes);
     parse::note_wrong_prefix(env, notes);
-    // etcd panics here, with this text and this code.
+    // etcd panics on an unknown log level. Use the same message and exit code.
     if read.is_ok() && Level::parse(&config.log_level).is_none() {
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
@@ -183,7 +184,9 @@ fn from_command_line(
     env: &[(String, String)],
     notes: &mut Vec<Note>,
 ) -> Result<(), String> {
-    // Only the flag makes an invalid file an error. With the variable or key the server waits for a valid one.
+    // An invalid limits file is fatal only if it is given on the command line. If it is given in
+    // the environment or the configuration file, the server starts and loads the file once it is
+    // valid.
     if !config.limits_file.is_empty() {
         limits::load(&config.limits_file).map_err(|why| format!("--limits-file: {why}"))?;
     }
@@ -192,7 +195,8 @@ fn from_command_line(
     config.raft_read_timeout = config.raft_read_timeout.max(least);
     config.raft_write_timeout = config.raft_write_timeout.max(least);
     let given = |flag: &str| config.given.contains(flag);
-    // With other listen URLs the default advertised URL would be wrong, so one has to be given.
+    // If `--listen-client-urls` is set, the default advertised URL would be wrong, so
+    // `--advertise-client-urls` is required too.
     let unset = given("listen-client-urls") && !given("advertise-client-urls");
     let discovery = &config.discovery;
     let discovers = !(discovery.srv.is_empty()
@@ -225,7 +229,7 @@ fn zero_is_the_default(config: &mut Config) {
     if config.max_concurrent_streams == 0 {
         config.max_concurrent_streams = default.max_concurrent_streams;
     }
-    // gRPC's defaults apply unless both are above zero.
+    // gRPC's defaults apply unless both the keepalive interval and the timeout are above zero.
     if config.grpc_keepalive_interval.is_zero() || config.grpc_keepalive_timeout.is_zero() {
         config.grpc_keepalive_interval = default.grpc_keepalive_interval;
         config.grpc_keepalive_timeout = default.grpc_keepalive_timeout;

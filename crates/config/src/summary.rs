@@ -1,4 +1,4 @@
-//! The log line with all effective settings at the start, under etcd's names. Not here: the values.
+//! Logs all effective settings at startup in one line, with etcd's field names.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::{AutoCompaction, Config, ETCD_VERSION, urls};
 
 const DEFAULT_QUOTA: i64 = 2 << 30;
 
-/// etch's own version, as logs and metrics name it.
+/// Returns etch's own version, as shown in logs and metrics.
 pub fn release() -> &'static str {
     concat!("etch ", env!("CARGO_PKG_VERSION"))
 }

@@ -1,5 +1,4 @@
-//! The definition of a flag: name, type, whether it has an effect, and description. Not here: the flags
-//! themselves (`flags`), parsing a command line (`parse`).
+//! The definition of a flag: name, type, whether it has an effect, and description.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use crate::urls::{self, Url};
 pub(super) const DEFAULT_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
-/// What an error says that a size should be.
+/// Describes a valid size, for error messages.
 pub(super) const A_SIZE: &str = "a size like 1048576, 512M or 1GiB";
 
 /// The type of a flag's value, and its field in [`Config`].
@@ -29,12 +28,12 @@ pub(super) enum Kind {
     Signed(fn(&mut Config) -> &mut i64),
     /// Bytes, or a size with a unit.
     Size(fn(&mut Config) -> &mut u64),
-    /// The same, or a negative number.
+    /// Like `Size`, but may also be a negative number.
     SignedSize(fn(&mut Config) -> &mut i64),
     /// MiB, or a size with a unit.
     Mebibytes(fn(&mut Config) -> &mut u64),
     Time(fn(&mut Config) -> &mut Duration),
-    /// The same, also in days. [`own`] makes it of a `Time`.
+    /// A duration that also accepts days, such as `90d`. [`own`] converts `Time` to this kind.
     TimeWithDays(fn(&mut Config) -> &mut Duration),
     Urls(fn(&mut Config) -> &mut Vec<Url>),
     /// A comma-separated list.
@@ -49,19 +48,21 @@ pub(super) enum Kind {
     Gates(fn(&mut Config) -> &mut FeatureGates),
     /// An obsolete flag: accepted as a switch, without effect.
     Ignored,
-    /// A former name of the flag named here.
+    /// A deprecated alias of the named flag.
     Renamed(&'static str),
-    /// A former switch that this feature gate has replaced.
+    /// A deprecated boolean flag that the named feature gate has replaced.
     Gate(&'static str),
 }
 
-/// One flag.
+/// The definition of a command-line flag.
 pub(super) struct Flag {
     pub name: &'static str,
     pub kind: Kind,
-    /// Whether anything in this release depends on it. Giving a flag without effect logs a warning.
+    /// Whether the flag has any effect in this release. Setting a flag that has none logs a
+    /// warning.
     pub has_effect: bool,
-    /// Whether etcd 3.7 has it. If not, etcd ignores its variable and its key: see [`crate::extension`].
+    /// Whether etcd 3.7 has this flag. If not, etcd ignores the flag's environment variable and
+    /// configuration file key; see [`crate::extension`].
     pub is_in_etcd: bool,
     pub help: &'static str,
 }
@@ -87,7 +88,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| flags.iter()).chain(super::flags::OTHERS)
 }
 
-/// The flag of this name, which may be a former one.
+/// Looks up a flag by its current or deprecated name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     all().chain(FORMER).find(|flag| flag.name == name)
 }
@@ -98,7 +99,7 @@ impl Flag {
         matches!(self.kind.current(), Switch(_) | Ignored | Gate(_))
     }
 
-    /// Its current name.
+    /// Returns the flag's current name, which differs from `name` for a deprecated alias.
     pub fn current(&self) -> &'static str {
         match self.kind {
             Renamed(current) => current,
@@ -106,7 +107,8 @@ impl Flag {
         }
     }
 
-    /// Whether this is a former flag whose replacement is given too, and takes precedence.
+    /// Returns `true` if this flag is deprecated and its replacement is set too. The replacement
+    /// takes precedence.
     pub fn is_superseded(&self, config: &Config) -> bool {
         match self.kind {
             Renamed(current) => config.given.contains(current),
@@ -115,7 +117,8 @@ impl Flag {
         }
     }
 
-    /// Parses and sets the value, and records that the flag was given. The error is etcd's, if it has the flag.
+    /// Parses and sets the value, and records that the flag was given. For a flag that etcd has,
+    /// the error message matches etcd's.
     pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
         self.check_sign(text)?;
         self.kind.set(config, text).map_err(|why| match self.kind {
@@ -126,23 +129,25 @@ impl Flag {
         Ok(())
     }
 
-    /// Whether it is a setting of continuous backup.
+    /// Returns `true` for the `--archive-*` flags.
     pub fn is_of_archive(&self) -> bool {
         self.name.starts_with("archive-")
     }
 
-    /// A negative time counts as zero, which would turn a part of the backup off.
+    /// Rejects a negative duration for an `--archive-*` flag. The duration would count as zero,
+    /// which turns a part of the backup off.
     pub fn check_sign(&self, text: &str) -> Result<(), &'static str> {
         let is_negative = matches!(self.kind, TimeWithDays(_)) && text.starts_with('-');
         if is_negative && self.is_of_archive() { Err("it must not be negative") } else { Ok(()) }
     }
 
-    /// Records that it was given, under its own and its current name.
+    /// Records that the flag was given. A deprecated alias is also recorded under the flag's
+    /// current name.
     pub fn mark_given(&self, config: &mut Config) {
         config.given.extend([self.name.to_owned(), self.current().to_owned()]);
     }
 
-    /// The value of the flag as it would be given.
+    /// Formats the flag's value in command-line syntax.
     pub fn show(&self, config: &mut Config) -> String {
         let list = |set: &BTreeSet<String>| set.iter().cloned().collect::<Vec<_>>().join(",");
         match self.kind {
@@ -163,7 +168,8 @@ impl Flag {
 }
 
 impl Kind {
-    /// The kind of the current flag, if this is a former name.
+    /// Resolves a deprecated alias to the kind of its replacement. Other kinds are returned
+    /// unchanged.
     pub fn current(self) -> Kind {
         match self {
             Renamed(current) => find(current).map_or(Ignored, |flag| flag.kind),
@@ -171,7 +177,8 @@ impl Kind {
         }
     }
 
-    /// Parses and sets the value as a flag does; the error is the parser's text.
+    /// Parses `text` in command-line syntax and stores the value in `config`. Returns the parser's
+    /// message on an error.
     pub fn set(self, config: &mut Config, text: &str) -> Result<(), String> {
         match self.current() {
             Text(field) => text.clone_into(field(config)),
@@ -207,7 +214,7 @@ impl Kind {
                     nanos.map_err(|_| "parse error: expected a duration like 10s, 6h or 90d")?,
                 );
             }
-            // An empty list leaves what was there.
+            // An empty URL list keeps the previous value.
             Urls(_) if text.is_empty() => {}
             Urls(field) => {
                 let mut list = urls::parse_list(text)?;
@@ -240,7 +247,7 @@ impl Kind {
     }
 }
 
-/// A size with a unit in MiB, rounded up.
+/// Parses a size with a unit, and returns it in MiB, rounded up.
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {
     go::parse_size(text).map(|bytes| bytes.div_ceil(1 << 20))
 }

@@ -1,4 +1,4 @@
-//! Command lines, environments and files as etcd 3.7.1 takes or refuses them.
+//! Tests that command lines, environments and files are accepted or refused as in etcd 3.7.1.
 
 use crate::parse::Note;
 use crate::start::{Loaded, load};
@@ -34,7 +34,7 @@ fn refused(args: &[&str]) -> String {
     }
 }
 
-/// etcd's help text of 3.7.1 names these; two of them it no longer takes, and neither do we.
+/// Flags that the help text of etcd 3.7.1 still lists, but that neither etcd nor etch accepts.
 const GONE: [&str; 2] = ["discovery", "discovery-proxy"];
 
 #[test]
@@ -320,7 +320,7 @@ fn invalid_configurations_are_refused_with_etcds_texts() {
     }
 }
 
-/// The code that acts on flags.
+/// Returns the concatenated source code in which flags can take effect.
 fn acting_code() -> String {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/");
     let mut code = String::new();
@@ -328,7 +328,8 @@ fn acting_code() -> String {
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
-            // Setting, checking and showing a value in `config` is not an effect, except in three files.
+            // The `config` crate only sets, validates and prints values, which does not count as an
+            // effect. Three of its files are exceptions.
             let own = path.starts_with(root.join("config"));
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let acts = ["bootstrap.rs", "logs.rs", "tls.rs"].contains(&name);
@@ -360,7 +361,8 @@ fn the_address_for_other_members_is_the_first_that_they_can_reach() {
     assert_eq!(config(&[gate], &[]).member_local_address(), None);
 }
 
-/// What `--help` and the log say about a flag's effect must be true, so the code that reads the flag decides.
+/// A flag must be declared as having an effect exactly if the source code reads its field, so that
+/// `--help` and the log tell the truth.
 #[test]
 fn flags_have_the_effect_that_is_claimed() {
     let code = acting_code();
@@ -368,7 +370,8 @@ fn flags_have_the_effect_that_is_claimed() {
         [include_str!("flags.rs"), include_str!("archive.rs"), include_str!("integrity.rs")]
             .concat();
     let mut wrong = Vec::new();
-    // Flags that the start itself reads, and those that are read by destructuring.
+    // Skip the flags that the text search cannot find: those that are read while loading the
+    // configuration, or by destructuring.
     let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
     let of_store = [
         "archive-key-file",
@@ -389,7 +392,7 @@ fn flags_have_the_effect_that_is_claimed() {
         let field = after.split_once("c.").map(|(_, rest)| rest).unwrap_or_default();
         let end = field.find(|c: char| !matches!(c, 'a'..='z' | '0'..='9' | '_' | '.'));
         let field = &field[..end.unwrap_or(0)];
-        // `client_tls` and `peer_tls` go by `tls` where they are read.
+        // The code that reads `client_tls` and `peer_tls` calls both `tls`.
         let field = match field.split_once("_tls.") {
             Some((_, field)) if field.starts_with("options.") => "..tls.options".to_owned(),
             Some((_, field)) => format!("tls.{field}"),

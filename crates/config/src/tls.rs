@@ -1,5 +1,4 @@
-//! The TLS flags as options of `etch_tls`, for listeners and for connections to other members. Not here: reading the
-//! files.
+//! The TLS flags as options of `etch_tls`, for listeners and for connections to other members.
 
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
@@ -21,7 +20,8 @@ impl Config {
     }
 }
 
-/// The options of one side: clients or peers.
+/// Returns the complete TLS options for either clients or peers, with the shared versions and
+/// cipher suites added.
 pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {
     Ok(Options {
         cipher_suites: config.cipher_suites.clone(),
@@ -38,8 +38,8 @@ impl Tls {
     }
 }
 
-/// The options for other members. With self-signed certificates the flags that check certificates are ignored, as in
-/// etcd: no member could pass.
+/// Returns the TLS options for peer connections. With self-signed certificates, the verification
+/// flags are ignored, as in etcd, because no member could pass verification.
 pub fn peer_options(config: &Config) -> Result<Options, String> {
     if config.peer_tls.is_self_signed() {
         return options(&Tls::default(), config);
@@ -47,7 +47,8 @@ pub fn peer_options(config: &Config) -> Result<Options, String> {
     options(&config.peer_tls, config)
 }
 
-/// Warns of flags about certificates that do not check what they seem to.
+/// Warns of TLS flag combinations that verify certificates differently than an operator would
+/// expect.
 pub fn warn_of_checks(config: &Config, log: &Logger) {
     let (client, peer) = (&config.client_tls.options, &config.peer_tls.options);
     if config.peer_tls.is_self_signed() {
@@ -70,7 +71,8 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
             "--peer-client-cert-auth without --peer-trusted-ca-file accepts certificates of every CA that the system trusts"
         );
     }
-    // Clients can have certificates of a CA while the member's is self-signed, so this check works, and stays on.
+    // Clients can have CA-issued certificates even if the member's certificate is self-signed, so
+    // client certificates are still verified.
     if config.client_tls.is_self_signed()
         && (client.client_cert_auth || !client.trusted_ca_file.is_empty())
     {
@@ -90,7 +92,8 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
     }
 }
 
-/// A callback that logs reloads of the files of the side `name`.
+/// Returns a callback that logs reloads of the TLS files. `name` says whether they are the client
+/// or the peer files.
 pub fn event_logger(name: &'static str, log: &Logger) -> Box<dyn Fn(Event) + Send + Sync> {
     let log = log.clone();
     Box::new(move |event| match event {

@@ -1,5 +1,6 @@
-//! Settings of the archive that are given and have no effect: invalid, misspelt, or hidden by the configuration file. A
-//! default in their place could delete history. Not here: the checks of those that have an effect (`archive`).
+//! Detects archive settings that were given but not applied, because they are invalid, misspelt, or
+//! overridden by the configuration file. Using the default instead of such a setting could delete
+//! backups.
 
 use std::time::Duration;
 
@@ -11,16 +12,20 @@ use crate::archive::ARCHIVE;
 use crate::extension::IGNORED;
 use crate::parse::{Note, NoteKind, variable, without_line_break};
 
-/// A setting without effect.
+/// An archive setting that was given but not applied.
 struct Unread {
-    /// As it is given.
+    /// The flag, variable or key as the operator wrote it.
     name: String,
-    /// `None` if the name is unknown.
+    /// The flag that `name` stands for, or `None` if the name is unknown.
     flag: Option<&'static str>,
 }
 
-/// An invalid value ends the start. An unknown or hidden setting may be meant for another program, so it does that only
-/// if a cluster could write to an archive that it should only read. `command_line` has only the flags.
+/// Checks for archive settings that were not applied. `command_line` holds only the values from the
+/// command line.
+///
+/// An invalid value stops the server. An unknown or overridden setting may be meant for another
+/// program, so it stops the server only if the cluster could write to an archive that it should
+/// only read.
 pub(super) fn check(
     config: &mut Config,
     command_line: Config,
@@ -57,7 +62,7 @@ pub(super) fn check(
         };
         let fields =
             vec![("setting", json!(name)), ("error", json!(format!("{name} {cause}{effect}")))];
-        // Those are errors of `--check-config`.
+        // `--check-config` reports notes of the kind `Ignored` as errors.
         notes.push(match effect.is_empty() {
             false => Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) },
             true => Note::new(Level::Warn, "ignored a setting of the archive", fields),
@@ -72,7 +77,8 @@ fn is_of_archive(name: &str) -> bool {
 
 fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<Unread> {
     let variables = env.iter().filter(|(name, value)| {
-        // Kubernetes sets these for a service with a name such as `etcd-archive`.
+        // Kubernetes sets `*_SERVICE_*` and `*_PORT*` variables for a Service with a name such as
+        // `etcd-archive`.
         let is_link = name.contains("_SERVICE_") || name.contains("_PORT");
         name.starts_with("ETC")
             && !value.is_empty()
@@ -88,7 +94,8 @@ fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<Unread> {
         .collect()
 }
 
-/// The flags and variables that differ from the configuration file.
+/// Returns the archive flags and environment variables that the configuration file overrides with a
+/// different value.
 fn hidden(config: &mut Config, mut outside: Config, env: &[(String, String)]) -> Vec<Unread> {
     let differing = ARCHIVE.iter().filter_map(|flag| {
         let (name, is_valid) = if outside.given.contains(flag.name) {
@@ -109,7 +116,8 @@ mod tests {
     use crate::start::Loaded;
     use crate::tests::run;
 
-    /// The retention in days, or the error. The URL is in the file if there is one.
+    /// Loads a configuration, and returns the retention in days or the error. With `keys`, the
+    /// archive URL is given in a configuration file instead of a flag.
     fn retention(keys: Option<&str>, env: &[(&str, &str)]) -> Result<u64, String> {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let text = format!(

@@ -1,5 +1,5 @@
-//! Checks that the values of a configuration are valid together, with etcd's texts, and refuses flags that
-//! would be dangerous to ignore. Not here: reading the values.
+//! Validates the configuration as a whole, with etcd's error messages, and refuses flags that would
+//! be dangerous to ignore.
 
 use etch_host::logging::Level;
 use etch_tls::Version;
@@ -145,7 +145,8 @@ impl Config {
         Ok(())
     }
 
-    /// The checks that a flag which etcd lacks can fail: one of etch's own, or a former one.
+    /// Validates the settings that can come from flags that etcd 3.7 lacks: etch's own flags and
+    /// deprecated flag names.
     pub(super) fn check_extensions(&self) -> Result<(), String> {
         const MILLION: i64 = 1_000_000;
         let rate = self.tracing.sampling_rate;
@@ -224,7 +225,8 @@ impl Config {
         Ok(())
     }
 
-    /// Refuses a console through which clients would bypass the check of their certificates.
+    /// Refuses a console URL without TLS if client certificates are required, because clients could
+    /// use that URL to bypass the requirement.
     fn check_console(&self) -> Result<(), String> {
         urls::check_bind(&self.listen_console_urls)?;
         let demands_certificates = options(&self.client_tls, self)?.demands_certificates();
@@ -238,7 +240,8 @@ impl Config {
         }
     }
 
-    /// One line for all flags that are accepted and do nothing.
+    /// Adds one warning for all given flags that have no effect, and one for all such feature
+    /// gates.
     fn warn_of_unused_flags(&self, notes: &mut Vec<Note>) {
         let none: Vec<String> = table::all()
             .filter(|flag| !flag.has_effect && self.given.contains(flag.name))

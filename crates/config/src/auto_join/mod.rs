@@ -1,5 +1,5 @@
-//! The values of `--auto-join` and `--observer`, their checks, and the files that they name. Not here: this machine's
-//! entry in the list and the URLs that follow from it (`place`), joining (`etch_membership`).
+//! The settings of `--auto-join` and `--observer`, their validation, and reading the member list
+//! and password files.
 
 mod place;
 
@@ -20,21 +20,25 @@ use crate::{Config, Url};
 /// The `--auto-join*` flags and `--observer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AutoJoin {
-    /// The member joins, repairs itself and leaves by the list. Never set together with `is_observer`.
+    /// Whether the member joins, repairs itself and leaves automatically, following the member
+    /// list. Never set together with `is_observer`.
     pub is_on: bool,
-    /// The member joins the listed cluster as a learner, and stays one.
+    /// Whether the member joins the listed cluster as a permanent learner.
     pub is_observer: bool,
-    /// The first listed member founds a cluster without a command.
+    /// `--auto-join-init`: the first listed member creates the cluster without waiting for
+    /// `etchctl cluster init`.
     pub founds: bool,
-    /// The file that has the list; empty is `--initial-cluster`.
+    /// The path of the member list file. If empty, `--initial-cluster` is the list.
     pub file: String,
     /// The file that has root's password.
     pub password_file: String,
-    /// The certificate for the client ports of the other members; by default the peer's.
+    /// The client certificate for calls to the other members' client ports. Defaults to the peer
+    /// certificate.
     pub cert: String,
-    /// Its key.
+    /// The private key of `cert`.
     pub key: String,
-    /// The CAs of these ports; by default the peers', or else the clients'.
+    /// The CA file for verifying the other members' client ports. Defaults to
+    /// `--peer-trusted-ca-file`, or else `--trusted-ca-file`.
     pub cacert: String,
 }
 
@@ -44,14 +48,14 @@ impl AutoJoin {
         self.is_on || self.is_observer
     }
 
-    /// The flag that messages name.
+    /// Returns `--observer` or `--auto-join`, for error messages.
     fn flag(&self) -> &'static str {
         if self.is_observer { "--observer" } else { "--auto-join" }
     }
 }
 
 impl Config {
-    /// The members that should exist. A file is read anew at each call.
+    /// Returns the list of the members that should exist. Each call reads `--auto-join-file` again.
     pub fn member_list(&self) -> Result<List, String> {
         match self.auto_join.file.as_str() {
             "" => parse(&self.initial_cluster).map_err(|why| format!("--initial-cluster: {why}")),
@@ -59,13 +63,15 @@ impl Config {
         }
     }
 
-    /// Root's password, if a file is given. It is read anew at each call. A byte order mark and white space around it
-    /// are not part of it.
+    /// Reads root's password from `--auto-join-password-file`, if that flag is set. A byte order
+    /// mark and surrounding white space are stripped. Each call reads the file again.
     pub fn join_password(&self) -> Result<Option<String>, String> {
         Ok(self.join_passwords()?.into_iter().next())
     }
 
-    /// That password; and then, if it differs, the file without its final line breaks. Root may have been given that.
+    /// Returns the candidates for root's password. The first is the trimmed content of the password
+    /// file. The second, if different, lacks only the final line breaks, because root's actual
+    /// password may include the white space.
     pub fn join_passwords(&self) -> Result<Vec<String>, String> {
         let path = &self.auto_join.password_file;
         if path.is_empty() {
@@ -80,7 +86,8 @@ impl Config {
         Ok(both)
     }
 
-    /// Warns of files that may not mean what they seem to.
+    /// Warns of white space, control characters and quotes in the password file or the member list
+    /// that are probably unintended.
     fn warn_of_odd_files(&self, list: &List, notes: &mut Vec<Note>) -> Result<(), String> {
         let mut warn = |message, key, value: &str| {
             notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
@@ -111,8 +118,10 @@ impl Config {
         Ok(())
     }
 
-    /// Checks these flags, and fills in what follows from the list. An error ends the start even if a variable or key
-    /// has caused it: a member that ignored `--auto-join` could found a second cluster.
+    /// Validates the auto-join flags, and derives the member's name and URLs from the member list.
+    ///
+    /// An error stops the server even if the setting came from the environment or the configuration
+    /// file, because a member that ignored `--auto-join` could create a second cluster.
     pub(super) fn apply_auto_join(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
         let flags = &mut self.auto_join;
         flags.is_on |= !flags.file.is_empty() && !flags.is_observer;
@@ -171,7 +180,8 @@ impl Config {
         }
     }
 
-    /// Reads the files now, since the first member call may be months away.
+    /// Validates the password and certificate files at startup, because the first membership call
+    /// that needs them may be months away.
     fn check_credentials(&self) -> Result<(), String> {
         self.join_password()?;
         let AutoJoin { cert, key, cacert, .. } = &self.auto_join;
@@ -219,7 +229,7 @@ impl Config {
     }
 }
 
-/// Reads a file with a list of members. Errors name `flag`.
+/// Reads a member list file. Error messages begin with `flag`.
 pub fn read_member_list(flag: &str, path: &str) -> Result<List, String> {
     parse(&read(flag, path)?).map_err(|why| format!("{flag}: {path}: {why}"))
 }
@@ -227,12 +237,12 @@ pub fn read_member_list(flag: &str, path: &str) -> Result<List, String> {
 fn read(flag: &str, path: &str) -> Result<String, String> {
     let bytes =
         fs::read(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
-    // UTF-16 without a byte order mark is valid UTF-8.
+    // Also reject NUL bytes, because UTF-16 without a byte order mark can pass as valid UTF-8.
     let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     text.ok_or_else(|| format!("{flag}: {path} has another encoding; save it as UTF-8"))
 }
 
-/// White space, a byte order mark, or a space without width.
+/// Returns `true` for white space, a byte order mark or a zero-width space.
 fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}')
 }
@@ -265,7 +275,7 @@ fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> Result<Entry, Stri
         if place::is_wildcard(host) {
             return Err("other members cannot connect to a wildcard address".to_owned());
         }
-        // A file that is read while it is written can end at the colon.
+        // A list file that is still being written may be cut off at the colon before the port.
         if url.port().is_none() {
             return Err("the port must be from 1 to 65535".to_owned());
         }

@@ -1,5 +1,5 @@
-//! Finds this machine's entry in the list of members, and derives the name and the URLs that are not given. Not here:
-//! reading the list.
+//! Finds this machine's entry in the list of members, and derives the name and the URLs that are
+//! not given.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -14,12 +14,13 @@ use crate::{Config, Url, urls};
 pub(super) struct Host {
     /// The host name.
     pub name: String,
-    /// For the hosts of the URLs, those of their addresses that belong to this machine.
+    /// Maps the host of each peer URL to those of its IP addresses that belong to this machine.
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Host {
-    /// Resolves all hosts at once. One that does not resolve has no address: its machine may not exist yet.
+    /// Resolves the hosts of all peer URLs in parallel. A host that does not resolve is not an
+    /// error, because its machine may not exist yet.
     pub fn detect(config: &Config, list: &List) -> Self {
         let listed = list.entries().iter().filter_map(|entry| Url::parse(&entry.url).ok());
         let urls: Vec<Url> = listed.chain(config.initial_advertise_peer_urls.clone()).collect();
@@ -75,7 +76,7 @@ impl Config {
         }
         if !self.given.contains("advertise-client-urls") {
             self.advertise_client_urls = self.client_urls(&url, host);
-            // No member calls an observer.
+            // Observers are exempt, because no member connects to an observer's client port.
             if let Some(remote) = remote.filter(|_| !self.auto_join.is_observer)
                 && self.advertise_client_urls.iter().all(is_local_only)
                 && !is_local_only(&url)
@@ -136,7 +137,8 @@ impl Config {
                 entry.name, entry.url
             )),
             (Some(entry), ..) => Ok(entry.clone()),
-            // A member that is about to leave, or to be listed.
+            // The member is not listed: it is about to leave the cluster, or to be added to the
+            // list.
             (None, Some(name), Some(url)) => Ok(Entry { name: name.to_owned(), url }),
             (None, Some(name), None) => {
                 Err(format!("--name is {name}, but the list of members has no such entry: {list}"))
@@ -170,8 +172,9 @@ impl Config {
         }
     }
 
-    /// The client ports under the host of the `peer` URL, where that leads to them: certificates have that host.
-    /// Loopback ports are left out if there are others.
+    /// Derives the client URLs to advertise from the listen URLs. Uses the host of the `peer` URL
+    /// wherever that host reaches the listener, because the certificates are issued for that host.
+    /// Loopback URLs are omitted if there are other URLs.
     fn client_urls(&self, peer: &Url, host: &Host) -> Vec<Url> {
         let advertised = |listened: &Url| {
             let Some((ip, port)) = host_of(listened).and(listened.split_host()) else {
@@ -195,15 +198,17 @@ impl Config {
     }
 }
 
-/// Where to listen for the advertised `url`: on the addresses of its host, or on all if this machine has none of them,
-/// as behind NAT or before DNS knows it. `/etc/hosts` often gives a machine's own name a loopback address, which
-/// members on other machines cannot reach.
+/// Returns the listen URLs for the advertised `url`: the local addresses of its host, or `0.0.0.0`
+/// if there are none, as behind NAT or before the DNS record exists.
+///
+/// With `has_remote`, loopback addresses are skipped. `/etc/hosts` often maps a machine's own name
+/// to a loopback address, which members on other machines cannot reach.
 fn listened(url: &Url, host: &Host, has_remote: bool) -> Vec<Url> {
     let Some((_, port)) = url.split_host().filter(|_| !is_local_only(url)) else {
         return vec![url.clone()];
     };
     let usable = host.addresses_of(url).iter().filter(|ip| match ip {
-        // It would need its zone.
+        // Binding a link-local address would require its zone ID.
         IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
         _ => !(has_remote && ip.is_loopback()),
     });
@@ -240,7 +245,9 @@ fn own_addresses(host: &str) -> Vec<IpAddr> {
     own
 }
 
-/// With `ip_nonlocal_bind` any address can be bound, but only one of this machine can be a source. Nothing is sent.
+/// Returns `true` if `address` belongs to this machine. Binding is not a sufficient test, because
+/// `ip_nonlocal_bind` allows any address; but only a local address can be the source of a
+/// connection. No packet is sent.
 fn is_own(address: &SocketAddr) -> bool {
     UdpSocket::bind(address).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }

@@ -1,4 +1,4 @@
-//! The flags of `--auto-join`, and the place of a machine in the list.
+//! Tests of the `--auto-join` flags, and of finding this machine's entry in the member list.
 
 use super::*;
 use crate::start::Loaded;
@@ -30,7 +30,8 @@ fn summary(config: &Config) -> String {
     format!("{} {}", config.name, lists.map(|list| urls::join(list)).join(" "))
 }
 
-/// The name, advertised and listened peer URLs and advertised client URLs on an imagined machine. No name is resolved.
+/// Returns the name, advertised peer URLs, listen peer URLs and advertised client URLs that are
+/// derived for a simulated machine. Makes no DNS lookup.
 fn place(name: &str, own: &[(&str, &str)], list: &str, flags: &str) -> Result<String, String> {
     let address = |(host, ip): &(&str, &str)| ((*host).to_owned(), vec![ip.parse().expect(ip)]);
     let host = Host { name: name.to_owned(), addresses: own.iter().map(address).collect() };
@@ -77,7 +78,7 @@ fn a_loopback_address_of_the_own_name_is_not_enough_for_other_machines() {
 fn of_several_entries_on_one_machine_the_listened_one_is_taken() {
     let own = [("127.0.0.1", "127.0.0.1")];
     for host in ["127.0.0.1", "0.0.0.0", "localhost"] {
-        // The host name of the machine does not make all three `a`.
+        // The machine's host name is `a`, but the listen port must select the entry `b`.
         let found = place("a", &own, LOCAL, &format!("--listen-peer-urls=http://{host}:2"));
         assert!(found.expect(host).starts_with("b http://127.0.0.1:2 "));
     }

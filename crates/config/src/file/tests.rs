@@ -1,4 +1,4 @@
-//! Configuration files as etcd takes or refuses them.
+//! Tests that configuration files are accepted or refused as in etcd.
 
 use super::*;
 
@@ -136,7 +136,8 @@ fn every_key_of_a_group_sets_its_field() {
     assert_eq!(config.initial_cluster, "", "the members are to be found");
 }
 
-/// etcd 3.6 has a top-level key for it; the current one is in a group.
+/// etcd 3.6 has a top-level key for skipping SAN verification. The current key is in the section
+/// `peer-transport-security`.
 #[test]
 fn certificates_of_members_are_accepted_by_the_former_key_as_well() {
     let config = load("experimental-peer-skip-client-san-verification: true\n");
@@ -216,7 +217,8 @@ fn keys_without_effect_are_logged() {
     );
 }
 
-/// `ca-file` is from the sample of old releases, `peer-client-cert-auth` the name of the flag.
+/// Such keys occur in real files: `ca-file` is in the sample file of old etcd releases, and
+/// `peer-client-cert-auth` is the name of the command-line flag.
 #[test]
 fn unknown_keys_for_tls_that_restrict_nothing_are_ignored() {
     for group in [
