@@ -1,4 +1,4 @@
-//! `alarm`: what the cluster complains of. Not here: how alarms look (`display::cluster`).
+//! `alarm`: lists and disarms the cluster's alarms.
 
 use etch_cli::{Command, Failure, Matches};
 use etch_client::pb;
@@ -6,7 +6,7 @@ use etch_client::pb;
 use crate::connect::Ctl;
 use crate::{bad_args, program};
 
-/// The command.
+/// Returns the definition of the `alarm` command.
 pub fn command() -> Command {
     let short = "Alarm related commands. Use `etcdctl alarm --help` to see subcommands";
     let children = vec![
@@ -25,7 +25,7 @@ fn disarm(matches: &Matches) -> Result<(), Failure> {
     let ctl = Ctl::new(matches)?;
     let all = pb::AlarmMember::default();
     let mut answer = ctl.ask(async |client| client.alarm_disarm(all).await)?;
-    // It sums up several answers and is none of them.
+    // The response merges the responses of several disarm calls, so no single header applies.
     answer.header = None;
     ctl.display.alarms(&answer)
 }

@@ -1,4 +1,4 @@
-//! `auth`: whether users have to log in. Not here: users (`user`), roles (`role`).
+//! `auth`: enables and disables authentication, and shows its status.
 
 use etch_cli::{Command, Failure, Matches};
 use etch_client::{Client, EtcdError};
@@ -7,7 +7,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::{bad_args, program};
 
-/// The command.
+/// Returns the definition of the `auth` command.
 pub fn command() -> Command {
     let short = "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands";
     let children = vec![

@@ -1,4 +1,4 @@
-//! `--certs-dir`: fills in the flags that it replaces. Not here: reading the files (`connect`).
+//! `--certs-dir`: sets the TLS flags from the files in a certificate directory.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use etch_tls::certs_dir::{Kind, Paths};
 
 use crate::bad_args;
 
-/// Sets `--cacert`, `--cert` and `--key`. If the directory has both kinds, peer ports get the member's certificate.
+/// Sets `--cacert`, `--cert` and `--key` from `--certs-dir`. If the directory has both a user and a
+/// member certificate, the member certificate is used for peer ports.
 pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     if !matches.is_given("certs-dir") {
         return Ok(());
@@ -26,7 +27,8 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     let own =
         find(&[Kind::User, Kind::Member]).map_err(|why| bad_args(format!("--certs-dir: {why}")))?;
     for (flag, path) in [("cacert", own.ca), ("cert", own.cert), ("key", own.key)] {
-        // If one of them won, a forgotten variable could choose the user.
+        // Refuse a conflict instead of giving one setting precedence. Otherwise a forgotten
+        // environment variable could decide which user logs in.
         if matches.is_given(flag) && matches.text(flag) != path {
             return Err(bad_args(format!(
                 "--certs-dir replaces --{flag}: give only one of them, as a flag or a variable"

@@ -1,4 +1,4 @@
-//! `compaction`: drops history. Not here: what a revision is.
+//! `compaction`: discards the key history before a revision.
 
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::EtcdError;
@@ -8,7 +8,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::{bad_args, exit, program};
 
-/// The command.
+/// Returns the definition of the `compaction` command.
 pub fn command() -> Command {
     let physical = "'true' to wait for compaction to physically remove all old revisions";
     Command::new("compaction [options] <revision>", "Compacts the event history in etcd", run)
@@ -34,7 +34,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         };
         let compact = client.compact(revision);
         match if physical { compact.physical().await } else { compact.await } {
-            // Nothing was written since the last compaction, as under the alarm NOSPACE.
+            // `now` is already compacted if nothing was written since the last compaction, for
+            // example during a NOSPACE alarm. That counts as success.
             Err(error) if given.is_none() && error.is(EtcdError::Compacted) => Ok(revision),
             compacted => compacted.map(|_| revision),
         }

@@ -1,5 +1,4 @@
-//! `completion`: the script that makes a shell complete this program's command lines. Not here: the scripts
-//! (`etch_cli::complete`).
+//! `completion`: the script that makes a shell complete this program's command lines.
 
 use etch_cli::{Command, complete};
 
@@ -45,7 +44,7 @@ PowerShell:
   # and source this file from your PowerShell profile.
 ";
 
-/// The command.
+/// Returns the definition of the `completion` command.
 pub fn command() -> Command {
     complete::command().long(LONG).group(program::UTILITY)
 }

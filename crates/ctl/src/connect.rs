@@ -1,4 +1,5 @@
-//! From flags and variables to a client: what each command that talks to a cluster begins with. Not here: the calls.
+//! Builds a client from flags and environment variables. Every command that talks to a cluster
+//! starts here.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,25 +12,27 @@ use crate::display::Display;
 use crate::fail::{failed, not_connected};
 use crate::{bad_args, env, exit, password};
 
-/// Go's gRPC asks no server for a sign of life more often than this, whatever it is told.
+/// The minimum keepalive interval. Go's gRPC raises any shorter interval to this value.
 const KEEP_ALIVE_MIN: Duration = Duration::from_secs(10);
-/// How long before a command's time is up a search for an endpoint ends, so that it can say what it found.
+/// Dialing gives up this long before the command timeout, so that the error can say why no endpoint
+/// was reached.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
 /// How long to wait for a connection after a login has timed out, to find the reason.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The runtime of a command.
+/// The single-threaded tokio runtime on which a command runs.
 pub struct Runtime(Option<tokio::runtime::Runtime>);
 
 impl Runtime {
-    /// Runs a future to its end.
+    /// Runs a future to completion.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         let mut output = None;
         self.run(std::pin::pin!(async { output = Some(work.await) }));
         output.expect("it has ended")
     }
 
-    /// Not generic, since each type of future would get its own copy of the scheduler.
+    /// The non-generic part of [`Self::block_on`]. A generic version would compile a copy of the
+    /// scheduler for each type of future.
     fn run(&self, work: std::pin::Pin<&mut dyn Future<Output = ()>>) {
         self.0.as_ref().expect("only `drop` takes it").block_on(work);
     }
@@ -44,9 +47,9 @@ impl Drop for Runtime {
     }
 }
 
-/// A command's surroundings: its flags, a client, the form of its output.
+/// The context of a command: its flags, a client and the output format.
 pub struct Ctl {
-    /// The command's flags, those from variables among them.
+    /// The command's flags, including those set by environment variables.
     pub matches: Matches,
     /// The client. Its calls have no time limit of their own; [`Ctl::ask`] sets one.
     pub client: Client,
@@ -59,12 +62,13 @@ pub struct Ctl {
 }
 
 impl Ctl {
-    /// Connects for short commands: those that end when the time for a command is up.
+    /// Connects for a short command, which fails when `--command-timeout` expires.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
         Self::start(Parts::new(matches)?, true)
     }
 
-    /// The same, but only the server limits the size of a request, unless a flag does.
+    /// Like [`Ctl::new`], but without the client's default limit on the request size.
+    /// `--max-request-bytes` still applies.
     pub fn for_large_requests(matches: &Matches) -> Result<Self, Failure> {
         let mut parts = Parts::new(matches)?;
         if parts.matches.number("max-request-bytes") <= 0 {
@@ -73,7 +77,8 @@ impl Ctl {
         Self::start(parts, true)
     }
 
-    /// Connects for commands that last, and wait for an endpoint as long as it takes.
+    /// Connects for a long-running command, whose calls wait indefinitely for an endpoint to become
+    /// reachable.
     pub fn lasting(matches: &Matches) -> Result<Self, Failure> {
         Self::start(Parts::new(matches)?, false)
     }
@@ -87,12 +92,12 @@ impl Ctl {
         Ok(Self { matches, client, display, config, runtime, limit, dial_limit: dial })
     }
 
-    /// One more client like ours, with connections of its own.
+    /// Creates another client with the same configuration and its own connections.
     pub async fn another(&self) -> Result<Client, Failure> {
         connect(self.config.clone(), self.dial_limit).await.map_err(not_connected)
     }
 
-    /// Asks the cluster something within the command's time.
+    /// Runs `work` with a client whose calls time out after `--command-timeout`.
     pub fn ask<T>(
         &self,
         work: impl AsyncFnOnce(Client) -> etch_client::Result<T>,
@@ -100,7 +105,8 @@ impl Ctl {
         self.try_ask(work).map_err(failed)
     }
 
-    /// The same, for commands whose failures have a status or a text of their own.
+    /// Like [`Ctl::ask`], but returns the client's error, for commands that choose their own exit
+    /// status or message.
     pub fn try_ask<T>(
         &self,
         work: impl AsyncFnOnce(Client) -> etch_client::Result<T>,
@@ -108,26 +114,27 @@ impl Ctl {
         self.run(work(self.client.with_timeout(self.limit)))
     }
 
-    /// Runs work that looks after its own time.
+    /// Runs a future to completion without a timeout.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// The time that a command may take.
+    /// Returns the value of `--command-timeout`.
     pub fn limit(&self) -> Duration {
         self.limit
     }
 }
 
-/// What a client is made of: for commands that talk to one endpoint after another.
+/// The flags, runtime and client configuration, without a connection. Used by commands that connect
+/// to endpoints individually.
 pub struct Parts {
-    /// The command's flags, those from variables among them.
+    /// The command's flags, including those set by environment variables.
     pub matches: Matches,
     /// How answers are printed.
     pub display: Display,
-    /// Where calls run.
+    /// The runtime on which calls run.
     pub runtime: Runtime,
-    /// The time that a command may take.
+    /// The value of `--command-timeout`.
     pub limit: Duration,
     config: Config,
     dial: Duration,
@@ -160,7 +167,7 @@ impl Parts {
         &self.config.endpoints
     }
 
-    /// The password of `--user`, if that is root.
+    /// Returns the password of `--user` if the user is root.
     pub fn root_password(&self) -> Option<&str> {
         (self.config.username == "root").then_some(&self.config.password)
     }
@@ -191,7 +198,8 @@ impl Parts {
     }
 }
 
-/// Connects; only the login waits for an answer. It ends with [`Error::Deadline`] only if a server was reached.
+/// Creates a client. Only a login waits for the server, for at most `limit`. Fails with
+/// [`Error::Deadline`] only if a server was reached.
 pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Client> {
     let limit = if limit.is_zero() { Duration::MAX } else { limit };
     match tokio::time::timeout(limit, Client::connect_typed(config.clone(), Route::Environment))
@@ -204,7 +212,8 @@ pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Cli
     }
 }
 
-/// Why no endpoint can be reached, if that is so. A login that times out does not tell.
+/// Returns the connection error if no endpoint is reachable. A login that timed out does not show
+/// whether a server was reached.
 async fn unreachable(mut config: Config) -> Option<Error> {
     config.username.clear();
     config.password.clear();
@@ -216,12 +225,12 @@ async fn unreachable(mut config: Config) -> Option<Error> {
     error.unreachable().is_some().then_some(error)
 }
 
-/// A flag's span of time; what is negative is none at all.
+/// Returns the value of a duration flag. A negative duration becomes zero.
 pub fn span(matches: &Matches, flag: &str) -> Duration {
     Duration::from_nanos(matches.duration_ns(flag).try_into().unwrap_or(0))
 }
 
-/// What of the configuration is neither about TLS nor about a login.
+/// Builds the client configuration from the flags, except for TLS and credentials.
 pub fn config(matches: &Matches, endpoints: Vec<String>) -> Config {
     let mut config = Config::new(endpoints);
     config.dial_keep_alive_time = span(matches, "keepalive-time").max(KEEP_ALIVE_MIN);
@@ -237,7 +246,7 @@ pub fn config(matches: &Matches, endpoints: Vec<String>) -> Config {
     config
 }
 
-/// The endpoints: those that DNS names, otherwise the list.
+/// Returns the endpoints that `--discovery-srv` finds in DNS, or else those of `--endpoints`.
 async fn endpoints(matches: &Matches) -> Result<Vec<String>, Failure> {
     let domain = matches.text("discovery-srv");
     if !domain.is_empty() {
@@ -266,7 +275,8 @@ async fn discover(matches: &Matches, domain: &str) -> Result<Vec<String>, Failur
     Ok(endpoints)
 }
 
-/// The endpoints that make sense. As long as there is one, the others are only spoken of.
+/// Returns the valid endpoints, and prints a warning for each invalid endpoint. Fails if none is
+/// valid.
 pub fn usable(endpoints: Vec<String>, secured: bool) -> Result<Vec<String>, Failure> {
     if endpoints.is_empty() {
         return Err(Failure::new(exit::BAD_CONNECTION, "etcdclient: no available endpoints"));
@@ -284,13 +294,13 @@ pub fn usable(endpoints: Vec<String>, secured: bool) -> Result<Vec<String>, Fail
         let whys: Vec<String> = whys.into_iter().map(|(_, why)| why).collect();
         return Err(Failure::new(exit::ERROR, whys.join("; ")));
     }
-    // A comma too many leaves an empty one.
+    // Do not warn of the empty endpoint that an extra comma produces.
     whys.retain(|(endpoint, _)| !endpoint.is_empty());
     whys.iter().for_each(|(_, why)| eprintln!("{why}"));
     Ok(good)
 }
 
-/// The TLS that the flags ask for, if they do.
+/// Builds the TLS settings from the flags. Returns `None` if no flag asks for TLS.
 fn tls(matches: &Matches) -> Result<Option<Tls>, Failure> {
     for flag in ["cert", "key", "cacert"] {
         if matches.is_given(flag) && matches.text(flag).is_empty() {
@@ -315,18 +325,19 @@ fn tls(matches: &Matches) -> Result<Option<Tls>, Failure> {
     Ok(tls)
 }
 
-/// Certificates as files; empty names for none.
+/// The paths of the TLS files. An empty path means that the file is not given.
 pub struct Files<'a> {
-    /// Our certificate.
+    /// The client certificate.
     pub cert: &'a str,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: &'a str,
-    /// Whom we trust.
+    /// The bundle of trusted CAs.
     pub ca: &'a str,
 }
 
 impl Files<'_> {
-    /// Reads them once, so that what is wrong with them is said before anything is sent.
+    /// Builds the TLS settings. Loads the files once, so that errors in them are reported before
+    /// any request is sent.
     pub fn tls(&self) -> Result<Option<Tls>, Failure> {
         let Self { cert, key, ca } = *self;
         if cert.is_empty() && key.is_empty() && ca.is_empty() {
@@ -354,7 +365,7 @@ impl Files<'_> {
     }
 }
 
-/// Who logs in.
+/// The credentials: a user name and password, or a token.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Login {
     name: String,
@@ -363,12 +374,13 @@ pub struct Login {
 }
 
 impl Login {
-    /// From a user, perhaps with the password behind a colon, and a password. Asks for what is missing.
+    /// Creates credentials from `user`, which may have the form `name:password`, and `password`.
+    /// Prompts for the password if neither has one.
     pub fn new(user: &str, password: &str) -> Result<Self, Failure> {
         Self::asking("Password: ", user, password)
     }
 
-    /// The same, asking with this prompt.
+    /// Like [`Login::new`], but with a custom password prompt.
     pub fn asking(prompt: &str, user: &str, password: &str) -> Result<Self, Failure> {
         let (name, password) = match user.split_once(':') {
             _ if user.is_empty() => return Ok(Self::default()),
@@ -379,7 +391,7 @@ impl Login {
         Ok(Self { name: name.to_owned(), password, token: String::new() })
     }
 
-    /// Into a configuration. A user without a password does not log in.
+    /// Stores the credentials in `config`. A user without a password does not log in.
     pub fn put_into(self, config: &mut Config) {
         config.token = self.token;
         if !self.name.is_empty() && !self.password.is_empty() {

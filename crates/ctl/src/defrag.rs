@@ -1,5 +1,5 @@
-//! `defrag`: members return free space in their files to the system. Not here: the same for the directory of
-//! a stopped server (`etch_utl`).
+//! `defrag`: defragments the databases of running members. `etch_utl` defragments the data
+//! directory of a stopped server.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use crate::display::print;
 use crate::fail::{self, not_connected, text};
 use crate::{endpoint, exit, program};
 
-/// How often the size of the file is asked for, on a terminal.
+/// How often the database size is polled for the progress bar.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The command.
+/// Returns the definition of the `defrag` command.
 pub fn command() -> Command {
     let short = "Defragments the storage of the etcd members with given endpoints";
     Command::new("defrag", short, run)
@@ -25,7 +25,7 @@ pub fn command() -> Command {
         .persistent(vec![endpoint::cluster_flag()])
 }
 
-/// One member after the other, so that never two of them are slow.
+/// Runs `defrag`. Members are defragmented one at a time, so that at most one member is slow.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let mut causes = Vec::new();
@@ -53,8 +53,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     }
 }
 
-/// Asks for it, and shows on a terminal how much of the file is gone meanwhile. A server that answers nothing until it
-/// is done shows nothing.
+/// Defragments one member. On a terminal, a progress bar shows how much the database file has
+/// shrunk. A server that answers no requests while it defragments shows no progress.
 async fn shown(
     client: &Client,
     endpoint: &str,

@@ -1,4 +1,4 @@
-//! `del`: deletes a key, or a range of them. Not here: how its answer looks (`display::kv`).
+//! `del`: deletes a key, or a range of them.
 
 use std::time::Duration;
 
@@ -9,16 +9,16 @@ use etch_gotext as go;
 use crate::connect::Ctl;
 use crate::{bad_args, program, words};
 
-/// How long one has to think it over.
+/// How long the user has to cancel a range deletion after the warning.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
 
-/// The command.
+/// Returns the definition of the `del` command.
 pub fn command() -> Command {
     let short = "Removes the specified key or range of keys [key, range_end)";
     Command::new("del [options] <key> [range_end]", short, run).group(program::KV).flags(flags())
 }
 
-/// Its flags, which a transaction's lines have as well.
+/// Returns the flags of `del`, which `del` lines in `txn` also accept.
 pub fn flags() -> Vec<Flag> {
     let from_key = "delete keys that are greater than or equal to the given key using byte compare";
     vec![
@@ -37,7 +37,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     ctl.display.del(&answer)
 }
 
-/// What is asked for. A range of which one was not warned waits for second thoughts first.
+/// Builds the delete request. For a key range without `--range`, first prints a warning and sleeps,
+/// so that the user can cancel.
 pub fn request(matches: &Matches) -> Result<Delete, Failure> {
     let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
     let (key, end) = match &matches.args[..] {

@@ -1,4 +1,4 @@
-//! `downgrade`: readies the cluster for an older version. Not here: data directories (`etch_utl`'s `migrate`).
+//! `downgrade`: readies the cluster for an older version.
 
 use std::io::Write as _;
 
@@ -8,7 +8,7 @@ use etch_client::DowngradeAction;
 use crate::connect::Ctl;
 use crate::{bad_args, program};
 
-/// The command.
+/// Returns the definition of the `downgrade` command.
 pub fn command() -> Command {
     let short = "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands";
     let children = vec![

@@ -1,5 +1,5 @@
-//! Writes a snapshot to a temporary file, which gets its name once it is complete and durable. Not here: which member
-//! sends it (`snapshot`, `backup`).
+//! Downloads a snapshot into a temporary file, which is renamed to the target once it is complete
+//! and durable.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,20 +13,21 @@ use etch_gotext as go;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt as _;
 
-/// Bytes of the digest at a snapshot's end, and what the rest is a multiple of.
+/// The length of the SHA-256 digest at the end of a snapshot. The data before the digest is a
+/// multiple of `SECTOR` bytes long.
 const DIGEST: u64 = 32;
 const SECTOR: u64 = 512;
 /// Bytes copied at a time.
 const PIECE: usize = 1 << 20;
 
-/// What a temporary file has at the end of its name.
+/// The suffix of a temporary file's name.
 pub const SUFFIX: &str = ".part";
 
 /// Why a download failed.
 pub enum Broken {
-    /// The member or the connection; another member may work.
+    /// The member or the connection failed. Another member may work.
     Source(String),
-    /// The local file.
+    /// Writing the local file failed.
     Disk(String),
 }
 
@@ -38,7 +39,8 @@ pub struct Part {
 }
 
 impl Part {
-    /// Creates it next to `target`, for the owner only: a snapshot has all keys and password hashes.
+    /// Creates the temporary file next to `target`. Only the owner can read the file, because a
+    /// snapshot contains all keys and password hashes.
     pub fn create(target: &Path) -> Result<Self, String> {
         let mut path = target.as_os_str().to_owned();
         path.push(SUFFIX);
@@ -51,12 +53,13 @@ impl Part {
         Ok(Self { path, file, is_committed: false })
     }
 
-    /// Its path.
+    /// Returns the path of the temporary file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes a snapshot into it, checks the checksum, and returns the size. Writes block: the thread has no other work.
+    /// Writes a snapshot into the file, verifies its checksum, and returns its size. Blocking
+    /// writes are fine, because the thread has no other work.
     pub async fn fill(
         &mut self,
         mut from: Snapshot,
@@ -89,7 +92,7 @@ impl Part {
         Ok(size)
     }
 
-    /// Renames it to `target`.
+    /// Renames the temporary file to `target`.
     pub fn commit(mut self, target: &Path) -> Result<(), String> {
         fs::rename(&self.path, target).map_err(|e| {
             let part = self.path.display();
@@ -98,7 +101,8 @@ impl Part {
         })?;
         self.is_committed = true;
         let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
-        // The name should survive a power failure too, but not every file system can sync a directory.
+        // Sync the directory to make the rename durable. Ignore errors, because not every file
+        // system can sync a directory.
         let _ = File::open(dir.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
         Ok(())
     }
@@ -107,13 +111,13 @@ impl Part {
 impl Drop for Part {
     fn drop(&mut self) {
         if !self.is_committed {
-            // The error that has ended the download is the one to report.
+            // Ignore a failure here, so that the error that ended the download is reported.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// The failure of a member that has sent nothing for this long.
+/// Returns the error for a member that has sent no data for `timeout`.
 pub fn stalled(timeout: Duration) -> Broken {
     Broken::Source(format!("the download stalled for {}", go::duration(timeout)))
 }

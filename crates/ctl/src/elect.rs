@@ -1,5 +1,4 @@
-//! `elect`: stands for an election, or shows who leads. Not here: the election's own rules
-//! (`etch_client::concurrency`).
+//! `elect`: campaigns in an election, or observes its leader.
 
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use crate::lock::{close, leave, signals, unless_told};
 use crate::signals::Signals;
 use crate::{bad_args, exit, program, words};
 
-/// How long an observer's end may take.
+/// How long `elect --listen` waits for its lease to be revoked on exit.
 const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The command.
+/// Returns the definition of the `elect` command.
 pub fn command() -> Command {
     let usage = "elect <election-name> [proposal]";
     Command::new(usage, "Observes and participates in leader election", run)
@@ -40,7 +39,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let ctl = Ctl::lasting(matches)?;
     ctl.run(async {
         let session = Session::new(&ctl.client).await.map_err(failed)?;
-        // Not before: until there is something to tidy up, they end the process at once.
+        // Catch signals only now. Until there is a session to close, a signal should end the
+        // process at once.
         let mut signals = signals()?;
         let election = Election::new(&session, words::bytes(name));
         if let Some(proposal) = proposal {
@@ -88,9 +88,10 @@ fn lost(error: Error) -> Failure {
     }
 }
 
-/// Shows each leader, and what it proclaims.
+/// Prints the leader's key and value whenever the leader or its value changes.
 async fn observe(ctl: &Ctl, election: &Election) -> Result<(), Failure> {
-    // Who answers does not change with the leaders: one answer's header says it for all of them.
+    // Observed leaders come without a response header. Fetch one header and reuse it, because the
+    // responding member stays the same.
     let asked = ctl.client.get("\0").count_only().serializable().await.map_err(failed)?;
     let header = asked.header.unwrap_or_default();
     let mut leaders = election.observe();

@@ -1,4 +1,4 @@
-//! `endpoint`: how the members behind the endpoints are, one by one. Not here: how that looks (`display::cluster`).
+//! `endpoint`: checks the health, status or KV hash of each endpoint.
 
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::split::{self, Seen};
 use crate::wait::{self, Attempt, Wait};
 use crate::{exit, program};
 
-/// The command.
+/// Returns the definition of the `endpoint` command.
 pub fn command() -> Command {
     let short = "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands";
     let rev = Flag::int("rev", 0, "maximum revision to hash (default: latest revision)");
@@ -52,12 +52,13 @@ const STATUS: &str =
 The items in the lists are endpoint, ID, version, db size, is leader, is learner, raft term, raft index, raft applied index, errors.
 ";
 
-/// `--cluster`.
+/// Returns the definition of the `--cluster` flag.
 pub fn cluster_flag() -> Flag {
     Flag::switch("cluster", "use all endpoints from the cluster member list")
 }
 
-/// The endpoints that are asked: those of the flag, or with `--cluster` all members'.
+/// Returns the endpoints to query: those of `--endpoints`, or with `--cluster` the client URLs of
+/// all members.
 pub fn all(parts: &Parts) -> Result<Vec<String>, Failure> {
     try_all(parts).map_err(|attempt| attempt.failure)
 }
@@ -85,7 +86,8 @@ fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
 /// The result of a health check.
 struct Checked {
     health: Health,
-    /// Its status, if it is to be compared with others.
+    /// The endpoint's status. Fetched only if there are several endpoints, to check that they
+    /// belong to one cluster.
     status: Option<StatusResponse>,
     /// The error of a login or call that failed.
     error: Option<Error>,
@@ -118,7 +120,8 @@ fn verdict(all: &[Checked]) -> Result<(), Attempt> {
     if causes.is_empty() {
         return Ok(());
     }
-    // An alarm has no error, and stays until it is disarmed.
+    // An endpoint that is unhealthy because of an alarm has no `error`. That is not temporary: an
+    // alarm stays until it is disarmed.
     let is_temporary =
         unhealthy().all(|checked| checked.error.as_ref().is_some_and(wait::is_temporary));
     let failure = Failure::new(exit::ERROR, "unhealthy cluster").because(causes.join("; "));
@@ -184,7 +187,8 @@ fn hashkv(matches: &Matches) -> Result<(), Failure> {
     failed.map_or(Ok(()), Err)
 }
 
-/// The answers of all endpoints that gave one, and a failure with the last error of the others.
+/// The responses of the endpoints that answered and, if any endpoint failed, a failure with the
+/// last error.
 type Asked<M> = (Vec<Answer<M>>, Option<Failure>);
 
 fn each<M: Message>(

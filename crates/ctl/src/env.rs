@@ -1,5 +1,5 @@
-//! `ETCDCTL_*` variables: each flag that a command has from those above it may be given by one. Not here: what the
-//! flags mean.
+//! Reads the `ETCDCTL_*` environment variables. A variable can set any flag that a command inherits
+//! from its parent commands.
 
 use etch_cli::{Failure, Flag, Matches, Value};
 use etch_gotext as go;
@@ -9,27 +9,28 @@ use crate::{exit, log};
 
 const PREFIX: &str = "ETCDCTL_";
 
-/// Variables that are understood without being a flag: the version of the API, which older scripts set, and what
-/// `watch` reads itself.
+/// Variables that match no flag but cause no warning: the API version, which older scripts set, and
+/// the variables that `watch` reads itself.
 const SILENT: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 /// The flags of `cluster` that have variables. Other commands ignore these without a warning.
 const OF_CLUSTER: &[&str] = &["peer-url", "peer-cacert", "peer-cert", "peer-key", "enable-auth"];
 
-/// The variable that stands for a flag.
+/// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// The flags that may be given by variables: those of all commands, `--cluster` where `endpoint` hands it down, and
-/// [`OF_CLUSTER`].
+/// Returns the flags that environment variables can set: the global flags, `--cluster` for
+/// subcommands of `endpoint`, and [`OF_CLUSTER`] for subcommands of `cluster`.
 fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
     let is_handed_down = |flag: &Flag| match path.rsplit(' ').nth(1) {
         Some("endpoint") => flag.name == "cluster",
         Some("cluster") => OF_CLUSTER.contains(&flag.name),
         _ => false,
     };
-    // Scripts that give both the flag and its variable get a warning, not an error.
+    // Omit a non-global flag that is on the command line, so that scripts that also set its
+    // variable get a warning instead of an error.
     flags
         .iter()
         .filter(|flag| is_global(flag.name) || is_handed_down(flag) && !flag.given)
@@ -37,14 +38,14 @@ fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
         .collect()
 }
 
-/// What was found among the variables.
+/// The result of matching environment variables against flags.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Found {
-    /// Flags and their values.
+    /// The flags that variables set, with their values.
     set: Vec<(&'static str, String)>,
-    /// Whole variables that stand for no flag.
+    /// The variables that set no flag, as `NAME=value`.
     unknown: Vec<String>,
-    /// The first one whose flag stands on the command line as well.
+    /// The first variable whose flag is also on the command line.
     conflict: Option<String>,
 }
 
@@ -65,10 +66,10 @@ fn look(flags: &[Flag], variables: &[(String, String)]) -> Found {
     found
 }
 
-/// Gives the flags that were not given their values from the variables.
+/// Sets the flags that are not on the command line from their environment variables.
 ///
 /// # Errors
-/// If a flag is given in both ways.
+/// Fails if a global flag is set both on the command line and by a variable.
 pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -90,7 +91,7 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
         return Err(Failure::silent(exit::ERROR));
     }
     for (flag, value) in found.set {
-        // What cannot be read leaves the flag as it is, as in etcdctl; but it is said.
+        // As in etcdctl, an invalid value leaves the flag unchanged. Unlike etcdctl, log a warning.
         if let Err(why) = matches.set(flag, &value) {
             let name = variable(flag);
             let fields = [("environment-variable", name.as_str()), ("error", why.as_str())];
@@ -104,7 +105,7 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lists the flags as variables, for `--debug`; without what is secret.
+/// Prints the flags as environment variables for `--debug`, with passwords and tokens hidden.
 fn show(matches: &Matches) {
     let mut flags = inherited(&matches.path, &matches.flags);
     flags.retain(|flag| !flag.own || flag.given);

@@ -1,4 +1,4 @@
-//! Commands that `watch` and `lock` run. Not here: when.
+//! Runs the child processes of `watch` and `lock`.
 
 use std::env::{split_paths, var_os};
 use std::ffi::{OsStr, OsString};
@@ -11,16 +11,17 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::{exit, words};
 
-/// How a command ended, if not well.
+/// The failure of a child process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// In Go's words.
+    /// The error message, worded as in Go's `os/exec`.
     pub why: String,
-    /// Its exit status; that of an error where it never ran.
+    /// The child's exit status: 1 if the child could not be started, and 255 if a signal killed it.
     pub code: u8,
 }
 
-/// Runs a command with these variables beside ours; it reads nothing.
+/// Runs the command in `words` with extra environment variables and without standard input, and
+/// waits for it to exit.
 pub async fn run(words: &[String], variables: Vec<(&'static str, OsString)>) -> Result<(), Ended> {
     let words: Vec<OsString> =
         words.iter().map(|word| OsString::from_vec(words::bytes(word).into())).collect();
@@ -39,7 +40,7 @@ fn judge(status: ExitStatus) -> Result<(), Ended> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => {
-            // A status has eight bits.
+            // An exit status has eight bits, so the cast loses nothing.
             Err(Ended { why: format!("exit status {code}"), code: code as u8 })
         }
         (None, Some(number)) => {
@@ -54,8 +55,8 @@ fn not_run(why: String) -> Ended {
     Ended { why, code: exit::ERROR }
 }
 
-/// Finds a command's file as Go does: one that only a relative directory in the path leads to is not run, as anybody
-/// may have put it where we happen to be.
+/// Looks up an executable in `path`, as Go's `exec.LookPath` does. A match in a relative directory
+/// is refused, because anybody could have put that file into the current directory.
 fn find(name: &OsStr, path: &OsStr) -> Result<PathBuf, String> {
     if name.is_empty() {
         return Err("exec: no command".into());
@@ -64,7 +65,8 @@ fn find(name: &OsStr, path: &OsStr) -> Result<PathBuf, String> {
         return Ok(name.into());
     }
     let wrong = |why| format!("exec: {}: {why}", etch_gotext::quote(name.as_bytes()));
-    // An empty path has no directory, while an empty directory in it is the current one.
+    // An empty `PATH` has no directories, whereas an empty entry in `PATH` means the current
+    // directory.
     let found = split_paths(path)
         .filter(|_| !path.is_empty())
         .map(|directory| directory.join(name))
@@ -80,7 +82,7 @@ fn is_executable(file: &Path) -> bool {
     !file.is_dir() && accessat(CWD, file, Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 
-/// A signal as Go calls it.
+/// Returns Go's name for a signal.
 fn signal(number: i32) -> String {
     let name = match number {
         1 => "hangup",
@@ -118,7 +120,7 @@ mod tests {
         assert_eq!(find("sh", "/nowhere:/bin:."), Ok("/bin/sh".into()));
         assert_eq!(find("./sh", ""), Ok("./sh".into()));
         assert_eq!(find("sh", ""), missing("sh"));
-        // Neither a directory nor a file without the right to run it is a command.
+        // Directories and files without execute permission are skipped.
         assert_eq!(find("src", "."), missing("src"));
         assert_eq!(find("Cargo.toml", "."), missing("Cargo.toml"));
         assert_eq!(find("", "/bin"), Err("exec: no command".into()));

@@ -1,4 +1,4 @@
-//! `export`: prints the keys of a prefix at one revision. Not here: the format (`etch_values::export`).
+//! `export`: prints the keys of a prefix at one revision.
 
 use std::io::{IsTerminal as _, stdout};
 
@@ -15,7 +15,7 @@ use crate::{bad_args, exit, program, words};
 const LONG: &str = "Prints the keys with a prefix as they are at one revision, as lines of JSON that `import` reads.
 The empty prefix is all keys. Nothing is hidden: the output has the data of Secrets too.";
 
-/// The command.
+/// Returns the definition of the `export` command.
 pub fn command() -> Command {
     Command::new(
         "export [options] <prefix>",

@@ -1,4 +1,5 @@
-//! The text and exit status that etcdctl has for a failed call, and the cause that we add. Not here: what the calls do.
+//! Converts client errors to etcdctl's messages and exit statuses, and adds an explanation of the
+//! cause.
 
 use std::collections::BTreeSet;
 
@@ -18,29 +19,31 @@ const NO_LOGIN: &str = "the server was reached, but the login did not finish wit
 const NO_USER: &str =
     "authentication is enabled: give --user, or a client certificate with --cert and --key";
 
-/// A failed call as the command's failure.
+/// Converts the error of a call to the command's failure. Also logs a warning if no endpoint was
+/// reachable.
 pub fn failed(error: Error) -> Failure {
     explain(&error);
     of_call(&error)
 }
 
-/// The same without a log line.
+/// Like [`failed`], but logs nothing.
 pub fn of_call(error: &Error) -> Failure {
     Failure::new(exit::ERROR, text(error)).because(cause(error))
 }
 
-/// A failed call for which etcdctl exits as if it had no connection.
+/// Like [`failed`], but with the exit status for a bad connection, which etcdctl uses for some
+/// calls.
 pub fn bad_connection(error: Error) -> Failure {
     Failure { code: exit::BAD_CONNECTION, ..failed(error) }
 }
 
-/// A client that could not be made: no endpoint, no login.
+/// Converts an error from connecting or logging in to the command's failure.
 pub fn not_connected(error: Error) -> Failure {
     explain(&error);
     of_login(&error)
 }
 
-/// The same without a log line.
+/// Like [`not_connected`], but logs nothing.
 pub fn of_login(error: &Error) -> Failure {
     let failure = Failure { code: exit::BAD_CONNECTION, ..of_call(error) };
     match error {
@@ -49,7 +52,8 @@ pub fn of_login(error: &Error) -> Failure {
     }
 }
 
-/// A failed call as a failure that says first what was to be done, such as `failed to grant lease`.
+/// Like [`failed`], but begins the message with the action that failed, as in
+/// `failed to grant lease`.
 pub fn failed_to(what: &str, error: Error) -> Failure {
     let failure = failed(error);
     Failure { text: format!("failed to {what} ({})", failure.text), ..failure }
@@ -58,7 +62,7 @@ pub fn failed_to(what: &str, error: Error) -> Failure {
 const NOT_SERVING: &str = "`etchctl cluster status` says which; a new cluster with --auto-join needs \
     `etchctl cluster init`; a read replica gives its reason in /readyz";
 
-/// What is known of an error beyond its [`text`]; empty if nothing.
+/// Returns an explanation to add to the error's [`text`], or an empty string if there is none.
 fn cause(error: &Error) -> String {
     if let Some((why, faults)) = error.unreachable() {
         let reasons = why.split("; ").map(without_repetition);
@@ -74,7 +78,7 @@ fn cause(error: &Error) -> String {
     }
 }
 
-/// What to do about these faults, without repetitions.
+/// Returns advice for these connection errors, without duplicates.
 pub fn advice(faults: &[DialFault]) -> BTreeSet<&'static str> {
     use AlertDescription::{CertificateRequired, HandshakeFailure, ProtocolVersion, UnknownCA};
     let of = |fault: &DialFault| match fault {
@@ -91,13 +95,14 @@ pub fn advice(faults: &[DialFault]) -> BTreeSet<&'static str> {
     faults.iter().filter_map(of).collect()
 }
 
-/// Decodes an alarm among the errors of a status response: `memberID:123 alarm:NOSPACE`. An ID of 0 is left out.
+/// Parses an alarm in the errors of a status response, such as `memberID:123 alarm:NOSPACE`. A
+/// missing member ID means 0.
 pub fn alarm(error: &str) -> Option<(u64, String)> {
     let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
     Some((field("memberID:").unwrap_or("0").parse().ok()?, field("alarm:")?.to_owned()))
 }
 
-/// An endpoint and why a call to it failed, for commands that list several.
+/// Formats an error together with its endpoint, for commands that query several endpoints.
 pub fn at(endpoint: &str, error: &Error) -> String {
     match error {
         _ if error.unreachable().is_some() => cause(error),
@@ -109,8 +114,8 @@ pub fn at(endpoint: &str, error: &Error) -> String {
     }
 }
 
-/// `a:1: dial tcp a:1: connect: connection refused` as `a:1: connection refused`. An address that the endpoint's name
-/// was resolved to stays.
+/// Shortens `a:1: dial tcp a:1: connect: connection refused` to `a:1: connection refused`. Leaves
+/// the message unchanged if it shows the address that a host name resolved to.
 fn without_repetition(reason: &str) -> String {
     let short = || {
         let (endpoint, dialing) = reason.split_once(": dial tcp ")?;
@@ -136,7 +141,7 @@ pub fn explain(error: &Error) {
     }
 }
 
-/// An error in the words of Go's client.
+/// Returns the message that Go's client gives for this error.
 pub fn text(error: &Error) -> String {
     match error {
         _ if error.unreachable().is_some() => "context deadline exceeded".into(),
@@ -151,7 +156,8 @@ pub fn text(error: &Error) -> String {
     }
 }
 
-/// Our library's words for an answer that is larger than allowed, in gRPC's.
+/// Translates our client's error for an oversized response into the message of Go's gRPC. Returns
+/// `None` for other errors.
 fn too_large(message: &str) -> Option<String> {
     let sizes = message.strip_prefix("Error, decoded message length too large: found ")?;
     let (found, limit) = sizes.split_once(" bytes, the limit is: ")?;

@@ -1,4 +1,4 @@
-//! `get`: reads a key, or a range of them; many keys as a stream. Not here: how answers look (`display::kv`).
+//! `get`: reads a key or a range of keys. Large ranges are streamed.
 
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, EtcdError, Get, RangeStream, SortOrder, SortTarget, pb};
@@ -8,14 +8,14 @@ use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
 use crate::{bad_args, bad_feature, program, words};
 
-/// The command.
+/// Returns the definition of the `get` command.
 pub fn command() -> Command {
     let usage = "get [options] <key> [range_end]";
     let flags = flags().into_iter().chain(decoded::flags()).collect();
     Command::new(usage, "Gets the key or a range of keys", run).group(program::KV).flags(flags)
 }
 
-/// Its flags, which a transaction's lines have as well.
+/// Returns the flags of `get`, which `get` lines in `txn` also accept.
 pub fn flags() -> Vec<Flag> {
     let sort_by = "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION";
     vec![
@@ -58,14 +58,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     } else {
         ctl.ask(async |client| client.kv().range(client.options().clone(), request).await)?
     };
-    // As in etcdctl the cluster is asked first, and may have something worse to say.
+    // As in etcdctl, an error from the cluster takes precedence over an unsuitable output format.
     match refused {
         Some(failure) => Err(failure),
         None => ctl.display.get(&answer),
     }
 }
 
-/// Forms that do not go with these flags.
+/// Returns an error if the output format does not support `--count-only` or `--print-value-only`.
 fn refused(matches: &Matches, display: &Display) -> Option<Failure> {
     if matches.is_on("count-only") && display.format != Format::Fields {
         return Some(bad_args("--count-only is only for `--write-out=fields`"));
@@ -76,11 +76,12 @@ fn refused(matches: &Matches, display: &Display) -> Option<Failure> {
     None
 }
 
-/// Whether an answer may be larger than what should be held in memory, and can come in pieces: in the order of the
-/// keys and without filters, which look at all keys before the first one is known.
+/// Returns `true` if the response may be too large to hold in memory, and can be streamed.
+/// Streaming requires key order and no revision filters, because sorting and filtering read all
+/// keys before the first result is known.
 fn is_long(request: &pb::RangeRequest) -> bool {
     const SHORT: i64 = 1000;
-    // Any other target has an order, also where none is given.
+    // A sort target other than the key implies sorting, even without a sort order.
     let in_order = request.sort_order == SortOrder::None as i32
         && request.sort_target == SortTarget::Key as i32;
     let filters = [
@@ -97,12 +98,12 @@ fn stream(client: &Client, request: pb::RangeRequest) -> RangeStream {
     client.kv().range_stream(client.options().clone(), request)
 }
 
-/// Prints an answer of any length in the memory of one piece. The time for a command is the time that one piece may
-/// take.
+/// Streams and prints a range, holding only one chunk in memory. `--command-timeout` applies to
+/// each chunk.
 async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Failure> {
     let mut out = Vec::new();
-    // All forms but the simple one begin with the header, which a stream has at its end: it is asked for first, and
-    // the keys are those of that moment.
+    // All formats except simple begin with the header, but a stream sends the header last. So fetch
+    // a header first, and read the keys at its revision.
     if ctl.display.format != Format::Simple {
         let head = pb::RangeRequest { limit: 1, ..request.clone() };
         let asked = ctl.client.kv().range(ctl.client.options().clone(), head);
@@ -118,7 +119,7 @@ async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Fail
     let mut stream = stream(&ctl.client, request.clone());
     let mut next = in_time(ctl, stream.next()).await?;
     if matches!(&next, Some(Err(why)) if why.is(EtcdError::NotSupportedForLearner)) {
-        // It answers reads of its own state, but has no streams.
+        // A learner serves serializable reads but not `RangeStream`, so read in pages instead.
         let options = ctl.client.options().clone();
         stream = RangeStream::by_pages(ctl.client.kv(), options, request);
         next = in_time(ctl, stream.next()).await?;
@@ -138,13 +139,13 @@ async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Fail
     print(&out)
 }
 
-/// Fails if the work takes longer than a command may.
+/// Awaits `work`, and fails if it takes longer than `--command-timeout`.
 pub async fn in_time<T>(ctl: &Ctl, work: impl Future<Output = T>) -> Result<T, Failure> {
     let late = |_| failed(Error::Deadline { sent: true });
     tokio::time::timeout(ctl.limit(), work).await.map_err(late)
 }
 
-/// A stream's pieces as one answer.
+/// Collects the chunks of a range stream into one response.
 async fn gather(mut stream: RangeStream) -> etch_client::Result<pb::RangeResponse> {
     let mut whole = pb::RangeResponse::default();
     while let Some(piece) = stream.next().await {
@@ -170,7 +171,7 @@ pub fn check_range(prefix: bool, from_key: bool, has_end: bool) -> Result<(), Fa
     Ok(())
 }
 
-/// What is asked for.
+/// Builds the range request from the arguments and flags.
 pub fn request(matches: &Matches) -> Result<Get, Failure> {
     let Some(key) = matches.args.first() else {
         let why = "get command needs one argument as key and an optional argument as range_end";
@@ -211,7 +212,7 @@ pub fn request(matches: &Matches) -> Result<Get, Failure> {
     filter(matches, get.sort(target, order))
 }
 
-/// Whether a member may answer from its own state.
+/// Parses `--consistency`. Returns `true` for serializable, and `false` for linearizable.
 pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "s" => Ok(true),

@@ -1,5 +1,5 @@
-//! `history`: the versions of a key that are not compacted. They are read with a watch, so it works with etcd too. Not
-//! here: decoding values (`etch_values`), older versions (`etch archive`).
+//! `history`: the versions of a key that are not compacted. They are read with a watch, so it works
+//! with etcd too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{IsTerminal as _, stdout};
@@ -17,11 +17,12 @@ use crate::{bad_args, exit, program, words};
 
 const LONG: &str = "Lists the versions of a key since the last compaction, newest first, also if the key is deleted.
 A version is named by its revision in this list. Objects of Kubernetes are shown as YAML, without the data of Secrets.";
-/// A watch answers a request for its progress only when it has caught up, so the request is repeated.
+/// How often a progress request is repeated. The server answers one only once the watch has caught
+/// up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 const SUMMARY_WIDTH: usize = 60;
 
-/// The command.
+/// Returns the definition of the `history` command.
 pub fn command() -> Command {
     Command::new("history [options] <key>", "Shows the earlier versions of a key, or puts one back", run)
         .long(LONG)
@@ -69,7 +70,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let keep = |kv: KeyValue| {
         if is_list || [rev, diff, put_back].contains(&kv.mod_revision) {
             kept.push_front(kv);
-            // One more, with which the last of the list is compared.
+            // Keep one version more than the limit, to show what the oldest listed version has
+            // changed.
             kept.truncate(limit.saturating_add(1));
         }
     };
@@ -107,7 +109,8 @@ fn is_hidden(kv: &KeyValue, view: View) -> bool {
         && etch_values::is_secret(&kv.key, &kv.value, etch_values::decode(&kv.value).as_ref())
 }
 
-/// A pipe gets the stored bytes, unless Kubernetes has stored them.
+/// Prints the value of one version. Piped output is the raw stored bytes, unless the value is in a
+/// Kubernetes storage format.
 fn print_value(display: Display, kv: &KeyValue, view: View, is_raw: bool) -> Result<(), Failure> {
     let is_piped = !stdout().is_terminal() && etch_values::decode(&kv.value).is_none();
     if !(is_raw || is_piped || display.hex) {
@@ -124,7 +127,7 @@ fn print_value(display: Display, kv: &KeyValue, view: View, is_raw: bool) -> Res
     print(&out)
 }
 
-/// The deletions of the keys with a prefix that have not been created again, newest first.
+/// Returns the deletions of the keys with `prefix` that have not been recreated, newest first.
 async fn deletions(
     client: &Client,
     prefix: &[u8],
@@ -140,7 +143,7 @@ async fn deletions(
         .revision;
     let (mut deleted, mut next) = (BTreeMap::new(), 1);
     while next <= last {
-        // A copy of the key does not keep its whole response in memory.
+        // Copy the key, because a `Bytes` slice would keep the whole response in memory.
         let mut note = |kv: KeyValue| {
             match is_deletion(&kv) {
                 true => deleted.insert(kv.key.to_vec(), kv.mod_revision),
@@ -211,7 +214,8 @@ fn is_deletion(kv: &KeyValue) -> bool {
     kv.version == 0
 }
 
-/// Passes on all changes, oldest first, and returns the present version. `limit` is the timeout of each response.
+/// Calls `each` for every uncompacted version of `key`, oldest first, and returns the current
+/// version. `limit` is the timeout for each response.
 async fn read(
     client: &Client,
     key: &[u8],
@@ -236,7 +240,8 @@ async fn read(
     Ok(present)
 }
 
-/// etcd before 3.5.13 can report progress for a watch that has not caught up, so it is given more time first.
+/// Returns `true` for etcd before 3.5.13, which can report progress for a watch that has not caught
+/// up. Such a watch gets more time before each progress request.
 async fn reports_progress_early(client: &Client) -> bool {
     let asked: Vec<_> =
         client.endpoints().into_iter().map(|endpoint| Box::pin(client.status(endpoint))).collect();

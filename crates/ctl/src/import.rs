@@ -1,5 +1,4 @@
-//! `import`: checks a whole file, and then reads it again to write its keys in batches. Not here: the format
-//! (`etch_values::export`).
+//! `import`: checks a whole file, and then reads it again to write its keys in batches.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,7 +27,7 @@ const TXN_BYTES: usize = 1 << 20;
 /// How often a batch is compared and written before it is split, if other clients change its keys.
 const ATTEMPTS: usize = 3;
 
-/// The command.
+/// Returns the definition of the `import` command.
 pub fn command() -> Command {
     let leases =
         "For keys that had a lease: skip leaves them out, permanent creates them without one";
@@ -104,7 +103,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     }
 }
 
-/// A file that can be read twice. A pipe is copied to one without a name.
+/// Opens the input so that it can be read twice. A pipe or standard input is first copied to an
+/// unnamed temporary file.
 fn open(path: &str) -> io::Result<File> {
     let mut pipe: Box<dyn io::Read> = match (path != "-").then(|| File::open(path)).transpose()? {
         Some(file) if file.metadata().is_ok_and(|kind| kind.is_file() || kind.is_dir()) => {
@@ -125,10 +125,10 @@ fn read(mut file: &File, mut each: impl FnMut(Record) -> Result<(), String>) -> 
     export::read(file, &mut each)
 }
 
-/// Returns the number of keys, and of those with a lease.
+/// Validates the whole file. Returns the number of keys, and the number of keys that had a lease.
 fn check(file: &File) -> Result<(u64, u64), String> {
     let mut progress = Progress::counting("checking", "keys", None).or_lines();
-    // Hashes, so that long keys need no more memory.
+    // Detect duplicate keys by their hashes, so that memory use does not depend on the key length.
     let (mut seen, mut leased) = (BTreeSet::new(), 0);
     read(file, |record| {
         progress.add(1);
@@ -153,9 +153,10 @@ struct Import {
     ctl: Ctl,
     is_dry: bool,
     overwrites: bool,
-    /// By [`Outcome`].
+    /// The number of keys, indexed by [`Outcome`].
     counts: [u64; 4],
-    /// Keys that are permanent in the file, and keep a lease here.
+    /// The number of keys that have no lease in the file, but keep their existing lease in the
+    /// cluster.
     expiring: u64,
 }
 
@@ -183,7 +184,8 @@ impl Import {
         self.write(&batch)
     }
 
-    /// Splits a batch that fails because of one key, or of lower limits of the server.
+    /// Writes a batch. If the batch fails because of a single key or a lower server limit, splits
+    /// it in half and writes each half.
     fn write(&mut self, batch: &[Record]) -> Result<(), Failure> {
         let Some(first) = batch.first() else { return Ok(()) };
         let outcomes = match (0..ATTEMPTS).find_map(|_| self.attempt(batch).transpose()) {
@@ -216,7 +218,8 @@ impl Import {
         Ok(())
     }
 
-    /// `None` if a key has changed between the read and the write; nothing is written then.
+    /// Reads the batch's keys, and writes the necessary changes in one transaction. Returns `None`,
+    /// having written nothing, if a key changed between the read and the write.
     fn attempt(&mut self, batch: &[Record]) -> Result<Option<Vec<Outcome>>, Error> {
         let reads = batch.iter().map(|record| get(record.key.clone()));
         let mut found = self
@@ -251,7 +254,8 @@ impl Import {
                 self.ctl.try_ask(async |client| client.txn().when_all(guards).then_all(puts).await),
                 batch,
             ) {
-                // The largest values leave no room for the guard.
+                // A value near the request size limit leaves no room for the transaction's
+                // comparison, so use a plain put.
                 (Err(error), [Record { key, value, .. }])
                     if self.overwrites && error.is(EtcdError::RequestTooLarge) =>
                 {
@@ -267,13 +271,14 @@ impl Import {
     }
 }
 
-/// Whether nothing was written, and a part of the batch may succeed.
+/// Returns `true` if the error means that nothing was written, and that a smaller batch may
+/// succeed.
 fn depends_on_batch(error: &Error) -> bool {
     matches!(error.etcd(), Some(EtcdError::TooManyOps | EtcdError::PermissionDenied))
         || error.reports(EtcdError::RequestTooLarge)
 }
 
-/// Makes room for a line of output on the terminal that shows the progress.
+/// Erases the progress bar from the terminal before a line of output is printed.
 fn clear_progress() {
     use io::IsTerminal as _;
     if io::stdout().is_terminal() && io::stderr().is_terminal() {

@@ -1,4 +1,4 @@
-//! `lease`: grant, revoke, timetolive, list, keep-alive. Not here: how the answers look (`display::lease`).
+//! `lease`: grant, revoke, timetolive, list, keep-alive.
 
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::EtcdError;
@@ -9,13 +9,13 @@ use crate::display::{Format, fields::hexadecimal, print};
 use crate::fail::{bad_connection, failed_to};
 use crate::{bad_args, exit, program};
 
-/// The command.
+/// Returns the definition of the `lease` command.
 pub fn command() -> Command {
     let time_to_live =
         Command::new("timetolive <leaseID> [options]", "Get lease information", time_to_live)
             .flags(vec![
                 Flag::switch("keys", "Get keys attached to this lease"),
-                // etcdctl has no such flag, and its help is the same.
+                // Hidden, so that the help matches that of etcdctl, which lacks this flag.
                 Flag::switch("exit-code", "Exit with 1 where the lease is gone").hidden(),
             ]);
     let once = "Resets the keep-alive time to its original value and cobrautl.Exits immediately";
@@ -63,7 +63,7 @@ fn time_to_live(matches: &Matches) -> Result<(), Failure> {
     let [id] = &matches.args[..] else {
         return Err(bad_args("lease timetolive command needs lease ID as argument"));
     };
-    // etcdctl connects before it reads the identifier; what is wrong is said sooner here, in the same words.
+    // etcdctl connects before it parses the lease ID. Parsing first gives the same error sooner.
     let id = lease(id)?;
     let ctl = Ctl::new(matches)?;
     let keys = matches.is_on("keys");
@@ -120,7 +120,7 @@ async fn keep(ctl: &Ctl, id: i64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The identifier that an argument is.
+/// Parses a hexadecimal lease ID.
 fn lease(text: &str) -> Result<i64, Failure> {
     go::parse_int(text, 16)
         .map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))

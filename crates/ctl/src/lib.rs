@@ -1,8 +1,8 @@
-//! `etchctl`: the client on the command line, a stand-in for etcdctl 3.7. One file a command.
+//! `etchctl`: the command-line client, a drop-in replacement for etcdctl 3.7.
 //!
-//! Here: the program and its commands. Not here: data directories (`etch_utl`), the calls (`etch_client`), how
-//! command lines are read (`etch_cli`). `connect` goes from flags to a client, `display` from an answer to what is
-//! printed; a command is what is between them.
+//! Each command has its own module. A command gets a client from `connect`, makes its calls with
+//! `etch_client`, and prints the responses with `display`. `etch_cli` parses the command line.
+//! Commands that work on data directories belong in `etch_utl`.
 
 #![forbid(unsafe_code)]
 
@@ -65,33 +65,34 @@ pub use program::{global_flags, program};
 
 /// Exit statuses, as etcdctl has them.
 mod exit {
-    /// Something went wrong.
+    /// A general error.
     pub const ERROR: u8 = 1;
     /// The cluster could not be reached, or the login failed.
     pub const BAD_CONNECTION: u8 = 2;
-    /// A line of input made no sense.
+    /// A line of input is invalid.
     pub const INVALID_INPUT: u8 = 3;
-    /// A flag's value, or the output format, is not there for this.
+    /// A flag value or output format is not supported.
     pub const BAD_FEATURE: u8 = 4;
     /// The server ended a watch, or a snapshot could not be saved.
     pub const INTERRUPTED: u8 = 5;
-    /// The call was wrong.
+    /// The command-line arguments are invalid.
     pub const BAD_ARGS: u8 = 128;
 }
 
-/// Runs a call of the program; the words do not hold its name. Gives back the exit status.
+/// Runs the program and returns its exit status. `words` are the arguments after the program's
+/// name.
 pub fn run(program: Program, words: impl IntoIterator<Item = OsString>) -> u8 {
     let words: Vec<String> = words.into_iter().map(words::from_os).collect();
     let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
     etch_cli::run(program, &words, &mut Streams { out: &mut out, err: &mut err })
 }
 
-/// A call that is wrong.
+/// Returns the failure for invalid command-line arguments.
 fn bad_args(text: impl Into<String>) -> Failure {
     Failure::new(exit::BAD_ARGS, text)
 }
 
-/// A value that a flag does not take.
+/// Returns the failure for an unsupported flag value or output format.
 fn bad_feature(text: impl Into<String>) -> Failure {
     Failure::new(exit::BAD_FEATURE, text)
 }

@@ -1,5 +1,5 @@
-//! Lines of input as etcdctl reads them: words with quotes around some, and Go's quoted text. Not here: what the
-//! lines ask for (`txn`, `watch`).
+//! Splits the input lines of `txn` and `watch` into words as etcdctl does, with quotes and Go's
+//! string escapes.
 
 use std::io::BufRead;
 
@@ -7,19 +7,20 @@ use etch_cli::Failure;
 
 use crate::{exit, words};
 
-/// A line of input that makes no sense.
+/// Returns the failure for an invalid line of input.
 pub fn invalid(text: impl Into<String>) -> Failure {
     Failure::new(exit::INVALID_INPUT, text)
 }
 
-/// The next line, without its end; nothing at the end of input, where a line that was not finished is lost too.
+/// Reads the next line, without its line break. Returns `None` at the end of the input, and
+/// discards a last line that has no line break.
 pub fn next(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
     let mut line = Vec::new();
     input.read_until(b'\n', &mut line).map_err(|e| invalid(e.to_string()))?;
     Ok((line.pop() == Some(b'\n')).then_some(line))
 }
 
-/// A line's words. Words may stand in quotes, double ones with Go's escapes.
+/// Splits a line into words. A word may be in single quotes, or in double quotes with Go's escapes.
 pub fn split(line: &[u8]) -> Result<Vec<String>, Failure> {
     let mut split = Vec::new();
     let mut at = 0;
@@ -52,12 +53,13 @@ pub fn split(line: &[u8]) -> Result<Vec<String>, Failure> {
     Ok(split)
 }
 
-/// What separates words.
+/// Returns `true` for the white space that separates words.
 pub fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | b'\x0c')
 }
 
-/// Where the text in double quotes that this begins with ends, behind its last quote.
+/// Returns the offset just past the closing quote of the double-quoted string at the start of
+/// `text`.
 pub fn quoted_end(text: &[u8]) -> Option<usize> {
     let mut at = 1;
     while at < text.len() {
@@ -70,7 +72,7 @@ pub fn quoted_end(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// The text in double quotes, without them and its escapes; nothing if Go would not read it.
+/// Decodes a double-quoted Go string literal. Returns `None` if the literal is invalid.
 pub fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut rest = quoted.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
     let mut out = Vec::with_capacity(rest.len());
@@ -87,7 +89,7 @@ pub fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Reads what stands behind a backslash; gives back the rest.
+/// Decodes the escape sequence after a backslash into `out`, and returns the remaining text.
 fn escape<'t>(text: &'t [u8], out: &mut Vec<u8>) -> Option<&'t [u8]> {
     let [kind, rest @ ..] = text else { return None };
     let plain = match kind {
@@ -134,7 +136,7 @@ mod tests {
         assert_eq!(split(b"put a 'b  c' \"d\\x41\\n\\u00e9\""), Ok("put|a|b  c|dA\n\u{e9}".into()));
         assert_eq!(split(b"put a\"b c\" "), Ok("put|a\"b|c\"".into()));
         assert_eq!(split(b"put '' \"\""), Ok("put||".into()));
-        // A quote that nothing closes is passed over.
+        // An unclosed quote is skipped.
         assert_eq!(split(b"put a \"open"), Ok("put|a|open".into()));
         assert_eq!(split(b"put \"\\q\""), Err(invalid("invalid syntax")));
     }

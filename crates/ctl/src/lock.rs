@@ -1,5 +1,4 @@
-//! `lock`: holds a lock until it is told to stop, or while a command runs. Not here: the lock's own rules
-//! (`etch_client::concurrency`).
+//! `lock`: holds a lock until a signal arrives, or while a child command runs.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -14,7 +13,7 @@ use crate::fail::failed;
 use crate::signals::Signals;
 use crate::{bad_args, exec, exit, log, program, words};
 
-/// The command.
+/// Returns the definition of the `lock` command.
 pub fn command() -> Command {
     let usage = "lock <lockname> [exec-command arg1 arg2 ...]";
     Command::new(usage, "Acquires a named lock", run)
@@ -30,7 +29,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let ctl = Ctl::lasting(matches)?;
     ctl.run(async {
         let session = session(&ctl.client, matches.number("ttl")).await.map_err(failed)?;
-        // Not before: until there is something to tidy up, they end the process at once.
+        // Catch signals only now. Until there is a session to close, a signal should end the
+        // process at once.
         let mut signals = signals()?;
         let result = hold(&ctl, &session, name, command, &mut signals).await;
         close(&ctl, session).await;
@@ -38,12 +38,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-/// The signals that end a command.
+/// Starts catching SIGINT and SIGTERM.
 pub fn signals() -> Result<Signals, Failure> {
     Signals::new().map_err(|e| Failure::new(exit::ERROR, e.to_string()))
 }
 
-/// A session with a TTL in seconds.
+/// Creates a session with a TTL in seconds. A TTL of 0 or less logs a warning and uses the default.
 async fn session(client: &Client, ttl: i64) -> Result<Session, Error> {
     if ttl > 0 {
         return Session::new(client).ttl(ttl).await;
@@ -53,7 +53,7 @@ async fn session(client: &Client, ttl: i64) -> Result<Session, Error> {
     Session::new(client).await
 }
 
-/// Does something that a signal ends.
+/// Awaits `work`, but fails with "context canceled" if a signal arrives first.
 pub async fn unless_told<T>(
     signals: &mut Signals,
     work: impl Future<Output = Result<T, Failure>>,
@@ -64,8 +64,8 @@ pub async fn unless_told<T>(
     }
 }
 
-/// Gives up what others wait for. A server that does not answer keeps us no longer than other commands: what we hold
-/// ends with our lease, which runs out by itself.
+/// Awaits `work`, which releases a lock, leadership or lease, within `--command-timeout` or 1 s,
+/// whichever is longer. Giving up is safe, because the lease eventually expires.
 pub async fn leave(
     ctl: &Ctl,
     work: impl Future<Output = Result<(), Error>>,
@@ -75,10 +75,10 @@ pub async fn leave(
     tokio::time::timeout(limit, work).await.unwrap_or_else(late).map_err(failed)
 }
 
-/// Ends a session.
+/// Closes a session, which revokes its lease.
 pub async fn close(ctl: &Ctl, session: Session) {
     if !session.is_lost() {
-        // The lease would run out by itself.
+        // Ignore a failure: the lease then expires by itself.
         let _ = leave(ctl, session.close()).await;
     }
 }

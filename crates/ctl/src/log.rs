@@ -1,5 +1,5 @@
-//! Lines of log on standard error, in the form that etcd's client writes. Not here: errors that end a command, which
-//! are one plain line.
+//! Writes JSON log lines to standard error, in the format of etcd's client. Errors that end a
+//! command are printed as plain text instead.
 
 use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,7 +24,7 @@ pub fn line(level: &str, message: &str, fields: &[(&str, &str)]) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// `2006-01-02T15:04:05.000000Z`; a time after the year 9999 is its last second.
+/// Formats a Unix time as in `2006-01-02T15:04:05.000000Z`. Times after the year 9999 are clamped.
 fn stamp(since: Duration) -> String {
     let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
     let utc = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);

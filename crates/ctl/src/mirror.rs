@@ -1,5 +1,4 @@
-//! `make-mirror`: copies keys to another cluster, and goes on with what happens to them. Not here: reading them
-//! (`etch_client::mirror`).
+//! `make-mirror`: copies keys to another cluster, and then keeps replicating their changes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,12 +15,13 @@ use crate::display::print;
 use crate::fail::{failed, not_connected};
 use crate::{bad_args, program, trace, words};
 
-/// How often it is said how many keys have been copied.
+/// How often the number of mirrored keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// How many keys of the base are under way at once: they are different ones, so their order does not matter.
+/// The number of concurrent puts during the initial copy. The keys are distinct, so their order
+/// does not matter.
 const UNDER_WAY: usize = 64;
 
-/// The command.
+/// Returns the definition of the `make-mirror` command.
 pub fn command() -> Command {
     let short = "Makes a mirror at the destination etcd cluster";
     Command::new("make-mirror [options] <destination>", short, run)
@@ -105,7 +105,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-/// The destination's configuration.
+/// Builds the client configuration for the destination cluster.
 fn target(matches: &Matches, endpoint: &str, login: Login) -> Result<etch_client::Config, Failure> {
     let files = Files {
         cert: matches.text("dest-cert"),
@@ -124,7 +124,7 @@ fn target(matches: &Matches, endpoint: &str, login: Login) -> Result<etch_client
     Ok(config)
 }
 
-/// What keys are called at the destination.
+/// Maps source keys to destination keys by replacing their prefix.
 #[derive(Debug, PartialEq, Eq)]
 struct Renaming {
     from: Bytes,
@@ -155,7 +155,7 @@ struct Mirror<'a> {
     target: Client,
     renaming: Renaming,
     done: &'a AtomicU64,
-    /// The most operations of a transaction.
+    /// The maximum number of operations in a transaction (`--max-txn-ops`).
     most: u64,
 }
 
@@ -163,7 +163,7 @@ impl Mirror<'_> {
     async fn run(&self, source: &Client, from: i64) -> Result<(), Failure> {
         let mut bar = Progress::counting("mirroring", "keys", None);
         let mut syncer = Syncer::new(source, &self.renaming.from);
-        // With a revision the copy has been made before: only what came since is of interest.
+        // With `--rev`, skip the initial copy and mirror only the changes from that revision on.
         if from > 1 {
             syncer = syncer.rev(from - 1);
         } else {
@@ -184,7 +184,7 @@ impl Mirror<'_> {
         bar.add(more);
     }
 
-    /// Copies everything as it is at one revision.
+    /// Makes the initial copy of all keys at one revision.
     async fn base(&self, syncer: &mut Syncer, bar: &mut Progress) -> Result<(), Failure> {
         let mut pieces = syncer.base().await.map_err(failed)?;
         while let Some(piece) = pieces.next().await {
@@ -200,7 +200,8 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Does what was done: what was one revision there is one here, unless it is too much for one transaction.
+    /// Applies watch events to the destination. Each source revision becomes one transaction, or
+    /// several if it exceeds `--max-txn-ops`.
     async fn apply(&self, update: WatchResponse) -> Result<(), Failure> {
         for ops in transactions(update, &self.renaming, self.most) {
             let request = txn().then_all(ops).into_request();
@@ -211,7 +212,8 @@ impl Mirror<'_> {
     }
 }
 
-/// The transactions that repeat these events: none holds more than one revision, nor more operations than allowed.
+/// Groups watch events into transactions. Each transaction has the events of a single revision, and
+/// at most `most` operations.
 fn transactions(update: WatchResponse, renaming: &Renaming, most: u64) -> Vec<Vec<Op>> {
     let most = usize::try_from(most.max(1)).unwrap_or(usize::MAX);
     let mut transactions: Vec<Vec<Op>> = Vec::new();
@@ -248,7 +250,7 @@ mod tests {
         let name = |line: &str| renaming(line).map(|r| r.of(b"/a/x/a/"));
         assert_eq!(name(""), Ok("/a/x/a/".into()));
         assert_eq!(name("--prefix /a/"), Ok("/a/x/a/".into()));
-        // With a revision too: etcdctl drops the prefix then.
+        // The prefix is also kept with `--rev`, where etcdctl drops it.
         assert_eq!(name("--prefix /a/ --rev 7"), Ok("/a/x/a/".into()));
         assert_eq!(name("--prefix /a/ --dest-prefix /b/"), Ok("/b/x/a/".into()));
         assert_eq!(name("--dest-prefix /b"), Ok("/b/a/x/a/".into()));

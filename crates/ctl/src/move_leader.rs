@@ -1,4 +1,4 @@
-//! `move-leader`: the leader hands over to another member. Not here: which members there are (`member`).
+//! `move-leader`: transfers the leadership to another member.
 
 use std::io::Write as _;
 
@@ -9,7 +9,7 @@ use crate::fail::{failed, not_connected};
 use crate::member::name;
 use crate::{bad_args, program};
 
-/// The command.
+/// Returns the definition of the `move-leader` command.
 pub fn command() -> Command {
     let short = "Transfers leadership to another etcd cluster member.";
     Command::new("move-leader <transferee-member-id>", short, run)

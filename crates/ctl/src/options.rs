@@ -1,11 +1,11 @@
-//! `options`: the flags that all commands have. Not here: what they do (`connect`).
+//! `options`: lists the global flags.
 
 use etch_cli::{Command, Failure, Matches, flag_usages};
 
 use crate::display::print;
 use crate::program::{self, global_flags};
 
-/// The command.
+/// Returns the definition of the `options` command.
 pub fn command() -> Command {
     Command::new("options", "Show the global command-line flags", run).group(program::UTILITY)
 }

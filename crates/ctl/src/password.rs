@@ -1,4 +1,4 @@
-//! A secret from the keyboard. Not here: what it is for.
+//! Prompts for a password.
 
 use std::io::{Read as _, Write as _, stdin, stdout};
 
@@ -7,7 +7,7 @@ use etch_cli::Failure;
 use crate::exit;
 use crate::terminal::{Input, Silence};
 
-/// Asks for a secret, which a terminal does not show as it is typed.
+/// Prints `prompt` and reads a password, with the terminal's echo turned off.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     let silence = Silence::begin(Input::Lines);
     print!("{prompt}");
@@ -28,7 +28,8 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
     secret(line)
 }
 
-/// The secret in a line. etcdctl drops spaces around it; passwords that were set at this prompt may have them.
+/// Converts an input line to the password. Unlike etcdctl, keeps surrounding spaces, because
+/// passwords that were set at this prompt may include them.
 fn secret(line: Vec<u8>) -> Result<String, Failure> {
     let line = String::from_utf8(line).map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
     Ok(line.trim_end_matches('\r').to_owned())
@@ -50,7 +51,7 @@ mod tests {
         assert_eq!(secret(b" a b \r".to_vec()), Ok(" a b ".to_owned()));
     }
 
-    /// Set where this test is the process that asks.
+    /// The environment variable that makes the test run as the child process that prompts.
     const ASKS: &str = "ETCH_TEST_ASKS";
 
     #[test]

@@ -1,4 +1,4 @@
-//! The tree of commands and the flags that all of them have. Not here: what a command does.
+//! The tree of commands and the flags that all of them have.
 
 use etch_cli::{Command, Flag, Group, Program};
 
@@ -16,15 +16,15 @@ pub const CLUSTER: Group = Group("Cluster maintenance commands");
 pub const CONCURRENCY: Group = Group("Concurrency commands");
 /// Users and roles.
 pub const AUTHENTICATION: Group = Group("Authentication commands");
-/// All others.
+/// Commands that belong to no other group.
 pub const UTILITY: Group = Group("Utility commands");
 
 const SECOND: i64 = 1_000_000_000;
 
-/// The forms of output.
+/// The valid values of `--write-out`.
 const FORMATS: &[&str] = &["fields", "json", "protobuf", "simple", "table"];
 
-/// The program, under the name that it was called by.
+/// Builds the command tree. `name` is the name by which the program was invoked.
 pub fn program(name: &'static str) -> Program {
     let root = Command::parent(
         name.rsplit(' ').next().unwrap_or(name),
@@ -50,7 +50,7 @@ pub fn program(name: &'static str) -> Program {
         ]
         .concat(),
     );
-    // They are listed by `options`, not in each command's help.
+    // The global flags are listed by `options`, not in each command's help.
     let flags = global_flags().into_iter().map(Flag::hidden).collect();
     Program {
         name,
@@ -64,7 +64,8 @@ pub fn program(name: &'static str) -> Program {
     }
 }
 
-/// The last line of each help; leaked once in a call.
+/// Returns the last line of every help text. The string is leaked, once for each run of the
+/// program.
 fn footer(name: &str) -> &'static str {
     let text = "for a list of global command-line options (applies to all commands).";
     Box::leak(format!("Use \"{name} options\" {text}").into_boxed_str())
@@ -92,7 +93,7 @@ fn admin_commands() -> Vec<Command> {
     ]
 }
 
-/// The flags of all commands.
+/// Returns the global flags, which every command accepts.
 pub fn global_flags() -> Vec<Flag> {
     vec![
         Flag::list("endpoints", &["127.0.0.1:2379"], "gRPC endpoints"),
@@ -170,7 +171,7 @@ pub fn global_flags() -> Vec<Flag> {
     ]
 }
 
-/// The flags of all commands as `options` and help list them.
+/// Returns `true` if `name` is a global flag.
 pub fn is_global(name: &str) -> bool {
     global_flags().iter().any(|flag| flag.name == name)
 }

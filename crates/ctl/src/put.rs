@@ -1,4 +1,4 @@
-//! `put`: writes a key. Not here: how its answer looks (`display::kv`).
+//! `put`: writes a key.
 
 use std::io::Read as _;
 
@@ -30,7 +30,7 @@ $ cat file | put <key>
 will store the content of the file to <key>.
 ";
 
-/// The command.
+/// Returns the definition of the `put` command.
 pub fn command() -> Command {
     let usage = "put [options] <key> <value> (<value> can also be given from stdin)";
     Command::new(usage, "Puts the given key into the store", run)
@@ -39,7 +39,7 @@ pub fn command() -> Command {
         .flags(flags())
 }
 
-/// Its flags, which a transaction's lines have as well.
+/// Returns the flags of `put`, which `put` lines in `txn` also accept.
 pub fn flags() -> Vec<Flag> {
     vec![
         Flag::text("lease", "0", "lease ID (in hexadecimal) to attach to the key"),
@@ -57,7 +57,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     ctl.display.put(&answer)
 }
 
-/// What is asked for. A value that is no argument is got elsewhere.
+/// Builds the put request. `elsewhere` supplies the value if it is not given as an argument.
 pub fn request(
     matches: &Matches,
     elsewhere: impl FnOnce() -> Option<Bytes>,
@@ -90,13 +90,13 @@ pub fn request(
     Ok(put)
 }
 
-/// A lease's identifier, which is written in hexadecimal.
+/// Parses a hexadecimal lease ID.
 pub fn lease_id(text: &str) -> Result<i64, Failure> {
     go::parse_int(text, 16)
         .map_err(|why| bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))
 }
 
-/// All of standard input; nothing if there is nothing.
+/// Reads all of standard input. Returns `None` if the input is empty or cannot be read.
 fn from_stdin() -> Option<Bytes> {
     let mut value = Vec::new();
     std::io::stdin().read_to_end(&mut value).ok()?;

@@ -1,4 +1,4 @@
-//! `role`: what users may do with which keys. Not here: who has which roles (`user`).
+//! `role`: manages roles and their key permissions.
 
 use bytes::Bytes;
 use etch_cli::{Command, Failure, Flag, Matches};
@@ -8,7 +8,7 @@ use crate::connect::Ctl;
 use crate::display::auth::interval;
 use crate::{bad_args, program, words};
 
-/// The command.
+/// Returns the definition of the `role` command.
 pub fn command() -> Command {
     let short = "Role related commands. Use `etcdctl role --help` to see subcommands";
     let grant_usage = "grant-permission [options] <role name> <permission type> <key> [endkey]";
@@ -125,7 +125,8 @@ fn revoke(matches: &Matches) -> Result<(), Failure> {
 const REVOKE_USAGE: &str =
     "role revoke-permission command requires role name and key [endkey] as its argument";
 
-/// The keys that these words and the flags name. An empty key is the first there can be.
+/// Builds a permission's key range from the key arguments, `--prefix` and `--from-key`. An empty
+/// key means the smallest possible key.
 fn span(matches: &Matches, keys: &[String]) -> Result<KeySpan, Failure> {
     let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
     let key = words::bytes(&keys[0]);

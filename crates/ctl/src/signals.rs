@@ -1,15 +1,15 @@
-//! The signals that end a command which would last otherwise. Not here: what is tidied up then.
+//! Catches the signals that stop a long-running command.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Interrupt and termination, from when this was made on.
+/// Receives the SIGINT and SIGTERM signals that arrive after its creation.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Signals {
-    /// From now on these signals no longer end the process by themselves.
+    /// Starts catching SIGINT and SIGTERM, which then no longer end the process.
     pub fn new() -> std::io::Result<Self> {
         let interrupt = signal(SignalKind::interrupt())?;
         let terminate = signal(SignalKind::terminate())?;
@@ -17,7 +17,7 @@ impl Signals {
         Ok(Self { interrupt, terminate })
     }
 
-    /// Waits for one.
+    /// Waits for SIGINT or SIGTERM.
     pub async fn wait(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -1,4 +1,5 @@
-//! `snapshot save`: a member's whole store as a file. Not here: what is done with such a file (`etch_utl`).
+//! `snapshot save`: saves a member's database to a file. `etch_utl` restores and inspects such
+//! files.
 
 use std::fs;
 use std::path::Path;
@@ -35,7 +36,7 @@ const EXAMPLE: &str = "  # Save snapshot to a given file
 const BACKUP: &str = "It saves the data of one member, also if that is behind or has no leader, and waits while it is down.
 For regular backups, use `etchctl backup`.";
 
-/// The command.
+/// Returns the definition of the `snapshot` command.
 pub fn command() -> Command {
     let short = "Stores an etcd node backend snapshot to a given file";
     let save = Command::new("save <filename>", short, save).extension(BACKUP).example(EXAMPLE);
@@ -52,7 +53,8 @@ fn save(matches: &Matches) -> Result<(), Failure> {
     };
     check_target(Path::new(path)).map_err(|why| Failure::new(exit::INTERRUPTED, why))?;
     let ctl = Ctl::lasting(matches)?;
-    // It takes as long as it takes, unless a flag or a variable says how long it may.
+    // The download has no timeout unless `--command-timeout` is set explicitly, by flag or
+    // variable.
     let is_bounded = ctl.matches.is_given("command-timeout");
     let failed = |why: String| Failure::new(exit::INTERRUPTED, why);
     let endpoints = ctl.client.endpoints();
@@ -86,8 +88,8 @@ fn save(matches: &Matches) -> Result<(), Failure> {
     print(said.as_bytes())
 }
 
-/// A snapshot takes the place of what has its name: a device or a pipe must not be lost by that. What it says of a directory,
-/// the system says later.
+/// Refuses a target such as a device or a pipe, which the final rename would replace. A directory
+/// passes this check, because the rename fails with its own error.
 fn check_target(path: &Path) -> Result<(), String> {
     match fs::metadata(path) {
         Ok(there) if !there.is_file() && !there.is_dir() => {
@@ -97,8 +99,8 @@ fn check_target(path: &Path) -> Result<(), String> {
     }
 }
 
-/// Fetches a snapshot, which gets its name when it is whole and durable. Returns the server's version, and what it
-/// has left out.
+/// Downloads a snapshot to a temporary file, and renames that to `path` once it is complete and
+/// durable. Returns the server's version and its report of the damaged keys that it skipped.
 async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, String), String> {
     let mut part = Part::create(path)?;
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
@@ -121,7 +123,7 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, 
     Ok((version, losses))
 }
 
-/// A stream's refusal, which Go's client gives on as gRPC has it.
+/// Formats an error of the snapshot stream. For a refusal, Go's client shows the raw gRPC status.
 fn refused(error: &Error) -> String {
     match error {
         Error::Refused(Refusal { code, message, .. }) => {

@@ -1,20 +1,19 @@
-//! Warns if endpoints do not belong to one cluster, although each of them answers. Not here: asking them for their
-//! health or status (`endpoint`).
+//! Warns if endpoints do not belong to one cluster, although each of them answers.
 
 use etch_api::pb::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
 use crate::connect::Parts;
 
-/// What an endpoint has said about itself.
+/// The cluster ID, member ID, term and leader that an endpoint has reported.
 pub struct Seen {
     endpoint: String,
     header: ResponseHeader,
-    /// Its leader; 0 if it has none.
+    /// The ID of the endpoint's leader; 0 if it has none.
     leader: u64,
 }
 
 impl Seen {
-    /// From the status of an endpoint.
+    /// Extracts the values from a status response. Returns `None` if the response has no header.
     pub fn new(endpoint: &str, status: &StatusResponse) -> Option<Self> {
         Some(Self { endpoint: endpoint.to_owned(), header: status.header?, leader: status.leader })
     }
@@ -22,8 +21,8 @@ impl Seen {
 
 /// Writes a warning to standard error for the first two endpoints that cannot be of one cluster.
 pub fn warn(parts: &Parts, seen: &[Seen]) {
-    // Clusters that were restored with the same flags have the same ids, but so have two URLs of one member. What the
-    // member has published about itself tells them apart.
+    // Equal member IDs can mean two URLs of one member, or two clusters that were restored with the
+    // same flags. Compare each endpoint's own entry in its member list to tell the cases apart.
     let ask = |one: &Seen| {
         let has_twin =
             seen.iter().filter(|s| s.header.member_id == one.header.member_id).count() > 1;

@@ -1,4 +1,4 @@
-//! Reads from a terminal without echo, and restores it however the process ends. Not here: what is read.
+//! Turns off a terminal's echo, and restores the terminal even if a signal ends the process.
 
 use std::io::{self, IsTerminal as _, stdin};
 
@@ -10,7 +10,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_default;
 use signal_hook::iterator::{Handle, Signals};
 
-/// When typed text can be read.
+/// When the terminal delivers typed input to the program.
 #[derive(PartialEq, Eq)]
 pub enum Input {
     /// At the end of each line.
@@ -19,31 +19,32 @@ pub enum Input {
     Keys,
 }
 
-/// A terminal that does not show what is typed; dropped, it does again.
+/// A guard that turns off the terminal's echo until it is dropped.
 ///
-/// The keys that interrupt would end the process before that. So here they end the line instead, as bytes in it. For
-/// signals from elsewhere there is a watch.
+/// Interrupt keys such as Ctrl-C would end the process before the guard is dropped. They are
+/// therefore remapped to end the line, and arrive as input bytes. A separate thread handles signals
+/// from other processes.
 pub struct Silence {
     before: Termios,
     interrupts: Vec<u8>,
     watch: Option<Handle>,
 }
 
-/// The keys that interrupt, and the further ends of a line that take their place.
+/// Pairs each interrupt key with the additional end-of-line setting to which it is remapped.
 const KEYS: [(SpecialCodeIndex, SpecialCodeIndex); 2] = [
     (SpecialCodeIndex::VINTR, SpecialCodeIndex::VEOL),
     (SpecialCodeIndex::VQUIT, SpecialCodeIndex::VEOL2),
 ];
-/// What stands for a key that there is not.
+/// The termios value that disables a special key.
 const NO_KEY: u8 = 0;
 
 impl Silence {
-    /// The bytes that the keys for an interrupt produce.
+    /// Returns the input bytes that interrupt keys such as Ctrl-C produce.
     pub fn interrupts(&self) -> &[u8] {
         &self.interrupts
     }
 
-    /// None if standard input is not a terminal.
+    /// Turns off the echo. Returns `None` if standard input is not a terminal.
     pub fn begin(input: Input) -> Option<Self> {
         if !stdin().is_terminal() {
             return None;
@@ -80,11 +81,13 @@ impl Drop for Silence {
     }
 }
 
-/// Until the watch is closed, signals that end the process restore the terminal first.
+/// Starts a thread that restores the terminal and exits on SIGINT or SIGTERM. Closing the returned
+/// handle stops the thread.
 fn watch(before: Termios) -> io::Result<Handle> {
     let ends = [SIGINT, SIGTERM];
     for signal in ends {
-        // A signal that was watched once no longer ends the process by itself.
+        // Once a signal has had a handler, it no longer ends the process by default. Emulate the
+        // default action for the time after the handle is closed.
         register_conditional_default(signal, &END_THE_PROCESS)?;
     }
     let mut signals = Signals::new(ends)?;

@@ -1,5 +1,5 @@
-//! Writes the client library's events to standard error: all of them with `--debug`, otherwise lost and
-//! restored connections of long-running commands. Not here: errors of commands.
+//! Writes the client library's events to standard error: all of them with `--debug`, otherwise lost
+//! and restored connections of long-running commands.
 
 use std::collections::HashSet;
 use std::fmt::{self, Write as _};
@@ -9,32 +9,33 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-/// Whose notes are of interest.
+/// The `tracing` target of the client library's events.
 const LIBRARY: &str = "etch_client";
-/// Whose notes are about connections.
+/// The `tracing` target of the client library's connection events.
 const CONNECTIONS: &str = "etch_client::net::endpoint";
 
-/// Writes every note from now on.
+/// Starts printing all events of the client library.
 pub fn everything() {
-    // One is set already only if the process runs two commands, and then it may stay.
+    // If a subscriber is already set, keep it.
     let _ = tracing::subscriber::set_global_default(Notes { of: None, lost: Mutex::default() });
 }
 
-/// Says from now on, on behalf of this command, when a connection is lost and when it is there again.
+/// Starts printing a line, prefixed with `command`, whenever a connection is lost or restored.
 pub fn connections(command: &'static str) {
     let notes = Notes { of: Some(command), lost: Mutex::default() };
     let _ = tracing::subscriber::set_global_default(notes);
 }
 
 struct Notes {
-    /// The command whose connections are told of; for none, everything is.
+    /// The command name with which connection events are printed. `None` prints all events instead.
     of: Option<&'static str>,
     /// The endpoints that are not connected.
     lost: Mutex<HashSet<String>>,
 }
 
 impl Notes {
-    /// The line for a note about a connection, if it is news.
+    /// Returns the line to print for a connection event, or `None` if the endpoint's state has not
+    /// changed.
     fn connection(&self, command: &str, note: &Note) -> Option<String> {
         let endpoint = note.endpoint.clone();
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
@@ -79,7 +80,7 @@ impl Subscriber for Notes {
     fn exit(&self, _: &Id) {}
 }
 
-/// A note's parts.
+/// The message and fields of a `tracing` event.
 #[derive(Default)]
 struct Note {
     message: String,

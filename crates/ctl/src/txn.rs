@@ -1,5 +1,4 @@
-//! `txn`: reads comparisons and requests from standard input and sends them as one transaction. Not here: the
-//! requests' flags (`put`, `get`, `del`), how lines become words (`line`).
+//! `txn`: reads comparisons and requests from standard input and sends them as one transaction.
 
 use std::io::{BufRead, IsTerminal as _, stdin};
 
@@ -36,7 +35,7 @@ put key2 \"some extra key\"
 
 Refer to https://github.com/etcd-io/etcd/blob/main/etcdctl/README.md#txn-options.";
 
-/// The command.
+/// Returns the definition of the `txn` command.
 pub fn command() -> Command {
     let short = "Txn processes all the requests in one transaction";
     let interactive = Flag::switch("interactive", "Input transaction in interactive mode");
@@ -104,7 +103,7 @@ impl<R: BufRead> Input<R> {
     }
 }
 
-/// A request's line: a command's name, and what would stand behind it.
+/// Parses a request line: `put`, `get` or `del`, followed by that command's arguments and flags.
 fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
     let words = line::split(line)?;
     let line = String::from_utf8_lossy(line);
@@ -118,10 +117,10 @@ fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
         let read = matches.again(flags, rest);
         read.map_err(|_| invalid(format!("invalid txn request: {line}")))
     };
-    // A name may be cut short, as on the command line.
+    // The command name may be abbreviated, as on the command line.
     let is = |command: &str| command.starts_with(name.as_str());
     if is("put") {
-        // Standard input is the transaction's.
+        // The value cannot come from standard input, which carries the transaction itself.
         Ok(put::request(&again(put::flags())?, || None)?.into())
     } else if is("get") {
         Ok(get::request(&again(get::flags())?)?.into())
@@ -132,7 +131,7 @@ fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
     }
 }
 
-/// A comparison's line, such as `mod("key") > "0"`.
+/// Parses a comparison line, such as `mod("key") > "0"`.
 fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
     let text = String::from_utf8_lossy(line);
     let Some(open) = line.iter().position(|b| *b == b'(') else {
@@ -165,7 +164,8 @@ fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
         "c" | "create" => against!(Compare::create_revision(key), number()?),
         "m" | "mod" => against!(Compare::mod_revision(key), number()?),
         "val" | "value" => against!(Compare::value(key), value),
-        // Written as everywhere else, in hexadecimal. etcdctl breaks down here.
+        // The lease ID is hexadecimal, as in all other commands. etcdctl cannot handle a lease
+        // comparison.
         "lease" => {
             let id = go::parse_int(&String::from_utf8_lossy(&value), 16).map_err(|_| request())?;
             against!(Compare::lease(key), id)
@@ -177,7 +177,8 @@ fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
     })
 }
 
-/// What stands behind a comparison's bracket, as far as it could be read: `"key") operator "value"`.
+/// The part of a comparison after the opening parenthesis, `"key") operator "value"`, as far as it
+/// could be parsed.
 #[derive(Default)]
 struct Scanned {
     key: Vec<u8>,
@@ -199,12 +200,13 @@ impl Scanned {
     }
 }
 
-/// What follows a space or more.
+/// Skips leading white space. Returns `None` if there is none.
 fn past_spaces(text: &[u8]) -> Option<&[u8]> {
     text.first().filter(|b| line::is_space(**b)).map(|_| text.trim_ascii_start())
 }
 
-/// Text in quotes, and what is behind it. Text in backquotes has no escapes.
+/// Parses a leading quoted string, and returns its content and the remaining text. A string in
+/// backquotes has no escapes.
 fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let text = text.trim_ascii_start();
     if let Some(raw) = text.strip_prefix(b"`") {

@@ -1,5 +1,5 @@
-//! `usage`: what the keys below a prefix take, by groups. etch knows it; of an etcd all keys are read. Not here: how the
-//! answer looks (`display::usage`).
+//! `usage`: shows the space that keys take, grouped by prefix. Calls etch's `Usage` method; on
+//! etcd, scans all keys instead.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ The keys below the prefix are grouped by the parts between separators, and the l
 
 etcd does not have these numbers: etchctl then reads all keys, which takes time, and counts only their latest versions.";
 
-/// What groups can be sorted by.
+/// The valid values of `--sort`.
 const SORTS: &[&str] = &["bytes", "live", "versions", "keys"];
 
-/// The command.
+/// Returns the definition of the `usage` command.
 pub fn command() -> Command {
     let short = "Shows the space that keys take, by prefix";
     Command::new("usage [options] [prefix]", short, run)
@@ -67,7 +67,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     ctl.display.usage(&answer)
 }
 
-/// Whether the server has no such call.
+/// Returns `true` if the server does not implement the called method.
 pub fn is_unknown(error: &Error) -> bool {
     matches!(error, Error::Refused(refusal) if refusal.code == Code::Unimplemented)
 }
@@ -90,7 +90,8 @@ fn request(matches: &Matches) -> Result<UsageRequest, Failure> {
         return Err(bad_args("--separators needs a character"));
     }
     let number = |name| u32::try_from(matches.unsigned(name)).unwrap_or(u32::MAX);
-    // An etcd or an older etch, which has no depth of its own, goes by the number.
+    // `own_depth` asks the server to use its `--usage-depth`. etcd and older etch releases lack
+    // that flag, so `depth` is the fallback.
     let (depth, own_depth) = match number("depth") {
         0 if prefix.is_empty() => (2, true),
         0 => (1, false),
@@ -100,7 +101,7 @@ fn request(matches: &Matches) -> Result<UsageRequest, Failure> {
     Ok(UsageRequest { prefix, depth, separators, order: order.into(), limit, own_depth })
 }
 
-/// Counts by reading all keys.
+/// Computes the usage on the client by reading all keys, for a server without the `Usage` method.
 async fn count(client: &Client, request: &UsageRequest) -> etch_client::Result<UsageResponse> {
     let mut counted = Counted::new(request);
     let mut pieces = client.get(request.prefix.clone()).prefix().serializable().stream();

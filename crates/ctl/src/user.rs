@@ -1,4 +1,4 @@
-//! `user`: who may log in, with which roles. Not here: what roles may do (`role`).
+//! `user`: manages users, their passwords and their roles.
 
 use std::io::BufRead as _;
 
@@ -9,7 +9,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::{bad_args, password, program};
 
-/// The command.
+/// Returns the definition of the `user` command.
 pub fn command() -> Command {
     let short = "User related commands. Use `etcdctl user --help` to see subcommands";
     let detail = Flag::switch("detail", "Show permissions of roles granted to the user");
@@ -76,7 +76,7 @@ fn add(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("--grant-prefix needs a prefix, and a user other than root"));
     }
     let ctl = Ctl::new(matches)?;
-    // An existing role may allow more than the prefix.
+    // Refuse to reuse an existing role of this name, because it may grant more than the prefix.
     if !prefix.is_empty()
         && ctl.ask(async |client| client.role_list().await)?.roles.iter().any(|role| role == name)
     {
@@ -108,11 +108,12 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())
 }
 
-/// A password from the terminal, or a word of standard input.
+/// Prompts twice for a new password. With `--interactive=false`, reads the first word of standard
+/// input instead.
 fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
         let mut line = String::new();
-        // Nothing to read is an empty password.
+        // Empty or unreadable input gives an empty password.
         let _ = std::io::stdin().lock().read_line(&mut line);
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }
@@ -128,7 +129,8 @@ fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     Ok(first)
 }
 
-/// Why there is no password. Who interrupts the question is told nothing, as by every prompt.
+/// Adds context to the error of a password prompt. An interrupted prompt exits without a message,
+/// like every other prompt.
 fn unanswered(failure: Failure) -> Failure {
     if failure.text.is_empty() {
         return failure;

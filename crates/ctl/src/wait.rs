@@ -1,4 +1,4 @@
-//! `--wait`: repeats a command while its error can pass by itself. Not here: the commands.
+//! `--wait`: retries a command while its error is temporary.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The default of `--wait-timeout`, in nanoseconds.
 pub const DEFAULT_TIMEOUT: i64 = 120_000_000_000;
 
-/// `--wait` and `--wait-timeout`.
+/// Returns the definitions of `--wait` and `--wait-timeout`.
 pub fn flags() -> Vec<Flag> {
     let help =
         "repeat the command while its error is temporary, such as no connection or no leader";
@@ -24,7 +24,7 @@ pub fn flags() -> Vec<Flag> {
     ]
 }
 
-/// `--wait-timeout`.
+/// Returns the definition of `--wait-timeout`.
 pub fn timeout_flag(default_ns: i64, help: &'static str) -> Flag {
     Flag::duration("wait-timeout", default_ns, help).with_units().own()
 }
@@ -41,28 +41,29 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// One that no call has caused.
+    /// Creates a failed attempt that has no underlying client error.
     pub fn new(failure: Failure, is_temporary: bool) -> Self {
         Self { failure, is_temporary, error: None }
     }
 
-    /// A failed call.
+    /// Creates a failed attempt from the error of a call.
     pub fn failed(error: Error) -> Self {
         let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error));
         Self { failure, is_temporary, error: Some(Box::new(error)) }
     }
 
-    /// Makes a call.
+    /// Awaits a call, and converts its error to a failed attempt.
     pub async fn call<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
         call.await.map_err(Self::failed)
     }
 
-    /// Connects and logs in.
+    /// Awaits a connection and login, and converts an error to a failed attempt.
     pub async fn login<T>(login: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
         login.await.map_err(|error| Self { failure: fail::of_login(&error), ..Self::failed(error) })
     }
 
-    /// The command's failure.
+    /// Converts the attempt to the command's final failure. Also logs a warning if no endpoint was
+    /// reachable.
     pub fn give_up(self) -> Failure {
         if let Some(error) = &self.error {
             fail::explain(error);
@@ -71,7 +72,7 @@ impl Attempt {
     }
 }
 
-/// Whether an error can pass by itself.
+/// Returns `true` if a retry may succeed without any action by the user.
 pub fn is_temporary(error: &Error) -> bool {
     match error {
         Error::Unreachable { faults, .. } => {
@@ -89,7 +90,7 @@ pub fn is_temporary(error: &Error) -> bool {
     }
 }
 
-/// How long a command is repeated.
+/// The time limit for retrying a command.
 #[derive(Clone, Copy)]
 pub struct Wait {
     began: Instant,
@@ -97,19 +98,19 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// As [`flags`] say.
+    /// Reads `--wait` and `--wait-timeout`. Without either flag, nothing is retried.
     pub fn new(matches: &Matches) -> Self {
         let wait = Self::always(matches);
         let is_on = matches.is_on("wait") || matches.is_given("wait-timeout");
         if is_on { wait } else { Self { timeout: Duration::ZERO, ..wait } }
     }
 
-    /// For a command that has only [`timeout_flag`].
+    /// Always retries until `--wait-timeout`, for commands that have no `--wait` flag.
     pub fn always(matches: &Matches) -> Self {
         Self { began: Instant::now(), timeout: span(matches, "wait-timeout") }
     }
 
-    /// The same, but ending within this time from now.
+    /// Returns a copy whose deadline is at most `time` from now.
     pub fn at_most(self, time: Duration) -> Self {
         Self { timeout: self.timeout.min(self.began.elapsed() + time), ..self }
     }
@@ -119,8 +120,9 @@ impl Wait {
         !self.timeout.is_zero()
     }
 
-    /// Makes attempts until one succeeds, one fails for good, or the time is up. An attempt that has begun is completed.
-    /// Each line of a cause is printed when it is new.
+    /// Calls `attempt` until it succeeds, fails permanently, or the timeout expires. A running
+    /// attempt is never interrupted. Prints each line of a failure's cause that the previous
+    /// failure did not have.
     pub fn retry<T>(self, mut attempt: impl FnMut() -> Result<T, Attempt>) -> Result<T, Failure> {
         let mut reported = String::new();
         loop {

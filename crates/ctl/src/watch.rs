@@ -1,5 +1,4 @@
-//! `watch`: shows what happens to keys, and runs a command for each event. Not here: how events look
-//! (`display::watch`), running commands (`exec`).
+//! `watch`: prints the events of keys, and optionally runs a command for each event.
 
 use std::io::stdin;
 
@@ -15,7 +14,7 @@ use crate::fail::{failed, text};
 use crate::line::{self, invalid};
 use crate::{bad_args, exec, exit, program, trace, words};
 
-/// The variable that names the key, and the one that names the range's end.
+/// The environment variables for the key and the range end to watch.
 const KEY: &str = "ETCDCTL_WATCH_KEY";
 const RANGE_END: &str = "ETCDCTL_WATCH_RANGE_END";
 
@@ -24,7 +23,7 @@ const CONFLICT: &str = "bad number of arguments (found conflicting environment k
 const SEPARATOR: &str = "bad number of arguments (found separator --, but no commands)";
 const EXCLUSIVE: &str = "`range_end` and `--prefix` are mutually exclusive";
 
-/// The command.
+/// Returns the definition of the `watch` command.
 pub fn command() -> Command {
     let usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]";
     Command::new(usage, "Watches events stream on keys or prefixes", run)
@@ -66,7 +65,7 @@ fn lasting(matches: &Matches) -> Result<Ctl, Failure> {
     Ok(ctl)
 }
 
-/// What the variables name.
+/// The key and range end from `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`.
 #[derive(Default)]
 struct Given {
     key: Option<String>,
@@ -108,7 +107,8 @@ impl Asked {
         }
         let from_env = given.key.iter().chain(given.end.iter()).cloned();
         let keys: Vec<String> = from_env.chain(keys.iter().cloned()).collect();
-        // With a command for its events, a watch without a key is a matter for `Spec::check`.
+        // If there is a command to execute but no key, `Spec::check` reports the missing key
+        // instead.
         if keys.is_empty() && exec.is_empty() {
             return Err(NUMBER.into());
         }
@@ -123,7 +123,7 @@ impl Asked {
     }
 }
 
-/// What is watched, and how.
+/// The keys and options of a watch.
 #[derive(Debug, PartialEq, Eq)]
 struct Spec {
     keys: Vec<String>,
@@ -134,7 +134,8 @@ struct Spec {
 }
 
 impl Spec {
-    /// Finds what a line of input may get wrong without ending the watches of the lines before.
+    /// Validates the keys. In interactive mode, these errors reject only the current line, and the
+    /// earlier watches keep running.
     fn check(&self) -> Result<&Self, String> {
         if self.keys.is_empty() {
             return Err(NUMBER.into());
@@ -161,7 +162,7 @@ impl Spec {
     }
 }
 
-/// Shows what a watch tells until it ends.
+/// Prints the responses of a watch, and runs `exec` for each event, until the watch ends.
 async fn follow(
     watch: Result<WatchStream, Error>,
     display: Display,
@@ -180,7 +181,7 @@ async fn follow(
         let revision = message.header.revision;
         if message.is_progress() {
             match display.decode {
-                // It would not be valid YAML or JSON.
+                // With `--decode`, print to stderr, so that stdout stays valid YAML or JSON.
                 Some(_) => eprintln!("progress notify: {revision}"),
                 None => print(format!("progress notify: {revision}\n").as_bytes())?,
             }
@@ -195,8 +196,9 @@ async fn follow(
     Ok(())
 }
 
-/// Why a watch never began. Go's client shows the server's text as it came: a whole status where the user may not
-/// watch, and the bare reason where the range makes no sense.
+/// Formats the error of a watch that could not be created. As in Go's client, the server's text is
+/// shown unchanged: a full gRPC status for an authorization error, and only the reason for an
+/// invalid range.
 fn refused(error: &Error) -> String {
     let Error::Refused(refusal) = error else { return text(error) };
     match (refusal.code, refusal.error) {
@@ -208,14 +210,15 @@ fn refused(error: &Error) -> String {
     }
 }
 
-/// The last message of a watch that began: the server sends one only if the history is gone.
+/// Builds the final response of a canceled watch. The server sends such a response only if the
+/// watched revision was compacted.
 fn last(created: pb::ResponseHeader, error: &Error) -> Watched {
     let Error::Compacted { revision } = *error else { return Watched::default() };
     let header = pb::ResponseHeader { revision: 0, ..created };
     Watched { header, compact_revision: revision, ..Watched::default() }
 }
 
-/// Says why a watch is over.
+/// Prints why a watch was canceled, and its final response.
 fn over(display: &Display, why: &str, last: Watched) -> Result<(), Failure> {
     eprintln!("watch was canceled ({why})");
     display.watched(&Watched { canceled: true, ..last })
@@ -243,7 +246,8 @@ async fn run_for(
 /// Reads `watch` and `progress` commands, one on each line.
 async fn interactive(ctl: &Ctl, given: &Given) -> Result<(), Failure> {
     let (send, mut lines) = mpsc::unbounded_channel();
-    // Reading cannot be called off: the thread ends with the process.
+    // A blocking read of stdin cannot be canceled, so this thread is left running until the process
+    // exits.
     std::thread::spawn(move || {
         let mut input = stdin().lock();
         loop {
@@ -268,7 +272,7 @@ async fn interactive(ctl: &Ctl, given: &Given) -> Result<(), Failure> {
     }
 }
 
-/// Does what a line says.
+/// Executes one `watch` or `progress` line in interactive mode.
 async fn obey(
     ctl: &Ctl,
     given: &Given,

@@ -1,36 +1,39 @@
-//! Arguments that are no text: keys and values may be any bytes, while `etch_cli` reads words of text. Bytes that
-//! are no UTF-8 travel through it as characters of a private plane and are turned back here.
+//! Command-line arguments that are not valid UTF-8.
+//!
+//! Keys and values may be any bytes, but `etch_cli` parses strings. Invalid bytes are therefore
+//! escaped as Unicode private-use characters before parsing, and restored afterwards.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 
-/// The private characters: this one plus the byte.
+/// The first private-use code point for escapes. The byte `b` is escaped as `FIRST + b`.
 const FIRST: u32 = 0x10_fe00;
 
 fn hidden(byte: u8) -> char {
     char::from_u32(FIRST + u32::from(byte)).unwrap_or(char::REPLACEMENT_CHARACTER)
 }
 
-/// The byte that a character stands for, if it stands for one.
+/// Returns the byte that `c` escapes, or `None` if `c` is an ordinary character.
 fn shown(c: char) -> Option<u8> {
     u8::try_from((c as u32).wrapping_sub(FIRST)).ok()
 }
 
-/// An argument as a word.
+/// Converts a command-line argument to a string, escaping invalid UTF-8.
 pub fn from_os(argument: OsString) -> String {
     from_bytes(&argument.into_vec())
 }
 
-/// Bytes as a word.
+/// Converts bytes to a string, escaping invalid UTF-8. [`bytes()`] reverses the conversion.
 pub fn from_bytes(bytes: &[u8]) -> String {
     let mut word = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match shown(c) {
                 None => word.push(c),
-                // One of the private characters themselves was given.
+                // The input contains one of the escape characters, so escape each of that
+                // character's bytes.
                 Some(_) => word.extend(c.encode_utf8(&mut [0; 4]).bytes().map(hidden)),
             }
         }
@@ -39,7 +42,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
     word
 }
 
-/// The bytes that a word was made of.
+/// Restores the original bytes of a string from [`from_os`] or [`from_bytes`].
 pub fn bytes(word: &str) -> Bytes {
     let mut bytes = Vec::with_capacity(word.len());
     for c in word.chars() {
@@ -56,7 +59,8 @@ pub mod tests {
     use super::*;
     use etch_cli::{Failure, Flag, Matches};
 
-    /// What a line of words behind a command with these flags gives; `''` is an empty word.
+    /// Parses `line` as the arguments of a command that has `flags`. `''` stands for an empty
+    /// argument.
     pub fn matches(flags: Vec<Flag>, line: &str) -> Result<Matches, Failure> {
         let words: Vec<String> =
             line.split(' ').filter(|w| !w.is_empty()).map(|w| w.replace("''", "")).collect();

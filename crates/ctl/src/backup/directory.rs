@@ -1,4 +1,5 @@
-//! The files of `backup`: their names, deleting old ones, and the metrics file. Not here: what is in a backup.
+//! The directory of the `backup` command: naming backups, deleting old backups, and writing the
+//! metrics file.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -22,12 +23,14 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Creates it if it is missing, and deletes what a killed run has left.
+    /// Opens and locks the directory, creating it if necessary. Deletes the partial files that a
+    /// killed run has left.
     pub fn open(path: &Path) -> Result<Self, String> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
         created.map_err(|e| go::io_error("mkdir", path, &e))?;
         let lock = File::open(path).map_err(|e| go::io_error("open", path, &e))?;
-        // Other errors are those of file systems that cannot lock a directory. Backups work there too.
+        // Ignore other lock errors: some file systems cannot lock a directory, and backups must
+        // work there too.
         if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
             return Err(format!("another backup is writing to {}", path.display()));
         }
@@ -45,7 +48,8 @@ impl Directory {
             .join(format!("etch-{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.db"))
     }
 
-    /// Deletes all but `keep` backups, or none if that is 0. The new one stays even if the clock was set back.
+    /// Deletes all but the newest `keep` backups; 0 keeps all. The backup `new` is never deleted,
+    /// even if the clock was set back.
     pub fn prune(&self, new: &Path, keep: u64) -> Result<(), String> {
         let Some(others) = keep.checked_sub(1) else { return Ok(()) };
         let files = self.files("")?;
@@ -73,7 +77,8 @@ fn remove(path: &Path) -> Result<(), String> {
     fs::remove_file(path).map_err(|e| go::io_error("remove", path, &e))
 }
 
-/// Records a success for Prometheus' node exporter, which runs as another user and must never read half a file.
+/// Writes the time of a successful backup for Prometheus' node exporter. The file is world-readable
+/// because the exporter runs as another user, and is replaced atomically.
 pub fn write_metrics(path: &Path) -> Result<(), String> {
     const NAME: &str = "etch_backup_last_success_seconds";
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();

@@ -1,5 +1,4 @@
-//! `backup`: saves a verified snapshot of an up-to-date member in a directory. Not here: the files of that directory
-//! (`directory`), the download (`download`), reading a database (`etch_utl`, which the program passes in).
+//! `backup`: saves a verified snapshot of an up-to-date member in a directory.
 
 mod directory;
 
@@ -38,7 +37,8 @@ const WATCHDOG_DELAY: Duration = Duration::from_secs(10);
 /// Checks a snapshot file, and returns the first damage in it.
 pub type Verify = fn(&Path) -> Result<(), String>;
 
-/// The command. `run` calls [`run()`].
+/// Returns the definition of the `backup` command. The callback `run` must call [`run()`] with a
+/// [`Verify`] function, because this crate cannot read database files itself.
 pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
     let short = "Saves a verified snapshot of an up-to-date member, and deletes old ones";
     let metrics =
@@ -65,10 +65,11 @@ pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
         ])
 }
 
-/// Runs the command.
+/// Runs the `backup` command.
 ///
 /// # Errors
-/// No backup was saved, or it was but the old ones or the metrics file could not be changed.
+/// Fails if no backup was saved. Also fails after saving a backup if old backups cannot be deleted
+/// or the metrics file cannot be written.
 pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
     let (timeout, stall_timeout) = (span(matches, "timeout"), span(matches, "stall-timeout"));
     if timeout.is_zero() || stall_timeout.is_zero() {
@@ -109,7 +110,8 @@ fn not_saved(why: impl AsRef<str>) -> Failure {
     Failure::new(exit::ERROR, format!("no backup was saved: {}", why.as_ref()))
 }
 
-/// Ends the process at the latest after this time. Timers of the runtime cannot, while a hung disk blocks its thread.
+/// Starts a thread that exits the process after the given time. The runtime's timers cannot fire
+/// while a hung disk blocks the runtime's thread.
 fn start_watchdog(after: Duration) {
     // Without the thread, the other timeouts still work.
     let _ = std::thread::Builder::new().name("watchdog".into()).spawn(move || {
@@ -153,7 +155,8 @@ impl Backup<'_> {
         let mut endpoints = self.parts.endpoints().to_vec();
         if self.parts.matches.is_on("cluster") {
             let client = Attempt::login(self.parts.client()).await?;
-            // Serializable, since the member that is asked may be cut off.
+            // Use a serializable read, because the member that answers may be partitioned from the
+            // leader.
             let list =
                 Attempt::call(client.with_timeout(self.parts.limit).member_list_serializable())
                     .await;
@@ -163,8 +166,9 @@ impl Backup<'_> {
         Ok(endpoints)
     }
 
-    /// The first endpoint that is up to date, with its client; or why none is. All are asked at once, so that one that
-    /// is down costs no time.
+    /// Returns the index and client of the first endpoint that proves to be up to date, or the
+    /// errors of all endpoints. The endpoints are probed concurrently, so an endpoint that is down
+    /// causes no delay.
     async fn choose(&self, endpoints: &[String]) -> Result<(usize, Client), Vec<String>> {
         let probe = async |(at, endpoint): (usize, &String)| Ok((at, self.probe(endpoint).await?));
         let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
@@ -178,7 +182,8 @@ impl Backup<'_> {
         Err(refusals)
     }
 
-    /// A member that answers a linearizable read has applied all that the cluster had committed before.
+    /// Checks that the endpoint is up to date and has no CORRUPT alarm. A member that answers a
+    /// linearizable read has applied everything that the cluster committed before the read.
     async fn probe(&self, endpoint: &str) -> Result<Client, String> {
         let failed = |error| fail::at(endpoint, &error);
         let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
@@ -214,7 +219,8 @@ impl Backup<'_> {
     }
 }
 
-/// Whether an error of a status is the alarm CORRUPT for this member, or for an unknown one.
+/// Returns `true` if `error`, from a `Status` response, is a CORRUPT alarm for the member `id` or
+/// for an unspecified member.
 fn is_corrupt(error: &str, id: u64) -> bool {
     fail::alarm(error).is_some_and(|(member, name)| name == "CORRUPT" && [0, id].contains(&member))
 }

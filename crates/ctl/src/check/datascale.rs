@@ -1,4 +1,4 @@
-//! `check datascale`: how much memory a server takes for a number of keys. Not here: asking it (`memory`).
+//! `check datascale`: how much memory a server takes for a number of keys.
 
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Matches};
@@ -12,13 +12,13 @@ use crate::display::print;
 use crate::fail::failed;
 use crate::{exit, words};
 
-/// Keys, and clients, of each load.
+/// The number of keys and of clients for each `--load` size.
 const LOADS: [(u64, usize); 4] =
     [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
 const KEY_BYTES: usize = 512;
 const VALUE_BYTES: usize = 512;
 
-/// The command.
+/// Returns the definition of the `check datascale` command.
 pub fn command() -> Command {
     let load = "The datascale check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge)";
     let prefix = "The prefix for writing the datascale check's keys.";
@@ -69,7 +69,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-/// The memory that the first endpoint's server holds, in bytes.
+/// Returns the resident memory of the first endpoint's server, in bytes.
 async fn resident(ctl: &Ctl, when: &str) -> Result<f64, Failure> {
     let client = ctl.client.with_timeout(ctl.limit());
     let why = match memory::resident(&client, &client.endpoints()[0]).await {

@@ -1,10 +1,11 @@
-//! How much memory a server holds, by its own account: one line of its metrics. Not here: what is made of it.
+//! Reads a server's resident memory from its `/metrics` page.
 
 use etch_client::Client;
 
 const NAME: &str = "process_resident_memory_bytes";
 
-/// Asks an endpoint's server; an error is a line to print.
+/// Returns the resident memory of the server at `endpoint`, in bytes. The error is a message to
+/// print.
 pub async fn resident(client: &Client, endpoint: &str) -> Result<f64, String> {
     let page = client.metrics(endpoint).await.map_err(|e| format!("fetch error: {e}"))?;
     value(&page)
@@ -30,7 +31,7 @@ mod tests {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 1 << 10];
                 let read = stream.read(&mut request).await.unwrap_or(0);
-                // The client also connects for its calls, which speak HTTP/2.
+                // Ignore the HTTP/2 connection that the client also opens for gRPC.
                 if request[..read].starts_with(b"GET /metrics ") {
                     let page = format!("HTTP/1.0 200 OK\r\n\r\n{NAME} 7\n");
                     stream.write_all(page.as_bytes()).await.expect("the client reads");

@@ -1,5 +1,5 @@
-//! `check`: how much load a cluster can take. It has what both checks share: load generation and cleanup. Not
-//! here: the checks (`perf`, `datascale`), the figures (`report`).
+//! `check`: load tests of a cluster. This module has the load generation and cleanup that
+//! `check perf` and `check datascale` share.
 
 mod datascale;
 mod memory;
@@ -25,7 +25,7 @@ use report::Timed;
 /// How long compacting and defragmenting may take.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The command.
+/// Returns the definition of the `check` command.
 pub fn command() -> Command {
     let long = "commands for checking properties of the etcd cluster";
     let short = "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands";
@@ -44,7 +44,7 @@ fn flags(load: &'static str, prefix: &str, prefix_help: &'static str) -> Vec<Fla
     ]
 }
 
-/// Which load a check is asked for, as its place in a table.
+/// Parses `--load` into an index into the check's `LOADS` table.
 fn load(matches: &Matches) -> Result<usize, Failure> {
     match matches.text("load") {
         "s" | "small" => Ok(0),
@@ -66,20 +66,21 @@ async fn must_be_empty(ctl: &Ctl, prefix: &Bytes, quote: &str) -> Result<(), Fai
     Err(invalid(format!("prefix {quoted} has keys. Delete with {delete} first")))
 }
 
-/// The prefix and `length` more bytes: a random number, then zeros.
+/// Returns a random key: `prefix` followed by `length` bytes, which are a random varint padded with
+/// zeros.
 fn key(prefix: &Bytes, length: usize) -> Bytes {
     let mut key = prefix.to_vec();
-    // Go writes signed numbers of varying length: twice the number.
+    // Go's signed varints use zigzag encoding, which doubles a non-negative number.
     prost::encoding::encode_varint(fastrand::u64(..1 << 63) << 1, &mut key);
     key.resize(prefix.len() + length, 0);
     key.into()
 }
 
-/// Writers with a connection each, who take keys from one queue.
+/// Writer tasks, each with its own connection, that put the keys from a shared queue.
 struct Writers {
-    /// Where keys go in; dropping it ends the writers.
+    /// The queue of keys to write. Dropping this sender stops the writers.
     keys: mpsc::Sender<Bytes>,
-    /// How each write went.
+    /// Receives the latency or the error of each write.
     timed: mpsc::UnboundedReceiver<Timed>,
 }
 
@@ -106,7 +107,7 @@ impl Writers {
     }
 }
 
-/// `count` clients with our configuration.
+/// Connects `count` more clients with the same configuration as `ctl`.
 async fn clients(ctl: &Ctl, count: usize) -> Result<Vec<Client>, Failure> {
     let mut clients = Vec::with_capacity(count);
     for _ in 0..count {
@@ -115,7 +116,7 @@ async fn clients(ctl: &Ctl, count: usize) -> Result<Vec<Client>, Failure> {
     Ok(clients)
 }
 
-/// Deletes the keys; gives back the revision at which they were.
+/// Deletes all keys with `prefix`, and returns the revision of the deletion.
 async fn delete(client: &Client, prefix: &Bytes) -> etch_client::Result<i64> {
     client
         .with_timeout(MAINTENANCE_TIMEOUT)

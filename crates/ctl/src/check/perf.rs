@@ -1,4 +1,4 @@
-//! `check perf`: whether a cluster keeps pace with a load for a minute. Not here: the figures (`report`).
+//! `check perf`: tests whether a cluster sustains a write load for one minute.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,16 @@ use crate::fail::text;
 use crate::signals::Signals;
 use crate::{exit, lock, words};
 
-/// Writes a second, and clients, of each load.
+/// The writes per second and the number of clients for each `--load` size.
 const LOADS: [(f64, usize); 4] = [(150.0, 50), (1000.0, 200), (8000.0, 500), (15000.0, 1000)];
 /// How long the load lasts.
 const DURATION: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
-/// How far writes may lag behind their times and still be made up for.
+/// How far the load generator may fall behind its schedule and still catch up on the missed writes.
 const LAG_MAX: Duration = Duration::from_millis(20);
 
-/// The command.
+/// Returns the definition of the `check perf` command.
 pub fn command() -> Command {
     let load = "The performance check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge). Different workload models use different configurations in terms of number of clients and expected throughput.";
     let prefix = "The prefix for writing the performance check's keys.";
@@ -51,7 +51,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-/// Writes for the time of the load, or until a signal.
+/// Writes `rate` keys per second for `DURATION`, or until a signal arrives. Returns the statistics
+/// and the elapsed time.
 async fn measure(
     writers: Writers,
     prefix: &Bytes,
@@ -91,7 +92,8 @@ async fn measure(
     }
 }
 
-/// Removes the keys. That it fails is said, and no more.
+/// Deletes the test keys, and compacts if asked to. A failed deletion is printed, but does not fail
+/// the command.
 async fn tidy(client: &Client, prefix: &Bytes, auto_compact: bool) -> Result<(), Failure> {
     match delete(client, prefix).await {
         Ok(revision) if auto_compact => compact(client, revision).await,
@@ -110,7 +112,7 @@ fn verdict(report: &Report, found: f64, wanted: f64) -> Result<(), Failure> {
     if good { Ok(()) } else { Err(Failure::silent(exit::ERROR)) }
 }
 
-/// What is said of the figures, and whether they are good.
+/// Returns the PASS and FAIL lines for the results, and whether the check has passed.
 fn judge(report: &Report, found: f64, wanted: f64) -> (String, bool) {
     let mut lines = report.failures();
     let mut good = lines.is_empty();

@@ -1,24 +1,24 @@
-//! The figures of many timed calls. Not here: the calls, and what figures are good.
+//! Latency and error statistics for the `check` commands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How a call went: its time, or its error.
+/// The latency of a successful call, or the error of a failed call.
 pub type Timed = Result<Duration, String>;
 
-/// Figures, as calls come in.
+/// Running statistics over the results of calls.
 #[derive(Debug, Default)]
 pub struct Report {
     count: u64,
     sum: f64,
     sum_of_squares: f64,
     slowest: f64,
-    /// How often each error came.
+    /// The number of occurrences of each error message.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl Report {
-    /// Takes a call in.
+    /// Records the result of one call.
     pub fn add(&mut self, timed: Timed) {
         match timed {
             Ok(time) => {
@@ -32,7 +32,7 @@ impl Report {
         }
     }
 
-    /// Good calls a second.
+    /// Returns the number of successful calls per second.
     pub fn rate(&self, total: Duration) -> f64 {
         self.count as f64 / total.as_secs_f64().max(f64::MIN_POSITIVE)
     }
@@ -46,11 +46,11 @@ impl Report {
     pub fn deviation(&self) -> f64 {
         let count = (self.count as f64).max(1.0);
         let mean = self.sum / count;
-        // Rounding may make a nothing negative.
+        // Rounding errors can make a variance of zero slightly negative.
         (self.sum_of_squares / count - mean * mean).max(0.0).sqrt()
     }
 
-    /// The lines that say which errors there were.
+    /// Returns a FAIL line for each distinct error, or an empty string if no call failed.
     pub fn failures(&self) -> String {
         if self.errors.is_empty() {
             return String::new();

@@ -1,4 +1,5 @@
-//! What `init` and `recover` say about the archive. Not here: reading it, which the members do.
+//! The messages of `cluster init` and `cluster recover` about the backup archive. The members read
+//! the archive; `etchctl` does not.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn describe(
     format!("revision {revision} of timeline {timeline}, written by {time}, {age} ago")
 }
 
-/// Prints what the founder has restored, if anything.
+/// Prints the point in time that the first member has restored from the archive, if any.
 pub fn print_restored(survey: &Survey) -> Result<(), Failure> {
     let founder = survey.list.entries().first().and_then(|entry| survey.status(&entry.url));
     let Some(moment) = founder.and_then(|status| status.restored.as_ref()) else { return Ok(()) };
@@ -27,7 +28,8 @@ pub fn print_restored(survey: &Survey) -> Result<(), Failure> {
     print_line(&format!("Restored {}.", describe(moment)))
 }
 
-/// How the archive compares with the chosen survivor; `None` if no member that answers has one.
+/// Returns a message that says whether the archive has writes that the chosen survivor lacks.
+/// Returns `None` if no reachable member has an archive.
 pub fn advice(peers: &Peers, survey: &Survey, plan: &Plan) -> Option<String> {
     let status = survey.status(&plan.url)?;
     let chosen = status.member.as_ref().or(status.stored.as_ref())?;
@@ -58,7 +60,8 @@ fn compare(end: ArchiveEnd, name: &str, chosen: &MemberStatus) -> String {
     let has = if end.revision > revision && end.index > chosen.last_index {
         "has"
     } else if (end.revision, end.index) > (revision, chosen.applied) {
-        // Later entries may change only users or leases, and those that it has not applied may be of a deposed leader.
+        // The result is uncertain: the archive's later entries may change only users or leases, and
+        // the survivor's unapplied entries may be from a deposed leader.
         "may have"
     } else {
         return format!("The archive has no more than {name}. It ends with {}.", describe(&end));

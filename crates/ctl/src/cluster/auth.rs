@@ -1,4 +1,4 @@
-//! `cluster check-auth`, and the login with the members' password file. Not here: turning authentication on (`init`).
+//! `cluster check-auth`, and the login with the members' password file.
 
 use std::path::Path;
 
@@ -10,12 +10,13 @@ use crate::connect::Parts;
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
-/// `--password-file`.
+/// Returns the definition of the `--password-file` flag.
 pub fn password_flag() -> Flag {
     Flag::text("password-file", "", "log in as root with the password in this file")
 }
 
-/// A client of the endpoints. It reads the file as members do: without white space around it, or else with it.
+/// Connects to the endpoints, as root if `--password-file` is given. As members do, tries the
+/// password first without and then with its surrounding white space.
 pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
     let path = match parts.matches.text("password-file") {
         "" => return Attempt::login(parts.client()).await,
@@ -37,7 +38,7 @@ pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
     .await
 }
 
-/// Runs the command.
+/// Runs the `cluster check-auth` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     if matches.text("password-file").is_empty() {
         return Err(bad_args("check-auth needs --password-file"));

@@ -1,5 +1,5 @@
-//! `cluster init` beside a cluster that exists: it succeeds only if that is what was asked for. Not here: founding
-//! (`init`).
+//! Handles `cluster init` when a cluster already exists. The command then succeeds only if that
+//! cluster matches the given flags.
 
 use std::time::Duration;
 
@@ -19,15 +19,16 @@ const RESTORED_REVISION: i64 = 1_000_000_000;
 const NOT_RESTORED: &str = "it was not restored. To replace its data, stop all members, move their data directories away, \
     start them, and repeat this command";
 
-/// What the command was asked for.
+/// The cluster that `cluster init` was asked to create.
 pub struct Wanted<'a> {
     pub query: &'a InitQuery,
     pub has_snapshot: bool,
-    /// All members were empty, and its request to the founder got no answer.
+    /// Whether this command may have created the cluster itself: all members were empty, and the
+    /// init request got no response.
     pub may_have_founded: bool,
 }
 
-/// Fails unless there is one cluster, as wanted.
+/// Fails unless the members form a single cluster that matches `wanted`.
 pub fn check(peers: &Peers, wait: Wait, cluster: u64, wanted: &Wanted<'_>) -> Result<(), Failure> {
     wait.at_most(SETTLE_TIMEOUT).retry(|| {
         let survey = peers.survey()?;
@@ -40,7 +41,8 @@ pub fn check(peers: &Peers, wait: Wait, cluster: u64, wanted: &Wanted<'_>) -> Re
     })
 }
 
-/// The error says why, and whether that may pass.
+/// Compares the existing cluster with `wanted`. The error has the reason, and whether a retry may
+/// succeed.
 fn compare(
     survey: &Survey,
     wanted: &Wanted<'_>,
@@ -67,7 +69,8 @@ fn compare(
     }
 }
 
-/// Whether the archive has no other history than this cluster's, which therefore has its latest data.
+/// Returns `true` if the archive holds only this cluster's history, so that the cluster already has
+/// the archive's latest data.
 fn continues_archive(survey: &Survey) -> bool {
     let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
     led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref()?.archive.as_ref())
@@ -80,7 +83,7 @@ async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
     if let Some((_, has_auth)) = told.max() {
         return Some(has_auth);
     }
-    // etcd and older releases tell it only on their client ports.
+    // etcd and older etch releases report the authentication status only on their client ports.
     let evidence = Evidence::default();
     for url in View::new(survey, &evidence).table.iter().flat_map(|row| &row.client_urls) {
         let Ok(client) = peers.parts.client_of(url).await else { continue };

@@ -1,4 +1,4 @@
-//! Answers of a cluster of a, b and c, for tests. Not here: the tests.
+//! Test fixtures: the peer port answers of a cluster with the members a, b and c.
 
 use etch_membership::health::{Checks, RepairTest};
 use etch_membership::{Answer, Entry, List, MemberStatus, Mode, Row, State, Status, Survey};
@@ -67,7 +67,7 @@ pub fn silent() -> Answer {
     Answer::Silent("connection refused".into())
 }
 
-/// The answers of a, b and c.
+/// Builds a survey from the answers of the members a, b and c.
 pub fn survey(answers: [Answer; 3]) -> Survey {
     Survey { list: list(&NAMES), answers: NAMES.map(url).into_iter().zip(answers).collect() }
 }

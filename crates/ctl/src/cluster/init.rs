@@ -1,5 +1,5 @@
-//! `cluster init`: waits until all listed members are empty, and has the first found the cluster. Not here: the checks
-//! that make it safe, which the founder repeats (`etch_membership`).
+//! `cluster init`: waits until all listed members are empty, and then asks the first member to
+//! create the cluster. The safety checks are in `etch_membership`, and that member repeats them.
 
 use std::fs::File;
 use std::io;
@@ -31,12 +31,13 @@ use crate::{bad_args, exit};
 
 /// Bytes of the snapshot that are read at a time.
 const CHUNK: u64 = 256 << 10;
-/// Requests that may stay without an answer. Each sends the whole snapshot again.
+/// The number of unanswered init requests after which the command gives up. Each request sends the
+/// whole snapshot again.
 const MAX_UNANSWERED: u32 = 3;
 /// How long the members get to apply the last promotion and to make their own checks.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the command.
+/// Runs the `cluster init` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let mut query = query(matches)?;
     let snapshot = Snapshot::open(matches)?;
@@ -66,7 +67,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             }
         }
     })?;
-    // A restore may have used up the time.
+    // Restart `--wait-timeout`, because a restore from the archive may have used it up.
     let wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     if let Some(cluster) = existing {
         let wanted =
@@ -80,7 +81,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
                 "Cluster {cluster:x} exists already. Nothing was changed."
             ));
         }
-        // The request without an answer has probably founded it.
+        // The unanswered init request has probably created this cluster.
         Some(cluster) => {
             print_line(&format!("Cluster {cluster:x} exists."))?;
             archive::print_restored(&survey)?;
@@ -88,7 +89,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         None => print_founded(&peers, wait, listed)?,
     }
     listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))?;
-    // The cluster is founded, whatever else is wrong with it.
+    // The cluster was created, so health problems are only warnings.
     if let Ok(report) = status::report_once(&peers, HEALTH_TIMEOUT, Judgment::is_healthy) {
         for fault in report.judgment.faults() {
             eprintln!("Warning: {}", visible(fault.to_string().as_bytes()));
@@ -114,7 +115,8 @@ fn query(matches: &Matches) -> Result<InitQuery, Failure> {
     Ok(InitQuery { enables_auth: matches.is_on("enable-auth"), moment, timeline, is_empty })
 }
 
-/// Turns a moment such as `-10m` into a time, so that it does not move while the command waits for the members.
+/// Converts a relative time such as `-10m` to an absolute time, so that the restore point does not
+/// move while the command waits for the members.
 fn absolute(moment: &str, now: UtcDateTime) -> String {
     let ago = go::parse_duration_with_days(moment).ok().filter(|ns| *ns < 0);
     let time = ago.and_then(|ns| now.checked_add(time::Duration::nanoseconds(ns)));
@@ -137,7 +139,7 @@ fn not_founded(why: String, is_temporary: bool) -> Attempt {
     Attempt::new(Failure::new(exit::ERROR, "no cluster was founded").because(why), is_temporary)
 }
 
-/// The member that may found the cluster now.
+/// Returns the member that is to create the cluster, or why no cluster may be created now.
 fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     let Some(first) = survey.list.entries().first() else {
         return Err(match survey.answers.values().find_map(Answer::table) {
@@ -147,7 +149,7 @@ fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     };
     let is_etcd = |entry: &&Entry| matches!(survey.answers.get(&entry.url), Some(Answer::Etcd(_)));
     match (check_founding(survey), survey.list.entries().iter().find(is_etcd)) {
-        // No member with this list is in that cluster, so it may be a foreign one.
+        // Only etcd members run in the existing cluster, so it may be an unrelated cluster.
         (Err(FoundingError::Exists(cluster)), Some(Entry { name, .. }))
             if survey.running().count() == 0 =>
         {
@@ -160,7 +162,8 @@ fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     }
 }
 
-/// Reports the founding. The founder knows the cluster's ID once its member runs.
+/// Prints the ID of the new cluster. Waits until the first member is running, because only then
+/// does it report the ID.
 fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Failure> {
     let Entry { name, url } = &listed[0];
     let (cluster, survey) = wait.retry(|| {
@@ -182,7 +185,8 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Refuses whatever would be sent as an empty body, since that founds an empty cluster.
+    /// Opens the `--snapshot` file. Refuses an empty or non-regular file, because an empty request
+    /// body would create an empty cluster.
     fn open(matches: &Matches) -> Result<Option<Self>, Failure> {
         let path = match matches.text("snapshot") {
             "" if matches.is_given("snapshot") => {
@@ -201,7 +205,8 @@ impl Snapshot {
     }
 }
 
-/// The body of the request. Reads block: the thread has no other work.
+/// The body of the init request, which streams the snapshot file. Blocking reads are fine, because
+/// the thread has no other work.
 struct Upload {
     snapshot: Option<Snapshot>,
     sent: u64,

@@ -1,5 +1,5 @@
-//! `cluster`: the subcommands, their flags and their help. Most talk to peer ports, which answer without a quorum and
-//! without a login. Not here: the decisions (`etch_membership`).
+//! `cluster`: the subcommands, their flags and their help. Most talk to peer ports, which answer
+//! without a quorum and without a login.
 
 mod archive;
 mod auth;
@@ -17,10 +17,11 @@ use etch_cli::{Args, Command, Flag};
 
 use crate::{program, wait};
 
-/// Machines may still boot, and each member copies the whole database.
+/// The default `--wait-timeout`. It is long because machines may still be booting, and each member
+/// copies the whole database.
 const WAIT_TIMEOUT_NS: i64 = 600_000_000_000;
 
-/// The command.
+/// Returns the definition of the `cluster` command.
 pub fn command() -> Command {
     let timeout = wait::timeout_flag(WAIT_TIMEOUT_NS, "time after which the command stops waiting");
     let children = vec![

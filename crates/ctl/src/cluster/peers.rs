@@ -1,4 +1,4 @@
-//! Finds the peer ports of a cluster, and sends requests to them. Not here: what follows from the answers.
+//! Finds the peer ports of a cluster, and sends requests to them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,21 +28,24 @@ use crate::{bad_args, exit, fail};
 const DEFAULT_PEER_PORT: u16 = 2380;
 /// The shortest timeout of `init` and `recover` requests: the member probes the others before it answers.
 const MIN_POST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Their timeout however much progress there is.
+/// The maximum duration of an `init` or `recover` request, even if the member keeps reporting
+/// progress.
 const MAX_POST_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
-/// How often the member is asked for its progress meanwhile.
+/// How often the member is polled for progress during an `init` or `recover` request.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// More than a member gives its store.
+/// The timeout for asking a member about the archive. It is longer than the member's own timeout
+/// for the archive's store.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The peer ports of one cluster.
+/// A client for the peer ports of one cluster.
 pub struct Peers {
     /// The flags, the runtime, and clients of the client ports.
     pub parts: Parts,
     client: Client,
-    /// The URLs at which each survey begins.
+    /// The peer URLs that are probed first. The other members are discovered from their answers.
     seeds: Vec<String>,
-    /// Seeds by the URL that their member advertises, which may not be reachable from here.
+    /// Maps a member's advertised peer URL, which may be unreachable from this machine, to the seed
+    /// URL at which the member answered.
     aliases: RefCell<BTreeMap<String, String>>,
 }
 
@@ -57,7 +60,8 @@ pub struct Posted {
 }
 
 impl Peers {
-    /// As the flags say. Without `--peer-url` it asks the endpoints for the members.
+    /// Creates the client from the flags. Without `--peer-url`, the peer URLs are looked up through
+    /// `--endpoints`.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
         let parts = Parts::new(matches)?;
         let tls = tls_options(&parts.matches)?;
@@ -80,10 +84,11 @@ impl Peers {
         Ok(Self { parts, client, seeds, aliases: RefCell::default() })
     }
 
-    /// Asks the seeds, and then all members that are in their list or their member tables.
+    /// Probes the seed URLs, and then all members in the auto-join list and the member tables that
+    /// the seeds report.
     ///
     /// # Errors
-    /// No seed answers.
+    /// Fails if no member answers at any seed URL.
     pub fn survey(&self) -> Result<Survey, Attempt> {
         self.parts.runtime.block_on(async {
             let first = join_all(self.seeds.iter().map(|url| self.try_probe(url))).await;
@@ -107,7 +112,8 @@ impl Peers {
                 more.extend(rows.iter().flat_map(|row| row.peer_urls.clone()));
                 if let Some(status) = answer.status() {
                     let url = advertised_url(status, seed);
-                    // Two processes may claim one URL.
+                    // If two processes advertise the same URL, record the second under its seed
+                    // URL.
                     let other = known.get(url).and_then(Answer::status);
                     let is_taken = other.is_some_and(|other| other.instance != status.instance);
                     let url = if is_taken { seed } else { url }.to_owned();
@@ -121,12 +127,14 @@ impl Peers {
             if survey.list != List::default() || list_of(&survey.answers) == survey.list {
                 return Ok(survey);
             }
-            // The seeds have no list, but other members do.
+            // The seeds have no auto-join list but other members do, so extend the survey to that
+            // list.
             Ok(self.take(&survey.answers, &more).await)
         })
     }
 
-    /// Whether a seed runs a member, or accepts connections and cannot be asked, as with other TLS settings.
+    /// Returns `true` if a member runs at a seed URL, or if a seed accepts connections but cannot
+    /// be queried, for example because its TLS settings differ.
     pub fn may_any_seed_run(&self) -> bool {
         let may_run = async |url: &String| {
             if let Ok(answer) = self.try_probe(url).await {
@@ -140,7 +148,7 @@ impl Peers {
         self.parts.runtime.block_on(join_all(self.seeds.iter().map(may_run))).contains(&true)
     }
 
-    /// A survey that asks no URL again whose answer is `known`.
+    /// Takes a survey, reusing the answers in `known` instead of probing those URLs again.
     async fn take(&self, known: &BTreeMap<String, Answer>, more: &[String]) -> Survey {
         let answer = async |url: &String| match known.get(url) {
             Some(answer) => answer.clone(),
@@ -173,7 +181,7 @@ impl Peers {
         Ok(Answer::Etcd(Roster { cluster, members }))
     }
 
-    /// The version of an etcd.
+    /// Returns the server version from the `/version` page of an etcd member.
     pub async fn etcd_version(&self, url: &str) -> Option<String> {
         let page: serde_json::Value = decode(url, &self.get(url, "/version").await.ok()?).ok()?;
         Some(page.get("etcdserver")?.as_str()?.to_owned())
@@ -183,7 +191,8 @@ impl Peers {
         self.get_within(url, path, self.parts.limit).await
     }
 
-    /// Where the archive of a cluster ends. `None` if the member that advertises `url` has none, or is an older release.
+    /// Asks the member that advertises `url` for the latest point to which `cluster` can be
+    /// restored. Returns `None` if the member has no archive, or is an older release.
     pub async fn archive_end(&self, url: &str, cluster: u64) -> Option<ArchiveEnd> {
         let (url, path) = (self.reachable(url), format!("{ARCHIVE_PATH}?cluster={cluster}"));
         match self.get_within(&url, &path, ARCHIVE_TIMEOUT).await {
@@ -214,7 +223,7 @@ impl Peers {
     /// Sends a command to the member that advertises `url`. Returns the status and text of its answer.
     ///
     /// # Errors
-    /// There is no answer. The command may take effect all the same.
+    /// Fails if no response arrives. The command may still take effect.
     pub fn post(
         &self,
         url: &str,
@@ -239,7 +248,8 @@ impl Peers {
         Ok(Posted { status, why, is_temporary })
     }
 
-    /// Prints the progress of a member's restore. Returns an error's text once there was none for the timeout.
+    /// Prints the progress of a member's restore. Returns an error message once there has been no
+    /// progress for the timeout.
     async fn follow(&self, url: &str) -> String {
         let timeout = span(&self.parts.matches, "wait-timeout").max(MIN_POST_TIMEOUT);
         let (mut last, mut since) = (None, Instant::now());
@@ -313,7 +323,8 @@ fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, P
     }
 }
 
-/// `dial http://a:1: dial tcp a:1: connect: connection refused` as `http://a:1: connection refused`.
+/// Shortens `dial http://a:1: dial tcp a:1: connect: connection refused` to
+/// `http://a:1: connection refused`.
 fn without_repetition(url: &str, why: &str) -> String {
     let Some(why) = why.strip_prefix(&format!("dial {url}: ")) else { return why.to_owned() };
     format!("{url}: {}", why.split_once(": connect: ").map_or(why, |(_, end)| end))
@@ -330,7 +341,8 @@ fn advertised_url<'a>(status: &'a Status, seed: &'a str) -> &'a str {
     urls().find(|url| *url == seed).or_else(|| urls().next()).map_or(seed, String::as_str)
 }
 
-/// The list of the first member that has one. An observer's counts last, since it does not follow changes.
+/// Returns the auto-join list of the first member that has one. An observer's list is the last
+/// resort, because it does not follow membership changes.
 fn list_of(answers: &BTreeMap<String, Answer>) -> List {
     let statuses = answers.values().filter_map(Answer::status);
     let with_list = statuses.filter(|status| status.list != List::default());

@@ -1,5 +1,4 @@
-//! `cluster recover`: shows the plan, has it confirmed, and sends it to the chosen member. Not here: the choice
-//! (`etch_membership`).
+//! `cluster recover`: shows the plan, has it confirmed, and sends it to the chosen member.
 
 use std::io::{IsTerminal as _, stdin};
 
@@ -20,7 +19,7 @@ use crate::display::cluster_status::wrap;
 use crate::wait::{Attempt, Wait};
 use crate::{exit, password};
 
-/// Runs the command.
+/// Runs the `cluster recover` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
     let survey = peers.survey().map_err(Attempt::give_up)?;
@@ -49,7 +48,7 @@ fn unchanged(why: impl Into<String>) -> Failure {
     Failure::new(exit::ERROR, "nothing was changed").because(why)
 }
 
-/// The table of all members, and where their logs end.
+/// Formats a table of all members, with the term and index of their last log entries.
 fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
     let row = |(url, answer): (&String, &Answer)| {
         let state = match answer {
@@ -104,7 +103,7 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
     format!("\n{}", lines.iter().map(|line| wrap(line)).collect::<String>())
 }
 
-/// `a`, `a and b`, `a, b and c`.
+/// Joins names as English text: `a`, `a and b`, or `a, b and c`.
 fn enumerate(names: &[String]) -> String {
     match names {
         [most @ .., last] if !most.is_empty() => format!("{} and {last}", most.join(", ")),
@@ -129,7 +128,8 @@ fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
     }))
 }
 
-/// Root's password is sent only after the member has asked for it.
+/// Sends the recovery request to the chosen member. Root's password is sent only if the member asks
+/// for it.
 fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
     let post = |password| {
         let request = RecoverRequest { code: plan.code.clone(), password };
@@ -160,7 +160,8 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// The member answers before it rewrites its files. It has recovered once it leads.
+/// Checks whether the recovery has finished. The chosen member responds to the request before it
+/// rewrites its files, so it is done only once it is the leader.
 fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
     let (name, status) = (survey.name(&plan.url), survey.status(&plan.url));
     if let Some(reason) = status.and_then(|status| status.reason_of(ReasonKind::RecoveryFailed)) {
@@ -203,7 +204,7 @@ Make sure that a is off, not just unreachable.
         let check = |status| check_recovered(&with(status), &plan).map_err(|a| a.is_temporary);
         assert_eq!(check(voter("b", 0, 7)), Err(true));
         assert_eq!(check(voter("b", 2, 9)), Ok(()));
-        // Only version 0.1, which sends no kind, is judged by the text.
+        // The reason text decides only for version 0.1, which sends no `reason_kind`.
         for (reason, reason_kind, is_temporary) in [
             ("no space", Some(ReasonKind::RecoveryFailed), false),
             ("recovery has failed: no space", Some(ReasonKind::Other), true),

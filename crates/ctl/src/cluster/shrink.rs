@@ -1,5 +1,5 @@
-//! `cluster shrink`: removes members whose machines are about to stop, and which cannot wait for a shorter list. Not here:
-//! leaving by the list (`etch_membership`).
+//! `cluster shrink`: removes members whose machines are about to stop, when there is no time for
+//! them to leave by themselves through a shortened auto-join list.
 
 use etch_cli::{Failure, Matches, print_line};
 use etch_membership::{Row, Survey};
@@ -9,7 +9,7 @@ use super::peers::Peers;
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
-/// Runs the command.
+/// Runs the `cluster shrink` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let kept = matches.list("keep");
     if kept.is_empty() {

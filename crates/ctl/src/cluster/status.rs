@@ -1,5 +1,5 @@
-//! `cluster status`: joins the answers of the peer ports, and of etcd's client ports, into one report. Not here: the
-//! judgment (`etch_membership::health`), the output (`display::cluster_status`).
+//! `cluster status`: joins the answers of the peer ports, and of etcd's client ports, into one
+//! report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -15,11 +15,12 @@ use crate::exit;
 use crate::member::status as client_port;
 use crate::wait::Attempt;
 
-/// How long the command waits for evidence that members are about to have, as after a start or a change of users.
+/// How long the command waits for health data that members will soon have, for example after a
+/// start or a change of users.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs the command.
+/// Runs the `cluster status` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
     let report = report_once(&peers, EVIDENCE_TIMEOUT, |judgment| !judgment.is_undecided())?;
@@ -30,7 +31,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     }
 }
 
-/// The first report whose judgment `is_final`, or the last within the timeout.
+/// Polls the cluster until `is_final` accepts the health result or the timeout expires, and returns
+/// the last report.
 pub fn report_once(
     peers: &Peers,
     timeout: Duration,
@@ -49,17 +51,18 @@ pub fn report_once(
     }
 }
 
-/// What a server without the status page tells elsewhere.
+/// What is known about a server that lacks etch's status page, from its other endpoints.
 #[derive(Default)]
 struct Etcd {
     version: Option<String>,
-    /// From its client port.
+    /// The status that the server reported on its client port.
     member: Option<MemberStatus>,
-    /// Earlier releases of etch lack the page too.
+    /// `etcd` or `etch`. Early releases of etch also lack the status page.
     program: Option<&'static str>,
 }
 
-/// Asks the members without a status page. The result is by peer URL.
+/// Queries the version and client port of each member that lacks etch's status page. The result is
+/// keyed by peer URL.
 async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
     let is_etcd = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Etcd(_));
     let etcds: Vec<_> = survey.answers.iter().filter(is_etcd).collect();
@@ -84,7 +87,7 @@ async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
     etcds.iter().map(|(url, _)| (*url).clone()).zip(rows().zip(versions).map(etcd)).collect()
 }
 
-/// The response of a client port in the form of the status page, without a member table.
+/// Converts a `Status` response from a client port to a [`MemberStatus`] without a member table.
 fn member_status(client_port::Answer { status, .. }: &client_port::Answer) -> MemberStatus {
     let header = status.header.unwrap_or_default();
     MemberStatus {
@@ -103,7 +106,8 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
     rows.iter().find(|row| row.peer_urls.iter().any(|own| own == url))
 }
 
-/// The line of one URL; none if it is silent, and only an outdated table has it.
+/// Builds the output row for one peer URL. Returns `None` if the URL does not answer and appears
+/// only in an outdated member table.
 fn line(view: &View<'_>, url: &str, answer: &Answer, etcd: Option<&Etcd>) -> Option<Line> {
     let row = view.row(url);
     let mut line = Line { name: view.name(url), peer_url: url.into(), ..Line::default() };
@@ -143,7 +147,7 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     let (view, judgment) = (View::new(survey, &evidence), judge(survey, &evidence));
     let mut members: Vec<Line> =
         survey.answers.iter().filter_map(|(url, a)| line(&view, url, a, etcds.get(url))).collect();
-    // A member with several peer URLs gets one line: that of a URL that answers.
+    // A member with several peer URLs gets only one row, preferably for a URL that answers.
     members.sort_by_key(|line| (line.name.clone(), line.id.clone(), !line.reached));
     members.dedup_by(|a, b| a.id.is_some() && (&a.name, &a.id) == (&b.name, &b.id));
     let general = judgment.findings.iter().filter(|finding| finding.member.is_none());

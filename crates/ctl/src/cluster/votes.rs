@@ -1,4 +1,5 @@
-//! Waits until members vote, after `init` and `recover`. Not here: making them join, which they do by themselves.
+//! Waits until members have become voters, after `cluster init` and `cluster recover`. The members
+//! join by themselves.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use super::peers::Peers;
 use crate::exit;
 use crate::wait::{Attempt, Wait};
 
-/// Waits until the `wanted` members vote in the cluster of the member at `founder`, and prints each when it does.
+/// Waits until the `wanted` members are voters in the cluster of the member at the URL `founder`.
+/// Prints a line as each member becomes a voter.
 pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Result<(), Failure> {
     let mut printed = BTreeSet::new();
     wait.retry(|| {
@@ -34,8 +36,9 @@ pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Resul
     })
 }
 
-/// Why the member at `url` has no vote. Its own word is not enough: after a recovery, the other survivors take themselves
-/// for voters until they learn of their removal.
+/// Checks that the member at `url` is a voter in `founder`'s member table. The member's own status
+/// is not enough: after a recovery, the other survivors consider themselves voters until they learn
+/// of their removal.
 fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Result<(), String> {
     let mut voters = founder.iter().flat_map(|founder| founder.voters());
     // A member publishes its client URLs just before it serves clients.

@@ -1,4 +1,4 @@
-//! Answers about users and roles. Not here: who is asked.
+//! Prints the responses of the `auth`, `user` and `role` commands.
 
 use std::io::Write as _;
 
@@ -10,7 +10,8 @@ use prost::{Message, Name};
 use super::{Display, fields};
 
 impl Display {
-    /// An answer that says no more than that it was done.
+    /// Prints a response that has only a header. `simple` is the confirmation for the simple
+    /// format.
     pub fn done<M: Message + Name>(
         &self,
         answer: &M,
@@ -21,7 +22,7 @@ impl Display {
         self.message(answer, |out| out.extend_from_slice(simple), as_fields)
     }
 
-    /// What a role may do.
+    /// Prints a role's permissions.
     pub fn role(&self, name: &str, answer: &pb::AuthRoleGetResponse) -> Result<(), Failure> {
         let as_fields = |out: &mut Vec<u8>| {
             fields::header(out, answer.header.as_ref(), self.hex);
@@ -35,7 +36,7 @@ impl Display {
         self.message(answer, |out| role_simple(name, answer, out), as_fields)
     }
 
-    /// All roles.
+    /// Prints the list of roles.
     pub fn roles(&self, answer: &pb::AuthRoleListResponse) -> Result<(), Failure> {
         let as_fields = |out: &mut Vec<u8>| {
             fields::header(out, answer.header.as_ref(), self.hex);
@@ -45,12 +46,12 @@ impl Display {
         self.message(answer, |out| names(&answer.roles, out), as_fields)
     }
 
-    /// All users.
+    /// Prints the list of users.
     pub fn users(&self, answer: &pb::AuthUserListResponse) -> Result<(), Failure> {
         self.without_fields(answer, |out| names(&answer.users, out))
     }
 
-    /// A user's roles.
+    /// Prints a user's roles.
     pub fn user(&self, name: &str, answer: &pb::AuthUserGetResponse) -> Result<(), Failure> {
         self.without_fields(answer, |out| {
             let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
@@ -58,7 +59,7 @@ impl Display {
         })
     }
 
-    /// Whether users have to log in.
+    /// Prints whether authentication is enabled.
     pub fn auth_status(&self, answer: &pb::AuthStatusResponse) -> Result<(), Failure> {
         self.without_fields(answer, |out| {
             let (enabled, revision) = (answer.enabled, answer.auth_revision);
@@ -75,7 +76,7 @@ fn names(names: &[String], out: &mut Vec<u8>) {
 
 fn role_simple(name: &str, answer: &pb::AuthRoleGetResponse, out: &mut Vec<u8>) {
     let _ = writeln!(out, "Role {name}");
-    // The one role that may do everything without a word about it.
+    // The role `root` has access to all keys without any explicit permission.
     let is_root = name == "root" && answer.perm.is_empty();
     for (heading, kind) in [("Read", PermissionType::Read), ("Write", PermissionType::Write)] {
         let _ = writeln!(out, "KV {heading}:");
@@ -104,7 +105,7 @@ fn span(key: &[u8], end: &[u8], out: &mut Vec<u8>) {
     out.push(b'\n');
 }
 
-/// `[a, b)`; without an end where it goes on for ever.
+/// Formats a key range as `[a, b)`, or as `[a, <open ended>` if it has no upper bound.
 pub fn interval(key: &[u8], end: &[u8]) -> Vec<u8> {
     match end {
         b"\0" => [b"[", key, b", <open ended>"].concat(),

@@ -1,4 +1,4 @@
-//! Answers about the cluster: its members, its endpoints, alarms, the leader, downgrades. Not here: who is asked.
+//! Prints the responses about members, endpoints, alarms, the leader and downgrades.
 
 use std::io::Write as _;
 
@@ -11,28 +11,28 @@ use prost::{Message, Name};
 use super::json::{self, Object};
 use super::{Display, Format, fields, print};
 
-/// How an endpoint is, as `endpoint health` tells it.
+/// The result of `endpoint health` for one endpoint.
 pub struct Health {
     /// The endpoint.
     pub endpoint: String,
-    /// Whether it carries requests out.
+    /// Whether the endpoint passed the health check.
     pub is_healthy: bool,
-    /// How long that took.
+    /// How long the health check's read took.
     pub took: String,
-    /// What is wrong with it.
+    /// Why the endpoint is unhealthy. Empty if it is healthy.
     pub error: String,
 }
 
-/// What an endpoint answered.
+/// A response, together with the endpoint that sent it.
 pub struct Answer<M> {
     /// The endpoint.
     pub endpoint: String,
-    /// The answer.
+    /// The endpoint's response.
     pub answer: M,
 }
 
 impl Display {
-    /// An answer that has no form of fields.
+    /// Prints a response that does not support `--write-out=fields`.
     pub fn without_fields<M: Message + Name>(
         &self,
         answer: &M,
@@ -44,7 +44,8 @@ impl Display {
         }
     }
 
-    /// An answer about members: its identifiers may be hexadecimal.
+    /// Prints the response of a `member` command. With `--hex`, the JSON format has hexadecimal
+    /// IDs.
     pub fn members<M: Message + Name>(
         &self,
         answer: &M,
@@ -56,7 +57,7 @@ impl Display {
         self.without_fields(answer, simple)
     }
 
-    /// All members.
+    /// Prints the member list.
     pub fn member_list(&self, answer: &pb::MemberListResponse) -> Result<(), Failure> {
         let rows: Vec<Vec<String>> = answer.members.iter().map(member_row).collect();
         match self.format {
@@ -91,7 +92,7 @@ impl Display {
         if self.hex { format!("{id:x}") } else { id.to_string() }
     }
 
-    /// The alarms that are raised.
+    /// Prints the active alarms.
     pub fn alarms(&self, answer: &pb::AlarmResponse) -> Result<(), Failure> {
         let simple = |out: &mut Vec<u8>| {
             for alarm in &answer.alarms {
@@ -115,7 +116,7 @@ impl Display {
         self.message(answer, simple, as_fields)
     }
 
-    /// How endpoints are.
+    /// Prints the results of `endpoint health`.
     pub fn health(&self, list: &[Health]) -> Result<(), Failure> {
         match self.format {
             Format::Simple => {
@@ -148,7 +149,7 @@ impl Display {
         }
     }
 
-    /// The status of endpoints.
+    /// Prints the results of `endpoint status`.
     pub fn status(&self, list: &[Answer<pb::StatusResponse>]) -> Result<(), Failure> {
         let rows = || list.iter().map(status_row).collect::<Vec<_>>();
         match self.format {
@@ -190,7 +191,7 @@ impl Display {
         );
     }
 
-    /// The hashes of endpoints.
+    /// Prints the results of `endpoint hashkv`.
     pub fn hashes(&self, list: &[Answer<pb::HashKvResponse>]) -> Result<(), Failure> {
         let rows = || list.iter().map(hash_row).collect::<Vec<_>>();
         match self.format {
@@ -310,7 +311,8 @@ fn lines(rows: &[Vec<String>]) -> String {
     rows.iter().map(|row| row.join(", ") + "\n").collect()
 }
 
-/// Answers in JSON, each with its endpoint.
+/// Formats responses as a JSON array. Each object has the endpoint, and the response under the key
+/// `name`.
 fn answers<M: Message + Name>(name: &str, list: &[Answer<M>]) -> String {
     let object = |of: &Answer<M>| {
         let mut out = String::new();
@@ -325,7 +327,7 @@ fn answers<M: Message + Name>(name: &str, list: &[Answer<M>]) -> String {
     array(&list.iter().map(object).collect::<Vec<_>>())
 }
 
-/// A list in JSON. Where there is nothing Go has no list either.
+/// Formats a JSON array. An empty array is `null`, like a nil slice in Go.
 fn array(objects: &[String]) -> String {
     if objects.is_empty() { "null\n".to_owned() } else { format!("[{}]\n", objects.join(",")) }
 }

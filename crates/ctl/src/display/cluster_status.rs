@@ -1,4 +1,4 @@
-//! The output of `cluster status`. Not here: asking the members.
+//! The output of `cluster status`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,13 +14,15 @@ use super::{Display, Format, print};
 use crate::exit;
 
 const HEADINGS: [&str; 8] = ["NAME", "ID", "ROLE", "PROGRAM", "VERSION", "LAG", "SIZE", "ALARMS"];
-/// A table of its own, since scripts read the columns of the first.
+/// The integrity checks have a separate table, because scripts depend on the columns of the member
+/// table.
 const CHECK_HEADINGS: [&str; 4] = ["NAME", "SCRUBBED", "COMPARED", "CHECKSUMS"];
 const REPLICA_HEADINGS: [&str; 6] = ["REPLICA", "SOURCE", "VERSION", "REVISION", "LAG", "DELAY"];
-/// The width of the simple form.
+/// The line width of the simple output format.
 const WIDTH: usize = 100;
 
-/// The whole cluster. IDs are hexadecimal text: as numbers, many JSON tools would round them.
+/// The result of `cluster status`. IDs are hexadecimal strings, because many JSON tools would round
+/// 64-bit numbers.
 #[derive(Serialize)]
 pub struct Report {
     /// The cluster's ID, if a member runs.
@@ -31,7 +33,7 @@ pub struct Report {
     pub healthy: bool,
     /// The members, sorted by name.
     pub members: Vec<Line>,
-    /// The read replicas that have a source.
+    /// The read replicas that are following a member or another replica.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<Replica>,
     /// Remarks on the cluster as a whole.
@@ -41,32 +43,32 @@ pub struct Report {
     pub judgment: Judgment,
 }
 
-/// One member. What is not known is `None`.
+/// One member's row in the report. Unknown values are `None`.
 #[derive(Default, Serialize)]
 pub struct Line {
-    /// Its name, or else its peer URL.
+    /// The member's name, or its peer URL if it has no name.
     pub name: String,
-    /// Its ID.
+    /// The member's ID.
     pub id: Option<String>,
-    /// Its peer URL.
+    /// The member's peer URL.
     pub peer_url: String,
-    /// `leader`, or the name of its state.
+    /// `leader`, or the name of the member's state, such as `voter` or `joining`.
     pub role: Option<&'static str>,
-    /// Whether its peer port has answered.
+    /// Whether the member's peer port has answered.
     pub reached: bool,
     /// `etch` or `etcd`.
     pub program: Option<&'static str>,
-    /// The version of that program.
+    /// The version of `program`.
     pub version: Option<String>,
-    /// The number of entries that another member has applied, and it has not.
+    /// How many applied entries the member is behind the most advanced member.
     pub lag: Option<u64>,
-    /// The size of its database file in bytes.
+    /// The size of the member's database file in bytes.
     pub size: Option<u64>,
-    /// The alarms that were raised for it.
+    /// The member's active alarms.
     pub alarms: Vec<String>,
-    /// What it waits for, or what is wrong.
+    /// What the member is waiting for, or what is wrong.
     pub reason: Option<String>,
-    /// The checks of its data. etcd and earlier releases have none.
+    /// The results of the member's integrity checks. etcd and older etch releases have none.
     pub integrity: Option<Integrity>,
 }
 
@@ -102,7 +104,8 @@ impl Line {
 }
 
 impl Report {
-    /// The simple form. Names get the width that the other columns leave.
+    /// Renders the report in the simple output format. Names are shortened to the width that the
+    /// other columns leave.
     pub fn text(&self, now_s: u64) -> String {
         let columns = |name_width| left_aligned(&HEADINGS, self.cells(name_width));
         let narrowest = HEADINGS[0].len();
@@ -155,7 +158,7 @@ fn ago(seconds: u64) -> String {
     format!("{}{unit} ago", seconds / length)
 }
 
-/// A paragraph in lines that fit the width, broken after spaces and commas. Further lines are indented.
+/// Wraps a paragraph at `WIDTH`, breaking after spaces and commas. Continuation lines are indented.
 pub fn wrap(text: &str) -> String {
     let (mut out, mut line) = (String::new(), String::new());
     for word in text.split_inclusive([' ', ',']) {
@@ -170,7 +173,7 @@ pub fn wrap(text: &str) -> String {
 }
 
 impl Display {
-    /// The state of the cluster.
+    /// Prints the result of `cluster status`.
     pub fn cluster_status(&self, report: &Report) -> Result<(), Failure> {
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let text = match self.format {

@@ -1,4 +1,4 @@
-//! `--decode` of `get` and `watch`: a YAML document or a line of JSON for each key. Not here: decoding (`etch_values`).
+//! `--decode` of `get` and `watch`: a YAML document or a line of JSON for each key.
 
 use std::io::Write as _;
 
@@ -11,7 +11,7 @@ use super::watch::kind;
 use super::{Display, Format};
 use crate::bad_args;
 
-/// `--decode` and the flags of [`view`].
+/// Returns the definitions of `--decode`, `--show-secrets` and `--show-managed-fields`.
 pub fn flags() -> [Flag; 3] {
     [
         Flag::switch(
@@ -24,7 +24,7 @@ pub fn flags() -> [Flag; 3] {
     .map(Flag::own)
 }
 
-/// What the flags ask to be shown.
+/// Reads `--show-secrets` and `--show-managed-fields`.
 pub fn view(matches: &Matches) -> View {
     View {
         shows_secrets: matches.is_on("show-secrets"),
@@ -33,7 +33,8 @@ pub fn view(matches: &Matches) -> View {
 }
 
 impl Display {
-    /// Takes `--decode`, if it is given.
+    /// Applies `--decode`. Fails if that flag conflicts with the output format, `--hex` or
+    /// `--keys-only`.
     pub fn set_decode(&mut self, matches: &Matches, is_keys_only: bool) -> Result<(), Failure> {
         self.decode = matches.is_on("decode").then(|| view(matches));
         let fits =

@@ -1,11 +1,11 @@
-//! The parts that many answers have in common, a name and a value a line. Not here: whole answers.
+//! Shared parts of `--write-out=fields`, which prints one name and value on each line.
 
 use std::io::Write as _;
 
 use etch_client::{KeyValue, pb};
 use etch_gotext::quote;
 
-/// The header's fields.
+/// Writes the fields of a response header.
 pub fn header(out: &mut Vec<u8>, header: Option<&pb::ResponseHeader>, hex: bool) {
     let header = header.copied().unwrap_or_default();
     let _ = if hex {
@@ -21,7 +21,7 @@ pub fn header(out: &mut Vec<u8>, header: Option<&pb::ResponseHeader>, hex: bool)
     let _ = writeln!(out, "\"RaftTerm\" : {}", header.raft_term);
 }
 
-/// A key's fields, their names with this in front.
+/// Writes the fields of a key-value pair, with the prefix `front` before each field name.
 pub fn key_value(out: &mut Vec<u8>, front: &str, kv: &KeyValue, hex: bool) {
     let _ = write!(
         out,

@@ -1,9 +1,11 @@
-//! Messages as Go's `encoding/json` writes the structures that Go makes of them: one line, fields in the order and
-//! under the names of the `.proto` files, what is zero left out, numbers as numbers, bytes in base64. Not here: the
-//! JSON of etcd's gateway, which is protobuf's own.
+//! Writes protobuf messages as Go's `encoding/json` writes the generated Go structs.
 //!
-//! The writer goes by the descriptors and reads encoded messages, so a field that is added to a message is printed
-//! without anybody thinking of it.
+//! The output is one line. Fields have the order and names of the `.proto` files, zero values are
+//! omitted, numbers are not quoted, and bytes are in base64. This differs from the protobuf JSON
+//! mapping that etcd's gateway uses.
+//!
+//! The writer reads encoded messages by their descriptors, so a field that is added to a message is
+//! printed without any change here.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -17,7 +19,7 @@ use prost::{Message, Name};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 
-/// What a field holds.
+/// The type of a protobuf field.
 enum Kind {
     Signed,
     Unsigned,
@@ -33,7 +35,7 @@ struct Field {
     name: String,
     kind: Kind,
     is_list: bool,
-    /// Whether it is one of several that exclude each other.
+    /// Whether the field is part of a `oneof`.
     is_choice: bool,
 }
 
@@ -72,15 +74,15 @@ fn gather(within: &str, message: &DescriptorProto, schema: &mut Schema) {
     schema.insert(name, fields.collect());
 }
 
-/// A message as JSON. With `hex` the identifiers of the cluster and of members are hexadecimal, and what names them
-/// is never left out.
+/// Formats a message as JSON. With `hex`, cluster and member IDs are hexadecimal strings. These IDs
+/// and the `members` list are then written even if zero or empty.
 pub fn message<M: Message + Name>(message: &M, hex: bool) -> String {
     let mut out = String::new();
     write(&M::full_name(), &message.encode_to_vec(), hex, &mut out);
     out
 }
 
-/// A part of a message.
+/// The wire value of one field: a varint, or length-delimited bytes.
 #[derive(Clone, Copy)]
 enum Part<'a> {
     Number(u64),
@@ -118,7 +120,7 @@ fn write(name: &str, encoded: &[u8], hex: bool, out: &mut String) {
             value(field, *part, hex, open.out);
         }
     }
-    // Go's structure has the choice's place even where nothing was chosen.
+    // Go's struct has the `oneof` field even if no variant is set.
     if !chosen && fields.first().is_some_and(|field| field.is_choice) {
         open.name("Response");
         open.out.push_str("{}");
@@ -126,7 +128,7 @@ fn write(name: &str, encoded: &[u8], hex: bool, out: &mut String) {
     open.close();
 }
 
-/// What `--hex` is about.
+/// Returns `true` for the ID fields that `--hex` prints in hexadecimal.
 fn is_identity(message: &str, field: &str) -> bool {
     matches!(
         (message, field),
@@ -134,8 +136,8 @@ fn is_identity(message: &str, field: &str) -> bool {
     )
 }
 
-/// The parts of an encoded message, in their order. Our own encoder wrote it, so there is nothing to refuse; what
-/// cannot be read would end it.
+/// Splits an encoded message into field numbers and wire values. The input comes from our own
+/// encoder, so parsing simply stops at anything invalid.
 fn parts(mut encoded: &[u8]) -> Vec<(u32, Part<'_>)> {
     let mut parts = Vec::new();
     while let Ok((number, kind)) = decode_key(&mut encoded) {
@@ -201,15 +203,15 @@ fn value(field: &Field, part: Part<'_>, hex: bool, out: &mut String) {
     };
 }
 
-/// An object that is being written.
+/// A JSON object that is being written.
 pub struct Object<'o> {
-    /// Where the next value goes.
+    /// The output buffer. After [`Object::name`], append the field's value here.
     pub out: &'o mut String,
     empty: bool,
 }
 
 impl<'o> Object<'o> {
-    /// Opens one.
+    /// Writes the opening brace of an object.
     pub fn new(out: &'o mut String) -> Self {
         out.push('{');
         Self { out, empty: true }
@@ -224,13 +226,13 @@ impl<'o> Object<'o> {
         self.out.push(':');
     }
 
-    /// A field that shows as it prints: a number or a boolean.
+    /// Writes a field whose value needs no quotes: a number or a boolean.
     pub fn plain(&mut self, name: &str, value: impl std::fmt::Display) {
         self.name(name);
         let _ = write!(self.out, "{value}");
     }
 
-    /// A field that is a list; as Go has it, none at all is no empty list.
+    /// Writes an array field. An empty array is `null`, like a nil slice in Go.
     pub fn list<T>(&mut self, name: &str, items: &[T], mut write: impl FnMut(&T, &mut String)) {
         self.name(name);
         if items.is_empty() {
@@ -243,7 +245,7 @@ impl<'o> Object<'o> {
         self.out.push(']');
     }
 
-    /// A header's fields, in the midst of this object.
+    /// Writes the non-zero fields of a response header directly into this object, without nesting.
     pub fn header_fields(&mut self, header: Option<&pb::ResponseHeader>) {
         let Some(header) = header else { return };
         let fields: [(&str, i128); 4] = [
@@ -258,23 +260,23 @@ impl<'o> Object<'o> {
             .for_each(|(name, value)| self.plain(name, value));
     }
 
-    /// Closes it.
+    /// Writes the closing brace.
     pub fn close(self) {
         self.out.push('}');
     }
 }
 
-/// A text in quotes, with Go's escapes: those of HTML too.
+/// Writes a JSON string. As in Go, the HTML characters `<`, `>` and `&` are escaped too.
 pub fn text(text: &str, out: &mut String) {
     etch_gotext::json_string(text, true, |piece| out.push_str(piece));
 }
 
-/// A text in quotes, with no more escapes than JSON needs.
+/// Writes a JSON string without HTML escapes.
 pub fn plain_text(text: &str, out: &mut String) {
     etch_gotext::json_string(text, false, |piece| out.push_str(piece));
 }
 
-/// Bytes in base64.
+/// Writes bytes as a base64 JSON string.
 pub fn bytes(bytes: &[u8], out: &mut String) {
     out.push('"');
     STANDARD.encode_string(bytes, out);

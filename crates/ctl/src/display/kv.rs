@@ -1,4 +1,4 @@
-//! Answers of the key-value service: keys, writes, deletions, transactions. Not here: events of a watch.
+//! Prints the responses of `get`, `put`, `del` and `txn`.
 
 use std::io::Write as _;
 
@@ -10,11 +10,11 @@ use prost::Message as _;
 
 use super::{Display, Format, fields, json};
 
-/// The keys' number in the message of a read's answer.
+/// The protobuf field number of `kvs` in `RangeResponse`.
 const KVS: u32 = 2;
 
 impl Display {
-    /// The answer to a read.
+    /// Prints the response of `get`.
     pub fn get(&self, answer: &pb::RangeResponse) -> Result<(), Failure> {
         if self.decode.is_some() {
             let mut out = Vec::new();
@@ -24,22 +24,22 @@ impl Display {
         self.message(answer, |out| self.get_simple(answer, out), |out| self.get_fields(answer, out))
     }
 
-    /// The answer to a write.
+    /// Prints the response of `put`.
     pub fn put(&self, answer: &pb::PutResponse) -> Result<(), Failure> {
         self.message(answer, |out| self.put_simple(answer, out), |out| self.put_fields(answer, out))
     }
 
-    /// The answer to a deletion.
+    /// Prints the response of `del`.
     pub fn del(&self, answer: &pb::DeleteRangeResponse) -> Result<(), Failure> {
         self.message(answer, |out| self.del_simple(answer, out), |out| self.del_fields(answer, out))
     }
 
-    /// The answer to a transaction.
+    /// Prints the response of `txn`.
     pub fn txn(&self, answer: &pb::TxnResponse) -> Result<(), Failure> {
         self.message(answer, |out| self.txn_simple(answer, out), |out| self.txn_fields(answer, out))
     }
 
-    /// A key and its value, a line each.
+    /// Writes a key and its value on separate lines.
     pub fn key_value(&self, kv: &KeyValue, out: &mut Vec<u8>) {
         if !self.value_only {
             self.bytes(&kv.key, out);
@@ -62,7 +62,7 @@ impl Display {
         answer.kvs.iter().for_each(|kv| self.key_value(kv, out));
     }
 
-    /// The beginning of a read's answer that is printed in parts, and has keys.
+    /// Writes the beginning of a non-empty range response that is printed in chunks.
     pub fn get_head(&self, header: Option<&pb::ResponseHeader>, out: &mut Vec<u8>) {
         match self.format {
             _ if self.decode.is_some() => {}
@@ -82,7 +82,8 @@ impl Display {
         }
     }
 
-    /// Some of its keys.
+    /// Writes one chunk of the keys of a range response. `first` means that no key has been written
+    /// yet.
     pub fn get_keys(&self, kvs: &[KeyValue], first: bool, out: &mut Vec<u8>) {
         if let Some(view) = self.decode {
             return kvs.iter().for_each(|kv| self.decoded(kv, view, out));
@@ -105,7 +106,7 @@ impl Display {
         }
     }
 
-    /// Its end.
+    /// Writes the end of a range response that is printed in chunks.
     pub fn get_tail(&self, more: bool, count: i64, out: &mut Vec<u8>) {
         let _ = match self.format {
             _ if self.decode.is_some() => Ok(()),
@@ -141,7 +142,8 @@ impl Display {
                 Some(Response::ResponseDeleteRange(answer)) => self.del_simple(answer, out),
                 Some(Response::ResponsePut(answer)) => self.put_simple(answer, out),
                 Some(Response::ResponseRange(answer)) => self.get_simple(answer, out),
-                // The command has no way to ask for these.
+                // The `txn` command cannot send nested transactions, so this case does not occur in
+                // practice.
                 Some(Response::ResponseTxn(answer)) => self.txn_simple(answer, out),
                 None => out.extend_from_slice(b"unexpected response\n"),
             }

@@ -1,5 +1,7 @@
-//! Answers about leases. Go's client has structures of its own for them, whose JSON has the header's fields beside
-//! the others, and whose protobuf form is the header alone. Not here: the other answers.
+//! Prints the responses of the `lease` commands.
+//!
+//! Go's client has its own structs for these responses. Their JSON has the header's fields at the
+//! top level, and their protobuf output is only the header.
 
 use std::io::Write as _;
 
@@ -11,7 +13,7 @@ use super::fields::{self, hexadecimal};
 use super::{Display, Format, json, print};
 
 impl Display {
-    /// A lease was made.
+    /// Prints the response of `lease grant`.
     pub fn granted(&self, answer: &pb::LeaseGrantResponse) -> Result<(), Failure> {
         let pb::LeaseGrantResponse { id, ttl, error, .. } = answer;
         self.lease(
@@ -27,7 +29,7 @@ impl Display {
         )
     }
 
-    /// A lease was ended.
+    /// Prints the response of `lease revoke`.
     pub fn revoked(&self, id: i64, answer: &pb::LeaseRevokeResponse) -> Result<(), Failure> {
         self.message(
             answer,
@@ -38,7 +40,7 @@ impl Display {
         )
     }
 
-    /// A lease lives on.
+    /// Prints one response of `lease keep-alive`.
     pub fn kept_alive(&self, answer: &pb::LeaseKeepAliveResponse) -> Result<(), Failure> {
         let pb::LeaseKeepAliveResponse { id, ttl, .. } = answer;
         self.lease(
@@ -52,7 +54,7 @@ impl Display {
         )
     }
 
-    /// How long a lease has left.
+    /// Prints the response of `lease timetolive`.
     pub fn time_to_live(
         &self,
         answer: &pb::LeaseTimeToLiveResponse,
@@ -89,7 +91,7 @@ impl Display {
         )
     }
 
-    /// All leases.
+    /// Prints the response of `lease list`.
     pub fn leases(&self, answer: &pb::LeaseLeasesResponse) -> Result<(), Failure> {
         let leases = &answer.leases;
         self.lease(

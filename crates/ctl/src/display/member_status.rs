@@ -1,4 +1,4 @@
-//! The output of `member status`. Not here: asking the members.
+//! The output of `member status`.
 
 use std::fmt::Write as _;
 
@@ -12,19 +12,19 @@ use super::{Display, Format, print};
 
 const HEADINGS: [&str; 7] = ["NAME", "ID", "ROLE", "REACHED", "LAG", "SERVER", "VERSION"];
 
-/// One member. The optional values are missing if it was not reached.
+/// One member's row in the output. The optional values are `None` if the member was not reached.
 pub struct Row {
-    /// Empty if it has never started.
+    /// The member's name. Empty if the member has never started.
     pub name: String,
     /// The member ID.
     pub id: u64,
     /// `leader`, `follower` or `learner`.
     pub role: &'static str,
-    /// The number of committed entries that it has not applied.
+    /// The number of committed entries that the member has not applied.
     pub lag: Option<u64>,
     /// `etch` or `etcd`.
     pub server: Option<&'static str>,
-    /// The version of etcd that it reports.
+    /// The etcd version that the member reports.
     pub version: Option<String>,
 }
 
@@ -42,7 +42,8 @@ impl Row {
         cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
     }
 
-    /// The ID is hexadecimal text: as a number, many JSON tools would round it.
+    /// Formats the row as JSON. The ID is a hexadecimal string, because many JSON tools would round
+    /// a 64-bit number.
     fn json(&self) -> String {
         let mut out = String::new();
         let mut object = Object::new(&mut out);
@@ -83,7 +84,7 @@ impl Row {
 }
 
 impl Display {
-    /// The state of all members.
+    /// Prints the result of `member status`.
     pub fn member_status(&self, rows: &[Row]) -> Result<(), Failure> {
         let cells = || rows.iter().map(Row::cells).collect::<Vec<_>>();
         let text = match self.format {

@@ -1,5 +1,5 @@
-//! Answers in the forms that `--write-out` names: simple, fields, json, protobuf; table is the commands' own. Not
-//! here: what an answer says (one file for each kind of message), how it was got.
+//! Prints responses in the formats of `--write-out`: simple, fields, json, protobuf and, for some
+//! commands, table. Each kind of response has its own submodule.
 
 pub mod auth;
 pub mod cluster;
@@ -20,36 +20,36 @@ use prost::{Message, Name};
 
 use crate::bad_feature;
 
-/// A form of output.
+/// An output format (`--write-out`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// For people, and for most scripts.
+    /// Plain text, the default.
     Simple,
-    /// A name and a value a line.
+    /// One field name and value on each line.
     Fields,
     /// As Go's `encoding/json` writes the messages.
     Json,
-    /// The message itself.
+    /// The encoded protobuf message.
     Protobuf,
-    /// A drawn table.
+    /// A table with borders.
     Table,
 }
 
 /// How answers are printed.
 #[derive(Clone, Copy, Debug)]
 pub struct Display {
-    /// The form.
+    /// The output format.
     pub format: Format,
-    /// Whether bytes, or identifiers, are hexadecimal.
+    /// `--hex`: print keys, values and IDs in hexadecimal.
     pub hex: bool,
-    /// Whether keys are left out, in the simple form.
+    /// `--print-value-only`: omit the keys in the simple format.
     pub value_only: bool,
-    /// With `--decode`: what is shown.
+    /// The options for printing decoded values. `None` without `--decode`.
     pub decode: Option<etch_values::View>,
 }
 
 impl Display {
-    /// As the flags say.
+    /// Reads `--write-out` and `--hex`.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
         let decodes =
             matches.flags.iter().any(|flag| flag.name == "decode") && matches.is_on("decode");
@@ -65,7 +65,8 @@ impl Display {
         Ok(Self { format, hex: matches.is_on("hex"), value_only: false, decode: None })
     }
 
-    /// Prints a message: the simple form and the fields as these write them, the others by the message itself.
+    /// Prints a response in the chosen format. The closures `simple` and `fields` write those two
+    /// formats; JSON and protobuf are generated from `message`.
     pub fn message<M: Message + Name>(
         &self,
         message: &M,
@@ -86,7 +87,7 @@ impl Display {
         print(&out)
     }
 
-    /// What is said where there is no such form of an answer.
+    /// Returns the error for a command that does not support the chosen output format.
     pub fn unsupported(&self) -> Failure {
         let name = match self.format {
             Format::Simple => "simple",

@@ -1,4 +1,4 @@
-//! Who keeps members busy, as `top` shows it. Not here: asking them.
+//! The output of `top`: request rates by key prefix, user and client.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -12,40 +12,40 @@ use etch_gotext::{quote, size};
 
 use super::{Display, Format, fields, print};
 
-/// What requests are counted by.
+/// How `top` groups requests (`--by`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
-    /// The beginning of their key.
+    /// By key prefix.
     Prefix,
-    /// The user.
+    /// By user.
     User,
-    /// The client's address.
+    /// By client address.
     Address,
-    /// Each of these.
+    /// By prefix, user and address, in separate tables.
     All,
 }
 
 impl By {
-    /// Their names on the command line.
+    /// The valid values of `--by`.
     pub const NAMES: &[&str] = &["prefix", "user", "address", "all"];
 
-    /// The one of this name.
+    /// Parses a value of `--by`.
     pub fn named(name: &str) -> Option<Self> {
         let all = [Self::Prefix, Self::User, Self::Address, Self::All];
         Self::NAMES.iter().zip(all).find(|(known, _)| **known == name).map(|(_, by)| by)
     }
 }
 
-/// The number that comes first.
+/// The counter by which rows are sorted, in descending order (`--sort`).
 #[derive(Clone, Copy, Debug)]
 pub struct Sort(fn(&Load) -> u64);
 
 impl Sort {
-    /// Their names on the command line.
+    /// The valid values of `--sort`.
     pub const NAMES: &[&str] =
         &["requests", "reads", "writes", "leases", "watches", "events", "received", "sent"];
 
-    /// The one of this name.
+    /// Parses a value of `--sort`.
     pub fn named(name: &str) -> Option<Self> {
         let all: [fn(&Load) -> u64; 8] = [
             requests,
@@ -65,17 +65,17 @@ fn requests(load: &Load) -> u64 {
     load.reads + load.writes + load.leases + load.watches + load.others
 }
 
-/// What is shown of it.
+/// The display options of `top`.
 pub struct View {
-    /// By what.
+    /// How requests are grouped.
     pub by: By,
-    /// In which order.
+    /// The sort order of the rows.
     pub sort: Sort,
     /// The names of the members whose requests are shown.
     pub members: Vec<String>,
-    /// Only names with this in them.
+    /// Only prefixes, users and addresses that contain this text are shown.
     pub filter: String,
-    /// Lines of each kind.
+    /// The maximum number of rows in each table.
     pub limit: usize,
 }
 
@@ -83,7 +83,7 @@ const HEADINGS: [&str; 8] =
     ["REQUESTS", "READS", "WRITES", "LEASES", "EVENTS", "RECEIVED", "SENT", ""];
 
 impl View {
-    /// The chosen lists, sorted and cut.
+    /// Returns the tables that `by` selects, with their rows filtered, sorted and limited.
     fn lists(&self, answer: &TopResponse) -> Vec<(&'static str, Vec<NamedLoad>)> {
         let all = [
             (By::Prefix, "PREFIX", &answer.prefixes),
@@ -104,7 +104,7 @@ impl View {
         chosen.map(|(_, heading, of)| (heading, list(of))).collect()
     }
 
-    /// Those that text has. Where there are no users, nothing is to be said of them.
+    /// Returns the tables for the text output. With `--by=all`, an empty user table is omitted.
     fn shown(&self, answer: &TopResponse) -> Vec<(&'static str, Vec<NamedLoad>)> {
         let mut lists = self.lists(answer);
         lists
@@ -112,15 +112,17 @@ impl View {
         lists
     }
 
-    /// Tables of rates, one below the other.
+    /// Renders the tables of request rates, one below the other.
     pub fn text(&self, answer: &TopResponse) -> String {
         self.text_of(answer, self.shown(answer))
     }
 
-    /// The same within `lines` lines, if each table can have a row. All are cut to the same length.
+    /// Like [`Self::text`], but fits the output into `lines` lines by giving all tables the same
+    /// row limit. The limit is at least one row.
     pub fn text_within(&self, answer: &TopResponse, lines: usize) -> String {
         let mut lists = self.shown(answer);
-        // Each has an empty line above it, headings and a total; one line is above all.
+        // Each table takes 3 lines besides its rows: a blank line, the headings and the total. The
+        // title takes 1 more.
         let taken =
             |rows: usize| 1 + lists.iter().map(|(_, l)| 3 + l.len().min(rows)).sum::<usize>();
         let longest = lists.iter().map(|(_, list)| list.len()).max().unwrap_or(0);
@@ -170,7 +172,7 @@ fn row(load: Option<Load>, name: String, ms: u64) -> Vec<String> {
 }
 
 impl Display {
-    /// The requests of an interval.
+    /// Prints the requests of one interval.
     pub fn top(&self, answer: &TopResponse, view: &View) -> Result<(), Failure> {
         if self.format == Format::Table {
             for (heading, list) in view.lists(answer) {
@@ -260,7 +262,7 @@ mod tests {
         assert_eq!(cells, ["0.5", "0.5", "0", "0", "0", "0", "B", "2.0", "kB", "/a/"]);
         let long = super::row(None, "L".repeat(5000), 1).pop().expect("a name");
         assert!(long.starts_with("LL") && long.len() < 200, "{long}");
-        // A list of prefixes, and an empty one of clients.
+        // The output has a table of prefixes and an empty table of clients.
         let lines = |lines| view("sent", "").text_within(&answer, lines).lines().count();
         assert_eq!([100, 9, 8, 7].map(lines), [9, 9, 8, 8]);
     }

@@ -1,4 +1,4 @@
-//! What keys take, as `usage` tells it. Not here: who counted.
+//! The output of `usage`: the space that keys take, by prefix.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ use super::{Display, Format, fields, print};
 const HEADINGS: [&str; 5] = ["BYTES", "LIVE", "VERSIONS", "KEYS", "PREFIX"];
 
 impl Display {
-    /// The groups of a prefix, the others, and all together.
+    /// Prints the usage of each listed key group, of all remaining groups together, and the total.
     pub fn usage(&self, answer: &UsageResponse) -> Result<(), Failure> {
         match self.format {
             Format::Table => print(table(&HEADINGS, &rows(answer)).as_bytes()),
@@ -61,7 +61,8 @@ fn rows(answer: &UsageResponse) -> Vec<Vec<String>> {
     rows
 }
 
-/// What was not counted is no zero.
+/// Builds one table row. Values that were not counted, such as old versions on etcd, are shown as
+/// `-` instead of 0.
 fn row(usage: Option<KeyUsage>, name: String) -> Vec<String> {
     let KeyUsage { keys, live_bytes, versions, bytes } = usage.unwrap_or_default();
     let is_counted = versions > 0 || keys == 0;

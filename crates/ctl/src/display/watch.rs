@@ -1,4 +1,4 @@
-//! What a watch tells: events, signs of progress, its end. Not here: watching.
+//! Prints watch responses: events, progress notifications and cancellation.
 
 use std::io::Write as _;
 
@@ -8,21 +8,21 @@ use prost::Message as _;
 
 use super::{Display, Format, fields, json, print};
 
-/// One message of a watch, as Go's client has it.
+/// A watch response, with the fields of the Go client's `WatchResponse`.
 #[derive(Clone, Debug, Default)]
 pub struct Watched {
     /// The header.
     pub header: pb::ResponseHeader,
-    /// What happened.
+    /// The events.
     pub events: Vec<Event>,
-    /// From where on a watch could begin, if this one could not.
+    /// The compaction revision, if the watch was canceled because its revision is compacted.
     pub compact_revision: i64,
-    /// Whether the watch is over.
+    /// Whether the watch was canceled.
     pub canceled: bool,
 }
 
 impl Display {
-    /// A message of a watch.
+    /// Prints a watch response.
     pub fn watched(&self, message: &Watched) -> Result<(), Failure> {
         let mut out = Vec::new();
         if let Some(view) = self.decode {
@@ -69,7 +69,7 @@ impl Display {
     }
 }
 
-/// An event's kind, by its name.
+/// Returns the name of the event's type: `PUT` or `DELETE`.
 pub fn kind(event: &Event) -> &'static str {
     match event.r#type() {
         EventType::Put => "PUT",
@@ -87,7 +87,7 @@ fn watched_json(message: &Watched) -> String {
     object.plain("CompactRevision", message.compact_revision);
     object.plain("Canceled", message.canceled);
     object.plain("Created", false);
-    // Go's client keeps the reason in its error alone.
+    // `CancelReason` is always empty, because Go's client reports the reason only in its error.
     object.name("CancelReason");
     json::text("", object.out);
     object.close();

@@ -1,4 +1,4 @@
-//! `member add`, `remove`, `update`, `promote` and `replace`. Not here: their help (`mod`), finding a member (`name`).
+//! `member add`, `remove`, `update`, `promote` and `replace`.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ use crate::display::{Format, print};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
-/// `member add`.
+/// Runs `member add`.
 pub fn add(matches: &Matches) -> Result<(), Failure> {
     let [name] = &matches.args[..] else {
         if matches.args.is_empty() {
@@ -29,27 +29,27 @@ pub fn add(matches: &Matches) -> Result<(), Failure> {
     cluster.add(name, &urls, matches.is_on("learner"))
 }
 
-/// `member remove`.
+/// Runs `member remove`.
 pub fn remove(matches: &Matches) -> Result<(), Failure> {
     let word = member_argument(matches)?;
     let cluster = Cluster::connect(matches, Wait::new(matches))?;
     cluster.remove(cluster.id_of(word, false)?)
 }
 
-/// `member update`.
+/// Runs `member update`.
 pub fn update(matches: &Matches) -> Result<(), Failure> {
     let word = member_argument(matches)?;
     let urls = urls::split(matches.text("peer-urls"))?;
     let cluster = Cluster::connect(matches, Wait::new(matches))?;
     let id = cluster.id_of(word, false)?;
     urls::check_update(&urls)?;
-    // Applying it twice does no harm.
+    // An update is idempotent, so a retry need not check whether an earlier attempt was applied.
     let answer =
         cluster.change(async |client| client.member_update(id, &urls).await, |_| None, None)?;
     cluster.report(&answer, answer.header, id, "updated in")
 }
 
-/// `member promote`.
+/// Runs `member promote`.
 pub fn promote(matches: &Matches) -> Result<(), Failure> {
     let word = member_argument(matches)?;
     let cluster = Cluster::connect(matches, Wait::new(matches))?;
@@ -62,7 +62,7 @@ pub fn promote(matches: &Matches) -> Result<(), Failure> {
     cluster.report(&answer, answer.header, id, "promoted in")
 }
 
-/// `member replace`.
+/// Runs `member replace`.
 pub fn replace(matches: &Matches) -> Result<(), Failure> {
     let word = member_argument(matches)?;
     let cluster = Cluster::connect(matches, Wait::always(matches))?;
@@ -112,7 +112,8 @@ impl Cluster {
         self.parts.runtime.block_on(Attempt::call(self.client.member_list()))
     }
 
-    /// With `awaits_start`, an unknown name may be that of a member that is still starting.
+    /// Resolves a member's name or ID to its ID. With `awaits_start`, an unknown name is retried
+    /// while some member has not started, and so has no name yet.
     fn id_of(&self, word: &str, awaits_start: bool) -> Result<u64, Failure> {
         if let Some(id) = name::plain_id(word) {
             return Ok(id);
@@ -128,7 +129,8 @@ impl Cluster {
         })
     }
 
-    /// The member to replace. It must not answer, so that a typing error cannot cost a healthy member.
+    /// Looks up the member to replace. Fails if the member still answers, so that a typing error
+    /// cannot remove a healthy member.
     fn lost_member(&self, word: &str) -> Result<Member, Failure> {
         let members = self.wait.retry(|| self.list())?.members;
         let old = name::find(word, &members)?.ok_or_else(|| not_found(word, &members))?;
@@ -141,7 +143,8 @@ impl Cluster {
         if all.iter().any(|one| one.member.id == old.id && one.answer.is_ok()) {
             return refused("is running: stop it first, or use `member remove` and `member add`");
         }
-        // The member list was read through the leader.
+        // The leader is running even if it did not answer the probe, because the linearizable
+        // member list above needed it.
         if status::leader(&all) == Some(old.id)
             || old.client_ur_ls.iter().any(|url| self.fails_tls(url))
         {
@@ -153,7 +156,8 @@ impl Cluster {
         Ok(old.clone())
     }
 
-    /// Whether a server answers at this URL, with TLS settings that do not fit ours.
+    /// Returns `true` if a server listens at `url`, but its TLS settings do not match this
+    /// client's.
     fn fails_tls(&self, url: &str) -> bool {
         let answer = self.parts.runtime.block_on(self.client.metrics(url));
         matches!(answer, Err(Error::Unreachable { faults, .. }) if faults.iter().any(|f| f.is_permanent()))
@@ -164,7 +168,8 @@ impl Cluster {
             true => client.member_add_as_learner(urls).await,
             false => client.member_add(urls).await,
         };
-        // An ID is derived from the URLs and the second, and that of a removed member is refused.
+        // A member ID is derived from the peer URLs and the current second. If the ID equals that
+        // of a removed member, the server refuses it, and a later retry succeeds.
         let reused_id = Some(EtcdError::MemberNotFound);
         let answer = self.change(call, |list| added(list, urls, is_learner), reused_id)?;
         let id = answer.member.as_ref().map_or(0, |member| member.id);
@@ -189,8 +194,12 @@ impl Cluster {
         self.report(&answer, answer.header, id, "removed from")
     }
 
-    /// Makes a change. One that times out may be applied all the same, and is then refused when it is repeated: `outcome`
-    /// makes its response from a member list that shows it. `temporary` is one more error that passes.
+    /// Makes a membership change, retrying temporary errors. `temporary` is an additional error to
+    /// retry.
+    ///
+    /// A change that times out may still be applied, and its retry is then refused. For that case,
+    /// `outcome` builds the response from the member list, or returns `None` if the list does not
+    /// show the change.
     fn change<T>(
         &self,
         call: impl AsyncFn(&Client) -> etch_client::Result<T>,
@@ -214,7 +223,8 @@ impl Cluster {
         })
     }
 
-    /// Adds the cause to the errors with which the server protects its quorum.
+    /// Adds an explanation, such as which voters are down, if the server refused a change to
+    /// protect its quorum.
     fn diagnose(&self, error: Error) -> Attempt {
         let cause = match error.etcd() {
             Some(EtcdError::Unhealthy | EtcdError::MemberNotEnoughStarted) => {
@@ -255,7 +265,7 @@ fn not_found(word: &str, members: &[Member]) -> Failure {
         .because(name::unknown(word, members))
 }
 
-/// The response to an addition, if the list has a new member with these URLs.
+/// Builds a `MemberAdd` response if the list has an unstarted member with these URLs.
 fn added(
     list: MemberListResponse,
     urls: &[String],
@@ -271,7 +281,7 @@ fn added(
     Some(pb::MemberAddResponse { header: list.header, member, members: list.members })
 }
 
-/// What the new member is to be started with.
+/// Formats the environment variables with which to start the new member.
 fn settings(name: &str, id: u64, answer: &pb::MemberAddResponse, urls: &str) -> String {
     let of = |member: &pb::Member| {
         let name = if member.id == id { name } else { &member.name };

@@ -1,4 +1,4 @@
-//! `member`: the subcommands and their help, and `member list`. Not here: how members are printed (`display`).
+//! `member`: the subcommands and their help, and `member list`.
 
 mod change;
 pub mod name;
@@ -10,7 +10,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches};
 use crate::connect::Ctl;
 use crate::{bad_feature, program, wait};
 
-/// The command.
+/// Returns the definition of the `member` command.
 pub fn command() -> Command {
     let short = "Membership related commands. Use `etcdctl member --help` to see subcommands";
     let peers = |help| Flag::text("peer-urls", "", help);
@@ -76,7 +76,8 @@ fn list(matches: &Matches) -> Result<(), Failure> {
     let is_serializable = match matches.text("consistency") {
         "s" => true,
         "l" => false,
-        // The value that etcdctl names is that of `get`.
+        // etcdctl's message shows the default of `get --consistency` instead of the given value, so
+        // this one does too.
         _ => return Err(bad_feature("unknown consistency flag \"l\"")),
     };
     let ctl = Ctl::new(matches)?;

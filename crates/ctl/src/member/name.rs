@@ -1,4 +1,4 @@
-//! Finds the member that an argument stands for, by ID or by name. Not here: what is done to it.
+//! Finds the member that an argument stands for, by ID or by name.
 
 use etch_cli::Failure;
 use etch_client::pb::Member;
@@ -9,10 +9,12 @@ use crate::bad_args;
 /// Help for the commands that take a member.
 pub const HELP: &str = "The member is given by its ID or its name. It has a name once it has started for the first time.";
 
-/// Hexadecimal names up to this length are looked up: `db1`, or the host name of a container.
+/// A hexadecimal argument up to this length may be a name instead of an ID, such as `db1` or a
+/// container's host name.
 const HEX_NAME_MAX: usize = 12;
 
-/// The ID, if the argument is too long to be taken for a name. The member list is not needed then.
+/// Parses the argument as a member ID if it is hexadecimal and too long to be a name. No lookup in
+/// the member list is needed then.
 pub fn plain_id(word: &str) -> Option<u64> {
     go::parse_uint(word, 16).ok().filter(|_| word.len() > HEX_NAME_MAX)
 }
@@ -31,8 +33,8 @@ pub fn find<'m>(word: &str, members: &'m [Member]) -> Result<Option<&'m Member>,
     }
 }
 
-/// The ID to send. An unknown ID is the server's to refuse; for an unknown name, `text` makes etcdctl's error text of
-/// the parser's.
+/// Resolves a name or ID to the member ID to send. An unknown ID is returned for the server to
+/// refuse. For an unknown name, `text` converts the ID parser's error to etcdctl's message.
 pub fn resolve(word: &str, members: &[Member], text: fn(String) -> String) -> Result<u64, Failure> {
     match find(word, members)? {
         Some(member) => Ok(member.id),
@@ -41,7 +43,7 @@ pub fn resolve(word: &str, members: &[Member], text: fn(String) -> String) -> Re
     }
 }
 
-/// The cause of a failure to find a member.
+/// Returns a message that no member is named `word`, with a list of the members.
 pub fn unknown(word: &str, members: &[Member]) -> String {
     format!("no member is named {}; {}", go::quote(word), listing(members))
 }

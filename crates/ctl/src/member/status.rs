@@ -1,5 +1,5 @@
-//! `member status`: asks every member how it is. Also finds the cause of a refused change of the members. Not here: the
-//! output (`display::member_status`).
+//! `member status`: queries the status of every member. Also used to explain why a membership
+//! change was refused.
 
 use std::future::pending;
 use std::time::Duration;
@@ -16,14 +16,15 @@ use crate::usage::is_unknown;
 use crate::wait::Attempt;
 use crate::{exit, fail};
 
-/// After this time without an answer, a closed port is looked for.
+/// How long a status request may stay unanswered before the command checks whether the port is
+/// closed.
 const REFUSAL_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// A member and its answer, or why it gave none.
 pub struct Probed {
-    /// Its entry in the member list.
+    /// The member's entry in the member list.
     pub member: Member,
-    /// Its answer.
+    /// The member's status, or the error.
     pub answer: Result<Answer, String>,
 }
 
@@ -36,7 +37,7 @@ pub struct Answer {
     pub server: Option<&'static str>,
 }
 
-/// Runs the command.
+/// Runs the `member status` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let all = parts.runtime.block_on(probe_all(&parts)).map_err(Attempt::give_up)?;
@@ -52,13 +53,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     if problems.is_empty() { Ok(()) } else { Err(Failure::new(exit::ERROR, problems.join("; "))) }
 }
 
-/// The members of a list, unless it is that of a read replica: that has its own client URLs in each row, and no row itself.
+/// Returns the members of a `MemberList` response, or fails if the response is from a read replica.
+/// A replica reports its own client URLs for every member, and is not in the list itself.
 pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec<Member>, Attempt> {
     let us = list.header.map_or(0, |header| header.member_id);
     let mut urls =
         list.members.iter().map(|member| &member.client_ur_ls).filter(|urls| !urls.is_empty());
     let are_equal = urls.next().is_some_and(|first| urls.all(|other| other == first));
-    // The rows of a proxy have no IDs.
+    // A gRPC proxy lists members with the ID 0, and must not be mistaken for a replica.
     if us != 0 && are_equal && list.members.iter().all(|member| ![0, us].contains(&member.id)) {
         let why = "this endpoint is a read replica, and does not tell the members' client URLs; give that of a member";
         return Err(Attempt::new(Failure::new(exit::ERROR, why), false));
@@ -96,7 +98,8 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
         Ok(status) => status,
         Err(error) => return (url, Err(fail::at(url, &error))),
     };
-    // Both report etcd's version, but only etch has this call. A refusal for another reason shows that it exists.
+    // etch and etcd both report an etcd version, but only etch implements `Top`. Any refusal other
+    // than `Unimplemented` also shows that the call exists.
     let server = match client.top(url).await {
         Err(error) if is_unknown(&error) => Some("etcd"),
         Ok(_) | Err(Error::Refused(_)) => Some("etch"),
@@ -105,7 +108,8 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
     (url, Ok(Answer { status, server }))
 }
 
-/// Resolves if the port is closed. A call would reconnect until the dial timeout, but a request for a page dials once.
+/// Completes with an error if the port refuses connections, and otherwise never completes. Requests
+/// `/metrics`, which dials only once, whereas a gRPC call reconnects until the dial timeout.
 async fn refusal(client: &Client, url: &str) -> Error {
     tokio::time::sleep(REFUSAL_CHECK_DELAY).await;
     match client.metrics(url).await {
@@ -139,7 +143,8 @@ fn statuses(all: &[Probed]) -> impl Iterator<Item = &StatusResponse> {
     all.iter().filter_map(|one| one.answer.as_ref().ok()).map(|answer| &answer.status)
 }
 
-/// The leader of the newest term. A member that is cut off may still name an earlier one.
+/// Returns the leader of the highest reported term. A partitioned member may still report an
+/// earlier leader.
 pub fn leader(all: &[Probed]) -> Option<u64> {
     statuses(all).max_by_key(|status| (status.raft_term, status.leader)).map(|status| status.leader)
 }
@@ -165,7 +170,8 @@ fn rows(all: &[Probed]) -> Vec<Row> {
     all.iter().map(row).collect()
 }
 
-/// Names the voters that are not reached, and what to do about them; none if all answer.
+/// Returns a message that names the unreachable voters and says what to do, or `None` if all voters
+/// answer.
 pub fn voters_down(all: &[Probed]) -> Option<String> {
     let down = |Probed { member, answer }: &Probed| {
         let (why, name) = (answer.as_ref().err().filter(|_| !member.is_learner)?, label(member));

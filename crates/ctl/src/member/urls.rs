@@ -1,4 +1,4 @@
-//! Checks peer URLs before they are sent. Not here: the server's own checks.
+//! Checks peer URLs before they are sent.
 
 use etch_cli::Failure;
 use etch_client::EtcdError;
@@ -24,7 +24,8 @@ pub fn check_new(urls: &[String]) -> Result<(), Failure> {
     })
 }
 
-/// The same for an update. There etcdctl leaves the check to the server, so the text is the server's.
+/// Like [`check_new`], for `member update`. etcdctl leaves this check to the server, so the error
+/// has the server's message.
 pub fn check_update(urls: &[String]) -> Result<(), Failure> {
     check_new(urls).map_err(|Failure { code, text, cause }| {
         let cause = if cause.is_empty() { text } else { cause };

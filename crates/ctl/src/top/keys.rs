@@ -1,4 +1,4 @@
-//! The keys that end `top` in a terminal. Not here: the terminal's modes (`terminal`).
+//! Waits for the key press that quits `top` in a terminal.
 
 use std::future::pending;
 use std::io::{Read as _, stdin};
@@ -26,7 +26,7 @@ pub async fn quit() -> Result<(), Failure> {
         let mut keys = stdin().lock().bytes().map_while(Result::ok);
         let _ = sender.send(keys.find(|key| *key == b'q' || interrupts.contains(key)));
     };
-    // Without the thread, the channel is closed.
+    // If the thread cannot be started, the sender is dropped and `top` runs without reading keys.
     let _ = std::thread::Builder::new().name("keys".into()).spawn(read);
     match key.await {
         Ok(Some(b'q')) => Ok(()),

@@ -1,5 +1,7 @@
-//! Asking the members behind the endpoints what they have counted. Who does not answer holds up the others once, and is
-//! asked beside them after that. Not here: which answers belong together (`sample`).
+//! Polls the endpoints for their request counters.
+//!
+//! An endpoint that does not answer delays only one round. After that it is polled in the
+//! background until it answers again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,38 +21,40 @@ use crate::endpoint;
 use crate::fail;
 use crate::usage::is_unknown;
 
-/// What an etcd is said to lack.
+/// The message for a server that does not implement `Top`.
 const UNKNOWN: &str = "this server does not count requests by key, user or client: it is etcd, or an older etch. \
     Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes";
 
-/// What is said of a member whose flags turn the counts off.
+/// The message for a member that has request counting turned off.
 const OFF: &str = "this member does not count requests: it runs with --usage-depth=0";
 
-/// Why there are no rates of a member that has just come, is back, or takes turns with others behind one endpoint.
+/// The message for a member that has not answered twice in a row: it is new, has just come back, or
+/// shares a load-balanced endpoint with other members.
 const ONCE: &str = "left out: rates need two answers of one member in a row";
 
-/// What is said of an endpoint while it may still answer.
+/// The message for an endpoint whose response is still pending.
 const SLOW: &str = "no answer yet";
 
-/// A question's end: the client, for the next one, and the answer.
+/// The result of one `Top` request: the client to reuse, and the response or error.
 type Heard = (Option<Client>, Result<TopResponse, String>);
 
 /// The names of members by their IDs.
 type Names = Rc<RefCell<BTreeMap<u64, String>>>;
 
-/// One of those that are asked.
+/// The polling state of one endpoint.
 struct Endpoint<'p> {
     name: String,
     client: Option<Client>,
-    /// It goes on, however long it takes, until it is answered or has failed.
+    /// The request in flight. It is kept across rounds until it succeeds or fails.
     question: Option<LocalBoxFuture<'p, Heard>>,
     /// The answer in this round.
     answer: Option<TopResponse>,
-    /// The member that answered last, or the error. Before the first round no endpoint counts as silent.
+    /// The ID of the member that answered last, or the last error. Initially `Ok`, so that the
+    /// first round waits for every endpoint.
     answered: Result<Id, String>,
 }
 
-/// The members behind the endpoints.
+/// Polls all endpoints in rounds, and keeps their latest counters.
 pub struct Members<'p> {
     parts: &'p Parts,
     endpoints: Vec<Endpoint<'p>>,
@@ -61,7 +65,7 @@ pub struct Members<'p> {
 }
 
 impl<'p> Members<'p> {
-    /// Those that the flags name. None is asked yet.
+    /// Creates a poller for the endpoints that the flags select. Sends no `Top` request yet.
     pub fn new(parts: &'p Parts) -> Result<Self, Failure> {
         let endpoints = endpoint::all(parts)?.into_iter().map(Endpoint::new).collect();
         Ok(Self {
@@ -73,8 +77,8 @@ impl<'p> Members<'p> {
         })
     }
 
-    /// Asks all of them at once, and waits for those that are not known to be silent: no longer than `patience`, if one
-    /// has answered by then.
+    /// Polls all endpoints concurrently, and waits for those that answered in the last round. Stops
+    /// waiting after `patience`, provided that at least one endpoint has answered.
     pub async fn ask(&mut self, patience: Duration) {
         self.asked = Instant::now();
         self.endpoints.iter_mut().for_each(|endpoint| endpoint.ask(self.parts, &self.names));
@@ -82,7 +86,8 @@ impl<'p> Members<'p> {
         self.answers.take(self.endpoints.iter_mut().filter_map(|endpoint| endpoint.answer.take()));
     }
 
-    /// Waits until so much time has passed since the last round began. Who is silent can come back meanwhile.
+    /// Sleeps until `interval` has passed since the last round began. Requests to unresponsive
+    /// endpoints keep running meanwhile.
     pub async fn pause(&mut self, interval: Duration) {
         let again = join_all(self.endpoints.iter_mut().map(Endpoint::come_back));
         let end = self.asked + interval;
@@ -94,12 +99,14 @@ impl<'p> Members<'p> {
         sum(self.answers.last.values())
     }
 
-    /// Their counts between their last two answers; `None` if no member has answered twice.
+    /// Returns the summed counts between each member's last two responses, or `None` if no member
+    /// has answered twice in a row.
     pub fn between(&self) -> Option<TopResponse> {
         sum(self.answers.between.values())
     }
 
-    /// The names of the members that [`Self::since_start`] or else [`Self::between`] adds up.
+    /// Returns the names of the members that are included in [`Self::since_start`] if `since_start`
+    /// is set, and otherwise in [`Self::between`].
     pub fn names(&self, since_start: bool) -> Vec<String> {
         let counted = if since_start { &self.answers.last } else { &self.answers.between };
         let known = self.names.borrow();
@@ -111,12 +118,12 @@ impl<'p> Members<'p> {
         names
     }
 
-    /// Why endpoints have not answered.
+    /// Returns the error of each endpoint that has not answered.
     pub fn failures(&self) -> Vec<String> {
         self.endpoints.iter().filter_map(|endpoint| endpoint.answered.clone().err()).collect()
     }
 
-    /// Why endpoints have no part in what lies between the last two answers.
+    /// Returns a reason for each endpoint that is not included in [`Self::between`].
     pub fn left_out(&self) -> Vec<String> {
         let once = self.endpoints.iter().filter(|endpoint| {
             endpoint.answered.as_ref().is_ok_and(|id| !self.answers.between.contains_key(id))
@@ -126,7 +133,8 @@ impl<'p> Members<'p> {
     }
 }
 
-/// Background work, whose result is not awaited.
+/// Runs `work` but never completes, so that `work` makes progress in a `select!` or timeout without
+/// ending it.
 async fn beside<T>(work: impl Future<Output = T>) {
     work.await;
     pending().await
@@ -157,7 +165,7 @@ impl<'p> Endpoint<'p> {
         Self { name, client: None, question: None, answer: None, answered: Ok(Id::default()) }
     }
 
-    /// Begins a question, unless one goes on.
+    /// Starts a `Top` request, unless one is already in flight.
     fn ask(&mut self, parts: &'p Parts, names: &Names) {
         let (name, client) = (&self.name, &mut self.client);
         self.question.get_or_insert_with(|| {
@@ -165,7 +173,7 @@ impl<'p> Endpoint<'p> {
         });
     }
 
-    /// Waits for the end of the question, if there is one.
+    /// Waits for the request in flight, if any, and stores its result.
     async fn hear(&mut self) {
         let Some(question) = &mut self.question else { return };
         let (client, answer) = question.await;
@@ -174,8 +182,9 @@ impl<'p> Endpoint<'p> {
         self.answer = answer.ok();
     }
 
-    /// The same for one that was silent. Its answer only says that it is back: the question may be older than those to
-    /// the others.
+    /// Like [`Self::hear`], for an endpoint that was unresponsive. The response only marks the
+    /// endpoint as reachable again. Its counters are discarded, because the request may be from an
+    /// earlier round.
     async fn come_back(&mut self) {
         self.hear().await;
         self.answer = None;
@@ -199,7 +208,8 @@ async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) 
     (Some(client), answer)
 }
 
-/// Also reads the members' names, before the first answer so that this request is in no interval.
+/// Connects to an endpoint and fetches the members' names. This happens before the first `Top`
+/// request, so that the `MemberList` call is not counted in any interval.
 async fn connect(parts: &Parts, endpoint: &str, names: &Names) -> etch_client::Result<Client> {
     let client = parts.client_of(endpoint).await?.with_timeout(parts.limit);
     match client.member_list_serializable().await {
@@ -208,7 +218,7 @@ async fn connect(parts: &Parts, endpoint: &str, names: &Names) -> etch_client::R
             names.borrow_mut().extend(started.map(|member| (member.id, member.name)));
         }
         Err(error) if error.unreachable().is_some() => return Err(error),
-        // IDs are shown instead.
+        // Without the names, member IDs are shown instead.
         Err(_) => {}
     }
     Ok(client)
@@ -242,11 +252,11 @@ mod tests {
         runtime.block_on(hear(&mut endpoints, Duration::from_millis(1)));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
         assert_eq!(endpoints[1].answered, Err(format!("one: {SLOW}")));
-        // With all the time there is, it would wait for ever.
+        // There is no timeout, so this round would hang if it waited for the unresponsive endpoint.
         endpoints[0].question = Some(answers(1));
         runtime.block_on(hear(&mut endpoints, Duration::MAX));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
-        // Who is back is heard from the next round on.
+        // An endpoint that answers again is included from the next round on.
         endpoints[1].question = Some(answers(2));
         runtime.block_on(endpoints[1].come_back());
         assert_eq!(

@@ -1,5 +1,5 @@
-//! `top`: requests by key prefix, user and client, as tables that are drawn again and again, or once. Not here: asking
-//! the members (`members`), the difference of two answers (`sample`), how a table looks (`display::top`).
+//! `top`: shows request rates by key prefix, user and client, either once or as continuously
+//! refreshed tables.
 
 mod keys;
 mod members;
@@ -26,7 +26,7 @@ format other than simple, the requests of one interval are printed; json has the
 Each member counts the requests that it receives. With --cluster, or several endpoints, the counts are added up.
 Only etch has these counts.";
 
-/// The command.
+/// Returns the definition of the `top` command.
 pub fn command() -> Command {
     Command::new("top [options]", "Shows requests by key prefix, user and client", run)
         .long(LONG)
@@ -70,7 +70,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-/// The requests of one interval; if that is zero, those since the start.
+/// Returns the request counts of one interval. A zero interval means the counts since each member's
+/// start.
 async fn measure(members: &mut Members<'_>, interval: Duration) -> Result<TopResponse, Failure> {
     members.ask(Duration::MAX).await;
     let Some(all) = members.since_start() else { return Err(failed(&members.failures())) };
@@ -79,7 +80,7 @@ async fn measure(members: &mut Members<'_>, interval: Duration) -> Result<TopRes
         return Ok(all);
     }
     if !members.failures().is_empty() {
-        // The interval begins now, and not before the silent ones have failed.
+        // Poll again, so that the interval does not include the wait for the failed endpoints.
         members.ask(Duration::MAX).await;
     }
     members.pause(interval).await;
@@ -112,7 +113,7 @@ fn failed(why: &[String]) -> Failure {
     Failure::new(exit::ERROR, why.join("\n"))
 }
 
-/// Draws what there is, over what was drawn before.
+/// Redraws the screen with the tables and the reasons why endpoints are left out.
 fn draw(view: &View, answer: Option<&TopResponse>, left_out: &[String]) -> Result<(), Failure> {
     // One line stays free for the cursor.
     let lines = tcgetwinsize(stdout()).map_or(0, |size| usize::from(size.ws_row)).wrapping_sub(1);
@@ -121,7 +122,8 @@ fn draw(view: &View, answer: Option<&TopResponse>, left_out: &[String]) -> Resul
     });
     left_out.iter().for_each(|why| text = format!("{text}{why}\n"));
     let text: Vec<&str> = text.lines().take(lines).collect();
-    // The terminal cuts lines that are too long, and each takes the place of the one that was there.
+    // The escape codes turn off line wrapping, so that the terminal truncates long lines, and erase
+    // the rest of each overwritten line.
     let text = text.join("\x1b[K\n");
     print(format!("\x1b[?7l\x1b[H{text}\x1b[K\n\x1b[J\x1b[?7h").as_bytes())
 }

@@ -1,11 +1,11 @@
-//! Counts that only grow, made into those of an interval, and those of several members into one. Not here: asking.
+//! Converts cumulative request counters to counts for an interval, and sums them over members.
 
 use std::collections::BTreeMap;
 use std::mem::take;
 
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 
-/// Every number of a load, in one order.
+/// Returns all counters of a [`Load`], in a fixed order.
 fn numbers(load: &mut Load) -> [&mut u64; 8] {
     let Load { reads, writes, leases, watches, others, events, received_bytes, sent_bytes } = load;
     [reads, writes, leases, watches, others, events, received_bytes, sent_bytes]
@@ -18,25 +18,25 @@ fn combine(mut load: Load, mut other: Load, how: fn(u64, u64) -> u64) -> Load {
     load
 }
 
-/// A cluster and its member.
+/// A cluster ID and a member ID.
 pub type Id = (u64, u64);
 
-/// Who has answered.
+/// Returns the IDs of the cluster and member that sent `answer`.
 pub fn id(answer: &TopResponse) -> Id {
     answer.header.as_ref().map_or((0, 0), |header| (header.cluster_id, header.member_id))
 }
 
-/// The answers of members, each once however many endpoints lead to it.
+/// The members' `Top` responses. Each member counts once, even if several endpoints lead to it.
 #[derive(Default)]
 pub struct Answers {
-    /// The last ones.
+    /// The responses of the last round.
     pub last: BTreeMap<Id, TopResponse>,
-    /// What each member has counted between its last answer and the one before, where it has given both.
+    /// The difference between the last two rounds, for each member that answered in both.
     pub between: BTreeMap<Id, TopResponse>,
 }
 
 impl Answers {
-    /// Takes the answers of a round of questions.
+    /// Records the responses of a new polling round.
     pub fn take(&mut self, answers: impl Iterator<Item = TopResponse>) {
         let before = take(&mut self.last);
         self.between.clear();
@@ -56,14 +56,15 @@ impl Answers {
 /// What was counted between two answers of one member.
 fn between(before: &TopResponse, after: &TopResponse) -> TopResponse {
     if after.counted_ms < before.counted_ms {
-        // It has started anew.
+        // The member has restarted, so its counters began again at zero.
         return after.clone();
     }
     let interval = after.counted_ms - before.counted_ms;
     let named = |before: &[NamedLoad], after: &[NamedLoad]| -> Vec<NamedLoad> {
         let before: BTreeMap<_, _> = before.iter().map(|one| (key(one), one)).collect();
         let less = |one: &NamedLoad| {
-            // One that has been counted for a shorter time than before has begun again at zero.
+            // If an entry's `counted_ms` has decreased, its counters were reset, so subtract
+            // nothing.
             let old = before.get(&key(one)).filter(|old| old.counted_ms <= one.counted_ms);
             let old = old.and_then(|old| old.load).unwrap_or_default();
             let load = combine(one.load.unwrap_or_default(), old, u64::saturating_sub);
@@ -91,7 +92,7 @@ fn key(one: &NamedLoad) -> (&[u8], &str) {
     (&one.prefix, &one.name)
 }
 
-/// The counts of several members together; none without members.
+/// Sums the counts of several members. Returns `None` if there are no responses.
 pub fn sum<'a>(answers: impl ExactSizeIterator<Item = &'a TopResponse>) -> Option<TopResponse> {
     if answers.len() == 0 {
         return None;
@@ -179,7 +180,8 @@ mod tests {
         };
         assert_eq!(reads(&[(1, 1000, 10), (1, 1000, 10), (2, 9000, 500)]), (Some(510), None));
         assert_eq!(reads(&[(1, 2000, 13), (1, 2000, 13), (2, 10_000, 504)]), (Some(517), Some(7)));
-        // The second does not answer once: what it counts whole since its start is no rate.
+        // Member 2 misses a round. When it returns, its totals must not be taken for the counts of
+        // one interval.
         assert_eq!(reads(&[(1, 3000, 14)]), (Some(14), Some(1)));
         assert_eq!(reads(&[(1, 4000, 16), (2, 12_000, 600)]), (Some(616), Some(2)));
         assert_eq!(reads(&[(1, 5000, 17), (2, 13_000, 604)]), (Some(621), Some(5)));
