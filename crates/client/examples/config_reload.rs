@@ -1,12 +1,15 @@
-//! Configuration that reloads itself: read once, then kept up to date by a watch, without a gap between the two.
-//! Change it from elsewhere (`etcdctl put app/config/level debug`); `stop` as the level ends the program.
+//! Reloads configuration as it changes. The program reads the settings once, and then watches from
+//! the next revision, so it misses no change.
+//!
+//! Change a setting with `etcdctl put app/config/level debug`. Setting the level to `stop` ends the
+//! program.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 
 use etch_client::{Client, Config, Error, EtcdError, EventType, HasHeader};
 
-/// What the rest of the program reads.
+/// The current settings by name, shared with the rest of the program.
 type Settings = Arc<RwLock<BTreeMap<String, String>>>;
 
 const PREFIX: &str = "app/config/";

@@ -1,8 +1,8 @@
-//! Service discovery for any gRPC service: a tonic channel that balances over what a name resolves to, and follows it
-//! as endpoints come and go.
+//! Service discovery for any gRPC service: a tonic channel balances calls over the endpoints that
+//! are registered under a service name, and is updated as endpoints are added and removed.
 //!
-//! The service here is a key-value store again, so that there is something to call; a client that tonic has generated
-//! takes the same channel.
+//! This example calls a key-value store as the service. Any client that tonic has generated can use
+//! the same channel.
 //!
 //! `discovery_channel services/kv [CALLS]`
 

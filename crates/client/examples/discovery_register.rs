@@ -1,4 +1,5 @@
-//! Service discovery, first half: registers an address under a service's name for as long as this program lives.
+//! Service discovery, server side: registers an address under a service name for as long as this
+//! program runs.
 //!
 //! `discovery_register services/kv 127.0.0.1:2379 [SECONDS]`
 

@@ -1,7 +1,9 @@
-//! Service discovery, second half: finds a service by its name, follows its changes, and balances over what it finds.
+//! Service discovery, client side: resolves a service name, watches for changes, and balances calls
+//! over the service's endpoints.
 //!
-//! The service here is a key-value store, so the channel that balances is a second client, whose endpoints follow the
-//! name: calls go round robin over the addresses that are registered, and elsewhere at once when one of them goes.
+//! This example calls a key-value store as the service, so a second `Client` does the balancing.
+//! Calls go round robin over the registered addresses, and stop going to an address as soon as the
+//! address is removed.
 //!
 //! `discovery_resolve services/kv [CALLS]`
 
@@ -18,7 +20,7 @@ async fn main() -> etch_client::Result<()> {
     let directory = Client::connect(Config::from_env()?).await?;
     let manager = Manager::new(&directory, service.as_str())?;
 
-    // Resolve: wait until the service is there at all.
+    // Wait until the service has at least one endpoint.
     let mut sets = manager.resolve();
     let first = loop {
         match sets.next().await {
@@ -36,7 +38,7 @@ async fn main() -> etch_client::Result<()> {
         println!("found {key}: {}", endpoint.addr);
     }
 
-    // Watch: the channel's endpoints are those of the name, from now on.
+    // Keep the second client's endpoints equal to the service's registered addresses.
     let addresses: Vec<String> = first.into_values().map(|endpoint| endpoint.addr).collect();
     let channel = Client::connect(addresses).await?;
     let following = tokio::spawn({

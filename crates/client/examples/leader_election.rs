@@ -26,7 +26,8 @@ async fn candidate(client: Client, number: u32) -> etch_client::Result<()> {
     let leadership = election.campaign(name.as_str()).await?;
     println!("{name} leads, at revision {}", leadership.revision());
     tokio::select! {
-        // A leader that lost its lease may find out late: so it writes under a condition, too.
+        // A leader may learn late that its lease has expired, so `work` also guards its write with
+        // a leadership check.
         why = session.lost() => println!("{name} leads no longer: {why}"),
         done = work(&client, &leadership, &name) => done?,
     }

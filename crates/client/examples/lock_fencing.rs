@@ -37,7 +37,7 @@ async fn main() -> etch_client::Result<()> {
     let printed = printer.print("the second holder's page", guard.fencing());
     printed.map_err(Error::Invalid)?;
 
-    // The first one wakes up, and still believes that it holds the lock.
+    // The first holder wakes up, and still believes that it holds the lock.
     match printer.print("the first holder's page", stale_number) {
         Ok(()) => return Err(Error::Invalid("two holders at once".into())),
         Err(why) => println!("refused: {why}"),

@@ -1,5 +1,5 @@
-//! What many watches and many keep-alives cost: `many [WATCHES] [LEASES] [SECONDS]` prints this process's processor
-//! time and memory. Linux alone.
+//! Measures the cost of many watches and lease keep-alives. `many [WATCHES] [LEASES] [SECONDS]`
+//! prints the CPU time and memory of this process. Runs only on Linux.
 
 use std::future::IntoFuture;
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ async fn main() -> etch_client::Result<()> {
     Ok(())
 }
 
-/// A thousand at a time.
+/// Splits `0..count` into ranges of at most 1000 numbers.
 fn split(count: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     (0..count).step_by(1000).map(move |start| start..(start + 1000).min(count))
 }
@@ -68,7 +68,7 @@ fn report(what: &str) {
     println!("{what}: {:.3} s of processor, {}", cpu_seconds(), resident.replace('\t', " "));
 }
 
-/// This process's processor time; the kernel counts hundredths.
+/// Returns the CPU time of this process in seconds. The kernel reports it in units of 10 ms.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after = stat.rsplit(')').next().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Writes, reads, watches. Against a server on 127.0.0.1:2379, or where `ETCDCTL_ENDPOINTS` says.
+//! Writes, reads and watches keys. Connects to `ETCDCTL_ENDPOINTS`, or by default
+//! to 127.0.0.1:2379.
 
 use etch_client::{Client, Compare, Config, get, put};
 
@@ -15,7 +16,7 @@ async fn main() -> etch_client::Result<()> {
         println!("{} = {}", text(&kv.key), text(&kv.value));
     }
 
-    // Only if the value is unchanged.
+    // Update the key only if it has not been modified since it was read.
     let apple = &answer.kvs[0];
     let answer = client
         .txn()

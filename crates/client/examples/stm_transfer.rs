@@ -48,7 +48,7 @@ async fn main() -> etch_client::Result<()> {
     }
 }
 
-/// Moves an amount, if it is there.
+/// Moves `amount` between two accounts, unless the balance of `from` is too low.
 async fn transfer(client: &Client, from: usize, to: usize, amount: i64) -> etch_client::Result<()> {
     // A commit with an unknown outcome is not retried: that could move the amount twice.
     let (_moved, _answer) = client

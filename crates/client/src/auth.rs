@@ -14,12 +14,13 @@ use crate::error::Result;
 pub struct KeySpan {
     /// The first key.
     pub key: bytes::Bytes,
-    /// The end, as in a range request: empty for the one key, a zero byte for all that follow.
+    /// The exclusive end of the range, as in a range request. Empty means only `key`, and a zero
+    /// byte means all keys from `key` on.
     pub range_end: bytes::Bytes,
 }
 
 impl KeySpan {
-    /// One key.
+    /// Creates a range that contains only `key`.
     pub fn key(key: impl IntoBytes) -> KeySpan {
         KeySpan { key: key.into_bytes(), range_end: bytes::Bytes::new() }
     }
@@ -35,7 +36,7 @@ impl KeySpan {
         KeySpan { key, range_end }
     }
 
-    /// All keys from this one on.
+    /// Creates a range of all keys that are greater than or equal to `key`.
     pub fn from_key(key: impl IntoBytes) -> KeySpan {
         KeySpan::range(key, "\0")
     }
@@ -85,32 +86,32 @@ impl Client {
             name: name.into(), password: password.into(),
             options: Some(authpb::UserAddOptions { no_password: false }), hashed_password: String::new()
         } AuthUserAddResponse;
-        /// Adds a user that only a certificate can log in as.
+        /// Adds a user without a password, who can authenticate only with a client certificate.
         user_add_without_password(name) UserAdd AuthUserAddRequest {
             name: name.into(), password: String::new(),
             options: Some(authpb::UserAddOptions { no_password: true }), hashed_password: String::new()
         } AuthUserAddResponse;
-        /// The roles of a user.
+        /// Lists the roles of a user.
         user_get(name) UserGet AuthUserGetRequest { name: name.into() } AuthUserGetResponse;
-        /// All users.
+        /// Lists all users.
         user_list() UserList AuthUserListRequest {} AuthUserListResponse;
         /// Deletes a user.
         user_delete(name) UserDelete AuthUserDeleteRequest { name: name.into() } AuthUserDeleteResponse;
-        /// Gives a user another password.
+        /// Changes a user's password.
         user_change_password(name, password) UserChangePassword AuthUserChangePasswordRequest {
             name: name.into(), password: password.into(), hashed_password: String::new()
         } AuthUserChangePasswordResponse;
-        /// Gives a user a role.
+        /// Grants a role to a user.
         user_grant_role(user, role) UserGrantRole
             AuthUserGrantRoleRequest { user: user.into(), role: role.into() } AuthUserGrantRoleResponse;
-        /// Takes a role from a user.
+        /// Revokes a role from a user.
         user_revoke_role(user, role) UserRevokeRole
             AuthUserRevokeRoleRequest { name: user.into(), role: role.into() } AuthUserRevokeRoleResponse;
         /// Adds a role.
         role_add(name) RoleAdd AuthRoleAddRequest { name: name.into() } AuthRoleAddResponse;
-        /// The permissions of a role.
+        /// Lists the permissions of a role.
         role_get(name) RoleGet AuthRoleGetRequest { role: name.into() } AuthRoleGetResponse;
-        /// All roles.
+        /// Lists all roles.
         role_list() RoleList AuthRoleListRequest {} AuthRoleListResponse;
         /// Deletes a role.
         role_delete(name) RoleDelete AuthRoleDeleteRequest { role: name.into() } AuthRoleDeleteResponse;

@@ -4,9 +4,10 @@ use bytes::Bytes;
 
 /// Anything that can be a key or a value.
 ///
-/// `Bytes`, `Vec<u8>` and `String` are taken as they are; `&str`, `&[u8]` and arrays are copied.
+/// `Bytes`, `Vec<u8>` and `String` are converted without copying; `&str`, `&[u8]` and arrays are
+/// copied.
 pub trait IntoBytes {
-    /// The bytes.
+    /// Converts `self` into `Bytes`.
     fn into_bytes(self) -> Bytes;
 }
 

@@ -1,4 +1,4 @@
-//! The client's handle: connecting, options and endpoints. Not here: the calls, which have a file for each service.
+//! The client's handle: connecting, options and endpoints.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::net::dial::{Dialer, Route};
 use crate::net::srv;
 use crate::watch::{CoreWatcher, Watcher};
 
-/// How long one auto-sync may take.
+/// The timeout for one automatic update of the endpoints from the member list.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client. Clones are cheap and share the connections, which close when the last clone is dropped.
 ///
-/// Dropping one of its futures or streams cancels the call, on the server too.
+/// Dropping a future or stream that the client has returned cancels the call, on the server too.
 ///
 /// ```
 /// use etch_client::Client;
@@ -59,8 +59,8 @@ impl std::fmt::Debug for Client {
 impl Client {
     /// Creates a client from a list of endpoints or a [`Config`].
     ///
-    /// It connects in the background, and waits only for the lookup of `srv:` endpoints, for the login of a user, and
-    /// for the version check of `reject_old_cluster`.
+    /// Connections are opened in the background. This function waits only for the lookup of `srv:`
+    /// endpoints, for the login of a user, and for the version check of `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
         Client::open_boxed(config.into(), Route::Environment, false).await
     }
@@ -70,13 +70,15 @@ impl Client {
         Client::open_boxed(config.into(), Route::Direct, false).await
     }
 
-    /// For etch's own programs: a client whose calls fail with the faults of the endpoints that they cannot reach.
+    /// Creates a client for etch's own programs. If no endpoint is reachable, calls fail with
+    /// `Error::Unreachable`, which has a `DialFault` for each endpoint.
     #[doc(hidden)]
     pub async fn connect_typed(config: Config, route: Route) -> Result<Client> {
         Client::open_boxed(config, route, true).await
     }
 
-    /// The body of an `async fn` is compiled in each crate that awaits it. Boxed here, the client's tasks are compiled once.
+    /// Boxes the future of `open`, so that the client's tasks are compiled only once. The body of
+    /// an `async fn` is otherwise compiled in each crate that awaits it.
     fn open_boxed(
         config: Config,
         route: Route,
@@ -118,31 +120,32 @@ impl Client {
         self.core.is_closed()
     }
 
-    /// A clone with a timeout for each of its calls.
+    /// Returns a clone of the client with a timeout for each of its calls.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         self.with_options(self.options.clone().timeout(timeout))
     }
 
-    /// A clone whose calls and streams fail on a member without a leader.
+    /// Returns a clone of the client whose calls and streams fail on a member without a leader.
     #[must_use]
     pub fn with_require_leader(&self) -> Client {
         self.with_options(self.options.clone().require_leader(true))
     }
 
-    /// A clone; its snapshots have only the newest versions of the keys that are not damaged. etcd ignores this.
+    /// Returns a clone of the client whose snapshots skip damaged keys, and contain only the newest
+    /// version of every other key. etcd ignores this option.
     #[must_use]
     pub fn with_skip_damaged(&self) -> Client {
         self.with_options(CallOptions { skip_damaged: true, ..self.options.clone() })
     }
 
-    /// A clone with these options for each of its calls.
+    /// Returns a clone of the client with these options for each of its calls.
     #[must_use]
     pub fn with_options(&self, options: CallOptions) -> Client {
         Client { options, ..self.clone() }
     }
 
-    /// A clone that sends KV calls through this layer.
+    /// Returns a clone of the client that sends KV calls through this layer.
     #[must_use]
     pub fn with_kv(&self, kv: Arc<dyn Kv>) -> Client {
         Client { kv, ..self.clone() }
@@ -193,8 +196,9 @@ impl Client {
         self.core.balancer.endpoints().iter().map(|e| e.address.text.clone()).collect()
     }
 
-    /// Replaces the endpoints. Those that stay keep their connections. On the others, running calls finish, and watches
-    /// and lease renewals move to another endpoint.
+    /// Replaces the endpoints. Endpoints that are also in the new list keep their connections. On a
+    /// removed endpoint, running calls finish, and watches and lease renewals move to another
+    /// endpoint.
     ///
     /// An empty list or an invalid endpoint is an error, and changes nothing.
     pub fn set_endpoints<E: Into<String>>(
@@ -211,7 +215,7 @@ impl Client {
         self.core.sync(&self.options).await
     }
 
-    /// Gets the first token, within the dial timeout.
+    /// Logs in to get the first auth token, if a user is configured. The dial timeout applies.
     async fn log_in(&self) -> Result<()> {
         let options = CallOptions::default();
         let asking = self.core.renew_token(&options, 0);

@@ -23,7 +23,7 @@ impl Client {
         self.core.call(&self.options, Method::MemberList, request).await
     }
 
-    /// Lists the members from one member's local state. It needs no leader.
+    /// Lists the members from one member's local state. The call works without a leader.
     pub async fn member_list_serializable(&self) -> Result<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: false };
         self.core.call(&self.options, Method::MemberList, request).await

@@ -1,7 +1,8 @@
 //! `Debug` for types with secrets, or with fields that cannot be printed.
 
-/// Implements `Debug` with only the listed fields. Of the secrets after `;` it shows only whether they are set.
-/// `field: function` shows the function's result instead.
+/// Implements `Debug` with only the listed fields. Fields after `;` are secrets, and the output
+/// shows only whether they are set. `field: function` shows the function's result instead of the
+/// field.
 macro_rules! debug_fields {
     ($type:ident { $($shown:ident $(: $view:expr)?),* $(; $($secret:ident),*)? }) => {
         impl std::fmt::Debug for $type {

@@ -7,7 +7,7 @@ use crate::error::Result;
 /// A host that offers a service.
 pub use etch_net::Service;
 
-/// The system's name servers.
+/// A DNS resolver that queries the system's name servers.
 pub struct Dns {
     pub(crate) resolver: Resolver,
 }
@@ -20,7 +20,8 @@ impl Dns {
         Ok(Dns { resolver: Resolver::system() })
     }
 
-    /// The hosts that offer a service over TCP in a domain, at least one. The error is Go's text.
+    /// Looks up the SRV records of `_service._tcp.domain`. Returns at least one host, or an error
+    /// with the same message as Go's resolver.
     pub async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
         self.resolver.services(service, domain).await.map_err(|error| error.to_string())
     }
@@ -34,7 +35,7 @@ pub(crate) mod tests {
 
     use tokio::net::UdpSocket;
 
-    /// `(query, [(priority, weight, port, target)])`.
+    /// The SRV records of a test zone, each as `(name, [(priority, weight, port, target)])`.
     type Zone = &'static [(&'static str, &'static [(u16, u16, u16, &'static str)])];
 
     const ZONE: Zone = &[
@@ -47,7 +48,7 @@ pub(crate) mod tests {
         ("_etcd-client._tcp.off.test", &[(0, 0, 0, "")]),
     ];
 
-    /// A name as it is sent.
+    /// Encodes a domain name in DNS wire format.
     fn wire(name: &str) -> Vec<u8> {
         let mut out = Vec::new();
         for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -58,7 +59,7 @@ pub(crate) mod tests {
         out
     }
 
-    /// The response to a query: the zone's records, or that there is no such name.
+    /// Builds the response to a DNS query: the matching records of `ZONE`, or NXDOMAIN.
     fn answer(query: &[u8]) -> Vec<u8> {
         let mut at = 12;
         let mut labels = Vec::new();
@@ -77,7 +78,7 @@ pub(crate) mod tests {
         out.extend_from_slice(question);
         for (priority, weight, port, target) in records {
             let target = wire(target);
-            // The name is that of the question; SRV, IN, for a minute.
+            // The record's header: a pointer to the question's name, type SRV, class IN, TTL 60 s.
             out.extend_from_slice(&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60]);
             out.extend_from_slice(&(6 + target.len() as u16).to_be_bytes());
             for number in [priority, weight, port] {
@@ -88,7 +89,8 @@ pub(crate) mod tests {
         out
     }
 
-    /// A resolver that asks a name server of our own, and that server's address.
+    /// Starts a test name server. Returns a resolver that queries the server, and the server's
+    /// address.
     pub(crate) async fn dns() -> (Dns, String) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let server = socket.local_addr().expect("an address");

@@ -1,4 +1,4 @@
-//! The client's errors. Not here: the table of etcd's errors (`etch_api::Error`).
+//! The client's errors.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a call has failed.
 ///
-/// Dropping a future cancels its call without an error. A write may have happened then.
+/// Dropping a future cancels its call without an error. A canceled write may still be applied.
 ///
 /// ```
 /// use etch_client::{Error, EtcdError};
@@ -45,11 +45,11 @@ pub enum Error {
     Unknown(String),
     /// The client was closed.
     Closed,
-    /// The response is from another cluster than the one that this client began with.
+    /// The response has a different cluster ID than the first response that this client received.
     ClusterMismatch {
-        /// The cluster of the first response.
+        /// The cluster ID in the first response.
         expected: u64,
-        /// The cluster of this response.
+        /// The cluster ID in this response.
         found: u64,
     },
     /// The history that a watch needs was compacted.
@@ -74,7 +74,8 @@ pub enum Error {
     OutOfOrder,
     /// A stored key or a response does not have the expected form.
     Malformed(String),
-    /// `NoEndpoint` with typed causes, for which that variant has no room. Only from `Client::connect_typed`.
+    /// Like `NoEndpoint`, but with a typed cause for each endpoint. Only a client from
+    /// `Client::connect_typed` returns this variant.
     #[doc(hidden)]
     Unreachable { why: String, faults: Vec<DialFault> },
 }
@@ -84,9 +85,9 @@ pub enum Error {
 pub struct Refusal {
     /// The gRPC code.
     pub code: Code,
-    /// The text, as sent.
+    /// The status message, as the server sent it.
     pub message: String,
-    /// Which of etcd's errors it is, if it is one.
+    /// The etcd error that has this message, if any.
     pub error: Option<EtcdError>,
 }
 
@@ -100,12 +101,12 @@ impl Refusal {
 }
 
 impl Error {
-    /// Whether this is the given one of etcd's errors.
+    /// Returns whether this error is the given etcd error.
     pub fn is(&self, error: EtcdError) -> bool {
         self.etcd() == Some(error)
     }
 
-    /// Which of etcd's errors this is.
+    /// Returns the etcd error that this error represents, if any.
     pub fn etcd(&self) -> Option<EtcdError> {
         match self {
             Error::Refused(refusal) => refusal.error,
@@ -114,7 +115,7 @@ impl Error {
         }
     }
 
-    /// The gRPC code that etcd's own client would report for it.
+    /// Returns the gRPC code that etcd's Go client would report for this error.
     pub fn code(&self) -> Code {
         match self {
             Error::Refused(refusal) => refusal.code,
@@ -141,7 +142,7 @@ impl Error {
     pub fn may_have_happened(&self) -> bool {
         match self {
             Error::Unknown(_) | Error::Deadline { sent: true } | Error::Malformed(_) => true,
-            // Another cluster has applied it.
+            // The write succeeded, although on a different cluster.
             Error::ClusterMismatch { .. } => true,
             Error::Refused(refusal) => match refusal.error {
                 Some(error) => matches!(
@@ -160,8 +161,10 @@ impl Error {
                     Code::Unavailable | Code::Internal | Code::Unknown | Code::Canceled => true,
                     // The response exceeds our receive limit, or needs a damaged value.
                     Code::OutOfRange | Code::DataLoss => true,
-                    // A proxy refuses a large response with the same status as a server refuses a large request. Only the text
-                    // tells these from our send limit and the server's rate limits, which apply before the write.
+                    // A proxy refuses a large response, after the write, with the same status that
+                    // a server uses for a large request. Only the `grpc: ` prefix distinguishes
+                    // these two cases from the client's send limit and the server's rate limits,
+                    // which refuse a write before it is applied.
                     Code::ResourceExhausted => refusal.message.starts_with("grpc: "),
                     _ => false,
                 },
@@ -170,7 +173,8 @@ impl Error {
         }
     }
 
-    /// If no endpoint is available: the text, and the faults that are known.
+    /// If the error means that no endpoint is available, returns its message and the known causes
+    /// of the connection failures.
     #[doc(hidden)]
     pub fn unreachable(&self) -> Option<(&str, &[DialFault])> {
         match self {
@@ -195,7 +199,7 @@ impl Error {
         }
     }
 
-    /// Whether a new token may help. The request had no effect.
+    /// Returns whether logging in again may fix this error. If so, the request had no effect.
     pub(crate) fn wants_token(&self) -> bool {
         matches!(
             self.etcd(),
@@ -217,7 +221,7 @@ impl Error {
     }
 }
 
-/// Why a member has not processed a request.
+/// The error message for a request that a member has rejected because it is not serving clients.
 pub(crate) const NOT_SERVING: &str = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
 
 impl fmt::Display for Error {

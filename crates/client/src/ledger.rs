@@ -6,9 +6,11 @@ use etch_api::pb::etchpb;
 use crate::client::Client;
 use crate::error::Result;
 
-/// The Ledger service. etcd refuses these calls with [`Code::Unimplemented`](crate::Code::Unimplemented).
+/// Calls of etch's Ledger service, which reports storage and traffic statistics. etcd refuses these
+/// calls with [`Code::Unimplemented`](crate::Code::Unimplemented).
 impl Client {
-    /// The space that the keys of a prefix use, and the largest groups among them.
+    /// Returns the storage used by the keys under a prefix, and by the largest groups of those
+    /// keys.
     ///
     /// ```
     /// use etch_client::etchpb::UsageRequest;

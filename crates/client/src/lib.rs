@@ -12,7 +12,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # How a call ends
+//! # Retries and cancellation
 //!
 //! Reads are retried when the server is unavailable. A write is retried only if the first attempt certainly did
 //! nothing; after an error, [`Error::may_have_happened`] tells whether it may have been applied. Dropping a future or a
@@ -36,7 +36,7 @@ mod client;
 mod cluster;
 pub mod concurrency;
 mod config;
-// For the server and the proxies.
+// Public only for use by etch's server and proxies.
 #[doc(hidden)]
 pub mod dns;
 mod error;

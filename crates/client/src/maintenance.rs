@@ -1,4 +1,4 @@
-//! Maintenance calls: status, alarms, hashes, defragmentation, leader transfer, downgrades. Not here: `snapshot`.
+//! Maintenance calls: status, alarms, hashes, defragmentation, leader transfer, downgrades.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::config::address;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
 
-/// Calls of the Maintenance service. Those that concern one member name its endpoint, which need not be one of the
-/// client's.
+/// Calls of the Maintenance service. A call that concerns one member takes that member's endpoint,
+/// which need not be among the client's endpoints.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -47,7 +47,8 @@ impl Client {
         }
     }
 
-    /// Returns a member's free space to its file system. It may stop serving meanwhile, so defragment one at a time.
+    /// Releases the free space in a member's database to the file system. The member may stop
+    /// serving meanwhile, so defragment one member at a time.
     pub async fn defragment(&self, endpoint: impl AsRef<str>) -> Result<pb::DefragmentResponse> {
         self.at(endpoint.as_ref(), Method::Defragment, pb::DefragmentRequest {}).await
     }
@@ -57,7 +58,7 @@ impl Client {
         self.at(endpoint.as_ref(), Method::Hash, pb::HashRequest {}).await
     }
 
-    /// A hash over a member's keys up to a revision; zero for the newest.
+    /// Returns a hash of a member's keys up to `revision`. Zero means the current revision.
     pub async fn hash_kv(
         &self,
         endpoint: impl AsRef<str>,
@@ -66,13 +67,13 @@ impl Client {
         self.at(endpoint.as_ref(), Method::HashKv, pb::HashKvRequest { revision }).await
     }
 
-    /// The alarms that are raised.
+    /// Lists the alarms that are raised.
     pub async fn alarm_list(&self) -> Result<pb::AlarmResponse> {
         let request = pb::AlarmRequest { action: AlarmAction::Get as i32, ..Default::default() };
         self.core.call(&self.options, Method::Alarm, request).await
     }
 
-    /// Disarms an alarm; with member zero and no type, all alarms.
+    /// Disarms an alarm. If the member ID is zero and the alarm has no type, disarms all alarms.
     pub async fn alarm_disarm(&self, alarm: pb::AlarmMember) -> Result<pb::AlarmResponse> {
         if alarm != pb::AlarmMember::default() {
             return self.disarm(alarm).await;
@@ -109,7 +110,7 @@ impl Client {
         self.at(endpoint.as_ref(), Method::MoveLeader, request).await
     }
 
-    /// Asks whether the cluster could be downgraded, or starts or cancels that.
+    /// Validates, enables or cancels a downgrade of the cluster to `version`.
     pub async fn downgrade(
         &self,
         action: DowngradeAction,

@@ -41,7 +41,7 @@ pub struct Syncer {
 }
 
 impl Syncer {
-    /// Will read all keys with this prefix; with the empty one, all keys.
+    /// Creates a syncer for the keys under `prefix`. An empty prefix selects all keys.
     pub fn new(client: &Client, prefix: impl IntoBytes) -> Syncer {
         Syncer { client: client.clone(), prefix: prefix.into_bytes(), revision: 0 }
     }
@@ -58,7 +58,7 @@ impl Syncer {
         self.revision
     }
 
-    /// All keys at one revision.
+    /// Streams all keys under the prefix, as of a single revision.
     pub async fn base(&mut self) -> Result<RangeStream> {
         if self.revision == 0 {
             let now = self.client.get(&self.prefix).prefix().count_only().await?;
@@ -67,7 +67,7 @@ impl Syncer {
         Ok(self.client.get(&self.prefix).prefix().rev(self.revision).stream())
     }
 
-    /// Every change after that revision.
+    /// Watches the prefix for all changes after [`Syncer::revision`].
     pub async fn updates(&self) -> Result<WatchStream> {
         if self.revision == 0 {
             return Err(Error::Invalid("read the base first, or say from which revision".into()));

@@ -1,5 +1,6 @@
-//! A namespace: adds a prefix to all keys of a client and removes it from responses. It is a layer over the
-//! three traits. The server does not know of it, so it is no access control.
+//! Namespaces: a layer over `Kv`, `Watcher` and `Lease` that adds a prefix to the keys in requests
+//! and strips the prefix from responses. The server does not know about namespaces, so they provide
+//! no access control.
 
 use std::sync::Arc;
 
@@ -30,11 +31,12 @@ pub struct Namespace {
     prefix: Bytes,
 }
 
-/// The end that a range request has for "all that follow".
+/// The `range_end` that selects all keys from the start key on.
 const NO_END: &[u8] = b"\0";
 
 impl Client {
-    /// A clone, with every key under this prefix: what it reads, writes, watches and locks.
+    /// Returns a clone of the client that adds `prefix` to every key that it reads, writes, watches
+    /// or locks.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -61,7 +63,7 @@ struct Namespaced<T: ?Sized> {
 }
 
 impl Namespace {
-    /// All keys under this prefix.
+    /// Creates a namespace with this key prefix.
     pub fn new(prefix: impl IntoBytes) -> Namespace {
         Namespace { prefix: prefix.into_bytes() }
     }
@@ -71,12 +73,12 @@ impl Namespace {
         key.starts_with(&self.prefix)
     }
 
-    /// A key, moved under the prefix.
+    /// Returns `key` with the namespace prefix added.
     pub fn add(&self, key: &[u8]) -> Bytes {
         Bytes::from([&self.prefix[..], key].concat())
     }
 
-    /// Moves a range under the prefix.
+    /// Adds the namespace prefix to a key range. An open-ended range ends with the namespace.
     pub fn add_range(&self, key: &mut Bytes, end: &mut Bytes) -> Result<()> {
         if key.is_empty() && end.is_empty() {
             return Err(EtcdError::EmptyKey.into());
@@ -114,7 +116,7 @@ impl Namespace {
         }
     }
 
-    /// Moves a key that is written under the prefix.
+    /// Adds the namespace prefix to the key of a put request.
     pub fn add_put(&self, request: &mut pb::PutRequest) -> Result<()> {
         if request.key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
@@ -123,7 +125,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Moves all keys of a transaction under the prefix, those of nested ones too.
+    /// Adds the namespace prefix to all keys of a transaction and of its nested transactions.
     pub fn add_txn(&self, txn: &mut pb::TxnRequest) -> Result<()> {
         for compare in &mut txn.compare {
             self.add_range(&mut compare.key, &mut compare.range_end)?;
@@ -275,7 +277,7 @@ impl Lease for Namespaced<dyn Lease> {
         let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
         Box::pin(async move {
             let mut answer = inner.time_to_live(options, request).await?;
-            // Of a lease's keys only ours are shown.
+            // Return only those keys of the lease that are in the namespace.
             answer.keys.retain(|key| namespace.has(key));
             answer.keys.iter_mut().for_each(|key| namespace.strip(key));
             Ok(answer)

@@ -17,7 +17,7 @@ use crate::{Event, EventType};
 /// Where a service can be reached.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Endpoint {
-    /// The address.
+    /// The network address, such as `10.0.0.1:8080`.
     pub addr: String,
     /// Data that the application defines.
     pub metadata: serde_json::Value,
@@ -53,7 +53,8 @@ pub enum Update {
     Delete(String),
 }
 
-/// The stored format. `Op` is always zero, and exists for old readers.
+/// The JSON value of an endpoint's key. `Op` is always zero, and is written for compatibility with
+/// old clients.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Stored {
@@ -65,7 +66,7 @@ struct Stored {
     metadata: serde_json::Value,
 }
 
-/// The endpoints of one service.
+/// Registers, lists and watches the endpoints of one service.
 ///
 /// ```
 /// use etch_client::naming::{Endpoint, Manager};
@@ -88,7 +89,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// The service of this name.
+    /// Creates a manager for the service called `target`.
     pub fn new(client: &Client, target: impl Into<String>) -> Result<Manager> {
         let target = target.into();
         if target.is_empty() {
@@ -107,7 +108,7 @@ impl Manager {
         self.update([Update::Delete(key.into())], 0).await
     }
 
-    /// Makes several changes at once.
+    /// Applies several endpoint updates in one transaction.
     pub async fn update(
         &self,
         updates: impl IntoIterator<Item = Update>,
@@ -183,8 +184,9 @@ impl Manager {
         }))
     }
 
-    /// Lets a client's endpoints follow this service's, until the service cannot be watched any longer or the client
-    /// is closed. While the service has no endpoints, the client keeps those that it had.
+    /// Keeps the endpoints of `client` equal to the addresses of this service, until the watch
+    /// fails or the client is closed. While the service has no endpoints, the client keeps its
+    /// previous endpoints.
     pub async fn follow(&self, client: &Client) -> Result<()> {
         let mut sets = self.resolve();
         while let Some(endpoints) = sets.next().await {
@@ -209,7 +211,8 @@ struct Resolver {
 }
 
 impl Resolver {
-    /// Waits for the next set.
+    /// Updates `self.endpoints`: reads them if no watch is running, and otherwise waits for the
+    /// next change.
     async fn next(&mut self) -> Result<()> {
         loop {
             let Some(watch) = &mut self.watch else {

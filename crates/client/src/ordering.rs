@@ -1,6 +1,6 @@
 //! Monotonic reads: a read whose response is older than an earlier one is retried on another member.
 //!
-//! Only serializable reads need this.
+//! Only serializable reads can return such a stale response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering as Atomic};
@@ -17,8 +17,8 @@ use crate::pb;
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// A clone whose reads never return an older revision than it has seen. After `attempts` stale responses, a call
-    /// fails with [`Error::OutOfOrder`].
+    /// Returns a clone of the client whose reads never return an older revision than it has seen.
+    /// After `attempts` stale responses, a call fails with [`Error::OutOfOrder`].
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -45,7 +45,7 @@ struct Ordered {
 }
 
 impl Ordered {
-    /// Retries until the response is at least as new as all that arrived before the call.
+    /// Retries a read until its revision is at least the highest revision seen before the attempt.
     async fn read<A: HasHeader>(&self, ask: impl Fn() -> BoxFuture<Result<A>>) -> Result<A> {
         for attempt in 1.. {
             let before = self.seen.load(Atomic::Acquire);

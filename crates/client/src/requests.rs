@@ -1,4 +1,4 @@
-//! The requests of a bidirectional stream, as they are sent by its task.
+//! Adapts a channel to the request side of a bidirectional gRPC stream.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -6,7 +6,8 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// A channel's receiver as a stream. The number of watches or leases bounds its length.
+/// A channel's receiver as a stream. The channel is unbounded, but the number of watches or leases
+/// limits how many requests are queued.
 pub(crate) struct Requests<T>(pub UnboundedReceiver<T>);
 
 impl<T> Stream for Requests<T> {

@@ -1,4 +1,4 @@
-//! A member's whole store as a byte stream.
+//! Downloads a snapshot of a member's database as a byte stream.
 
 use std::io;
 use std::pin::Pin;
@@ -40,12 +40,13 @@ impl Snapshot {
         self.first.header.as_ref()
     }
 
-    /// The version of the server that made it; empty before etcd 3.6.
+    /// Returns the version of the server that created the snapshot. Empty for etcd before 3.6.
     pub fn version(&self) -> &str {
         self.first.version.lines().next().unwrap_or_default()
     }
 
-    /// With [`Client::with_skip_damaged`]: a line for each key that the snapshot lacks.
+    /// Returns one line for each key that the snapshot omits because of
+    /// [`Client::with_skip_damaged`].
     pub fn losses(&self) -> &str {
         self.first.version.split_once('\n').map_or("", |(_, losses)| losses)
     }
@@ -81,7 +82,7 @@ impl AsyncRead for Snapshot {
 
 /// Snapshots.
 impl Client {
-    /// A snapshot of one of the members.
+    /// Starts to download a snapshot from any one of the client's endpoints.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let mut attempts = 0;
         let mut avoid = None;

@@ -1,4 +1,4 @@
-//! Waits for a value that a task will put into a mutex.
+//! A slot for the waker of a reader that waits for a background task to update shared state.
 
 use std::task::{Context, Poll, Waker};
 

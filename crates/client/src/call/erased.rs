@@ -1,5 +1,5 @@
-//! The messages of a unary call without their types, so that the retries and the gRPC client are compiled once and not
-//! for each method. Not here: streams.
+//! Type-erased messages of unary calls. With them, the retry loop and the gRPC client are compiled
+//! once instead of once for each method.
 
 use std::any::Any;
 
@@ -28,7 +28,7 @@ impl Erased {
     }
 }
 
-/// The response to a request from [`Erased::new`] with the same type.
+/// Downcasts a response to `A`, which must be the type that was passed to [`Erased::new`].
 pub(super) fn typed<A: Any>(answer: Box<dyn Any>) -> A {
     *answer.downcast().expect("its codec makes this type")
 }

@@ -1,4 +1,5 @@
-//! The background tasks of watches and leases: one for each set of call options, running while it has work.
+//! The registry of the background tasks that run watch and keep-alive streams. There is one task
+//! for each set of call options, and a task exits when it has no work left.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,7 +25,9 @@ impl<C> Hub<C> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a command to the task of these options, which starts in this span if needed. Streams ignore the timeout.
+    /// Calls `send` with the command queue of the task for `options`. If there is no such task,
+    /// first spawns `run` in a tracing span labelled `span`. The timeout in `options` is ignored,
+    /// because streams have no timeout.
     pub fn send<R, F>(
         &self,
         options: CallOptions,
@@ -37,7 +40,7 @@ impl<C> Hub<C> {
     {
         let options = CallOptions { timeout: None, ..options };
         let mut tasks = self.lock();
-        // A task whose runtime has ended has not unregistered.
+        // Remove tasks that were dropped with their runtime, and so could not unregister.
         tasks.retain(|_, sender| !sender.is_closed());
         let sender = tasks.entry(options.clone()).or_insert_with(|| {
             let (sender, commands) = unbounded_channel();
@@ -48,9 +51,10 @@ impl<C> Hub<C> {
         send(sender)
     }
 
-    /// Unregisters an idle task. False if a command has just arrived.
+    /// Unregisters an idle task. Returns false if a command has just arrived, in which case the
+    /// task must keep running.
     pub fn unregister(&self, options: &CallOptions, commands: &mut UnboundedReceiver<C>) -> bool {
-        // Commands are sent under this lock.
+        // Senders hold this lock, so no new work can arrive between the check and the removal.
         let mut tasks = self.lock();
         if !commands.is_empty() {
             return false;

@@ -1,4 +1,4 @@
-//! The state of a bidirectional stream. Not here: its messages and retries (`watch::stream`, `lease::stream`).
+//! The connection state of a bidirectional gRPC stream, shared by the watch and keep-alive tasks.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -14,26 +14,28 @@ use crate::error::{Error, Result};
 use crate::net::endpoint::Endpoint;
 use crate::requests::Requests;
 
-/// The result of opening a stream, with the endpoint and the token's generation.
+/// The result of opening a stream, with the endpoint and the auth token generation that were used.
 pub(crate) struct Opened<A> {
     pub result: Result<Link<A>>,
-    /// Weak, so that a removed endpoint is closed.
+    /// The endpoint that was picked. The reference is weak, so that it does not keep the connection
+    /// of a removed endpoint open.
     pub endpoint: Option<Weak<Endpoint>>,
     pub generation: u64,
 }
 
-/// A stream's state.
+/// Whether a bidirectional stream is closed, opening or open.
 pub(crate) enum Link<A> {
-    /// To be opened at this time.
+    /// The stream is closed, and should be opened at this time.
     Down(Instant),
     Opening(Pin<Box<dyn Future<Output = Opened<A>> + Send>>),
-    /// The future completes when the endpoint is removed, which does not end the stream by itself.
+    /// The stream is open. The future completes when the endpoint is removed from the client,
+    /// because the removal alone does not end the stream.
     Up(Box<Streaming<A>>, Pin<Box<dyn Future<Output = ()> + Send>>),
 }
 
 /// An event of a stream.
 pub(crate) enum LinkEvent<A> {
-    /// It is time to open it.
+    /// The backoff has elapsed, and the caller should now open the stream.
     Open,
     Opened(Opened<A>),
     /// A message, or the error that has ended the stream.
@@ -41,12 +43,13 @@ pub(crate) enum LinkEvent<A> {
 }
 
 impl<A: Message + Default + Send + 'static> Link<A> {
-    /// To be opened at once.
+    /// Creates a closed stream that is due to be opened immediately.
     pub fn new() -> Link<A> {
         Link::Down(Instant::now())
     }
 
-    /// Opens a stream that sends these requests; elsewhere than at `avoid`, if that is possible.
+    /// Starts to open a stream that sends `requests`. The endpoint `avoid` is used only if no other
+    /// endpoint is connected.
     pub fn open<Q: Message + Send + 'static>(
         core: &Arc<Core>,
         options: &CallOptions,

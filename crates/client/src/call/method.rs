@@ -2,7 +2,7 @@
 
 use etch_api::Method;
 
-/// A call of a method.
+/// A gRPC method, and whether this call of the method is safe to retry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call {
     pub method: Method,
@@ -13,7 +13,7 @@ impl Call {
     /// A read-only transaction. Unlike Go's client, we retry it.
     pub const TXN_READ: Call = Call { method: Method::Txn, is_repeatable: true };
 
-    /// `Service/Call`, for spans and metrics.
+    /// Returns the method's name, such as `KV/Put`, for spans and metrics.
     pub fn name(self) -> &'static str {
         name(self.method)
     }
@@ -25,7 +25,7 @@ impl From<Method> for Call {
     }
 }
 
-/// `Service/Call`, for spans and metrics.
+/// Returns the method's name, such as `KV/Put`, for spans and metrics.
 pub(crate) fn name(method: Method) -> &'static str {
     method.path().trim_start_matches("/etcdserverpb.")
 }

@@ -1,5 +1,4 @@
-//! The state and metadata that all calls share. Not here: retries (`unary`), logins (`token`), long-lived streams
-//! (`link`, `hub`), the choice of an endpoint (`net`).
+//! The state and metadata that all calls share.
 
 mod erased;
 pub(crate) mod hub;
@@ -34,7 +33,7 @@ use token::Tokens;
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct CallOptions {
-    /// The call's timeout, for all its attempts together. Streams have none.
+    /// The call's timeout, for all its attempts together. Streams have no timeout.
     pub timeout: Option<Duration>,
     /// Whether the call fails on a member without a leader.
     pub require_leader: bool,
@@ -73,7 +72,7 @@ pub(crate) struct Core {
     pub config: Config,
     pub balancer: Balancer,
     pub tokens: Tokens,
-    /// The cluster of the first response; zero before it.
+    /// The cluster ID in the first response, or zero if no response has arrived yet.
     cluster: AtomicU64,
     closed: watch::Sender<bool>,
 }
@@ -98,7 +97,7 @@ impl Core {
     /// Waits until the client is closed.
     pub async fn until_closed(&self) {
         let mut closed = self.closed.subscribe();
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because `self` owns the channel's sender.
         let _ = closed.wait_for(|closed| *closed).await;
     }
 
@@ -107,7 +106,8 @@ impl Core {
         *self.closed.borrow()
     }
 
-    /// Checks that a response is from the cluster of the first response.
+    /// Checks that a response has the same cluster ID as the first response that the client
+    /// received.
     pub fn check_cluster(&self, header: Option<&pb::ResponseHeader>) -> Result<()> {
         let found = header.map_or(0, |h| h.cluster_id);
         if found == 0 {
@@ -119,7 +119,8 @@ impl Core {
         }
     }
 
-    /// Adds the metadata to a request.
+    /// Wraps a message in a gRPC request, with metadata for the API version, options and auth
+    /// token.
     fn request<Q>(&self, message: Q, options: &CallOptions, token: Option<&Token>) -> Request<Q> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -136,7 +137,7 @@ impl Core {
         request
     }
 
-    /// The call's own token, or else the client's.
+    /// Returns the auth token in `options` if there is one, and otherwise the client's token.
     fn token_for(&self, options: &CallOptions) -> Result<Option<Token>> {
         match &options.token {
             Some(token) => token
@@ -195,7 +196,7 @@ impl Core {
     }
 }
 
-/// A token as it is sent.
+/// An auth token as a gRPC metadata value.
 pub(crate) type Token = MetadataValue<Ascii>;
 
 /// Converts the status of a failed stream or attempt to an error.

@@ -9,10 +9,11 @@ use super::{CallOptions, Core, Token};
 use crate::config::Config;
 use crate::error::{Error, EtcdError, Result};
 
-/// The most token renewals for one call: the new token may become invalid before it is used.
+/// The maximum number of token renewals for one call. One renewal is not enough, because a new
+/// token may become invalid before it is used.
 pub(crate) const RENEWALS: u32 = 2;
 
-/// The client's token.
+/// The client's current auth token, and the state needed to renew the token.
 pub(crate) struct Tokens {
     /// Whether there is a user to log in as.
     renewable: bool,
@@ -23,7 +24,7 @@ pub(crate) struct Tokens {
 
 #[derive(Default)]
 struct Current {
-    /// How often it has been renewed.
+    /// The number of times that the token has been renewed.
     generation: u64,
     token: Option<Token>,
 }
@@ -42,7 +43,6 @@ impl Tokens {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The current token.
     pub fn current(&self) -> Option<Token> {
         self.lock().token.clone()
     }
@@ -52,7 +52,8 @@ impl Tokens {
         !self.renewable && self.lock().token.is_none()
     }
 
-    /// Which renewal the current token came from.
+    /// Returns the number of token renewals so far. Callers use the number to detect that another
+    /// call has already renewed the token.
     pub fn generation(&self) -> u64 {
         self.lock().generation
     }
@@ -65,7 +66,9 @@ impl Tokens {
 }
 
 impl Core {
-    /// Logs in, unless another call has since `generation`. False if no user is configured.
+    /// Logs in to get a new token, unless another call has renewed the token since `generation`.
+    /// Returns false if renewal is impossible: no user is configured, or `options` has its own
+    /// token.
     pub async fn renew_token(&self, options: &CallOptions, generation: u64) -> Result<bool> {
         if !self.tokens.renewable || options.token.is_some() {
             return Ok(false);
@@ -78,7 +81,7 @@ impl Core {
             name: self.config.username.clone(),
             password: self.config.password.clone(),
         };
-        // The login has no token: a stale one would be refused.
+        // Log in without sending the old token, because the server would refuse a stale token.
         let answer = self.call_without_token(Method::Authenticate, request).await;
         let (answer, from): (pb::AuthenticateResponse, _) = match answer {
             Ok(answered) => answered,
@@ -90,7 +93,8 @@ impl Core {
         };
         let token = answer.token.parse();
         self.tokens.set(Some(token.map_err(|_| Error::Malformed("a token".into()))?));
-        // Another member may not know it yet, and would refuse it.
+        // Prefer the member that issued the token. Other members may not have applied the login
+        // yet, and would refuse the token.
         self.balancer.prefer(from);
         Ok(true)
     }

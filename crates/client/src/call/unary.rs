@@ -1,8 +1,9 @@
 //! Unary calls: attempts, retries and the timeout.
 //!
-//! As in etcd's client, a repeatable call is retried if the server is unavailable or the connection breaks. Others are
-//! retried only if they certainly had no effect: the request was not sent, or was refused before it was processed (a
-//! refused stream, a stale token, changed users, a learner).
+//! As in etcd's client, a call that is safe to repeat is retried if the server is unavailable or
+//! the connection breaks. Other calls are retried only if they certainly had no effect: the request
+//! was not sent, or was refused before it was processed (because of a refused HTTP/2 stream, a
+//! stale token or an old auth revision, or by a learner).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,9 +29,9 @@ use crate::net::wire::WireError;
 /// Which endpoint a call goes to.
 #[derive(Clone, Copy)]
 pub(crate) enum Via<'a> {
-    /// The balancer chooses.
+    /// The load balancer chooses the endpoint.
     Any,
-    /// This one alone.
+    /// The call goes only to this endpoint.
     One(&'a Arc<Endpoint>),
 }
 
@@ -39,7 +40,7 @@ pub(crate) enum Via<'a> {
 pub(crate) enum Attempt {
     /// The request was certainly not processed.
     NotSent(String),
-    /// The same, because the member serves no clients.
+    /// The request was not processed, because the member is not serving clients.
     NotServing,
     /// The request was sent, and no response arrived.
     Lost(String),
@@ -51,7 +52,7 @@ pub(crate) enum Attempt {
 struct RetryState<'a> {
     /// Set once a request may have been sent.
     sent: &'a AtomicBool,
-    /// Set once a member has answered that it does not serve.
+    /// Set once a member has answered that it is not serving clients.
     dismissed: &'a AtomicBool,
     attempts: u32,
     renewals: u32,
@@ -90,7 +91,8 @@ impl Core {
         Ok(typed(self.traced(via, options, call, Erased::new::<A>(request)).await?))
     }
 
-    /// Runs the call in its own span. The box keeps other crates from compiling the future again.
+    /// Runs the call in its own tracing span. The future is boxed so that calling crates do not
+    /// compile it again.
     #[inline(never)]
     fn traced<'a>(
         &'a self,
@@ -142,7 +144,9 @@ impl Core {
                 None => work.await,
                 Some(limit) => tokio::time::timeout_at(limit, work).await.unwrap_or_else(|_| {
                     Err(match (sent.load(Ordering::Relaxed), dismissed.load(Ordering::Relaxed)) {
-                        // A member that does not serve ends each connection, so the time is up before the attempts are.
+                        // A member that is not serving clients closes each connection, so the call
+                        // times out before it runs out of attempts. Report the cause instead of the
+                        // timeout.
                         (false, true) => self.not_serving(),
                         (sent, _) => Error::Deadline { sent },
                     })
@@ -152,7 +156,7 @@ impl Core {
         tokio::select! {
             biased;
             () = self.until_closed() => {
-                // Closing does not undo a request that was sent.
+                // Closing the client does not undo a write that was already sent.
                 if sent.load(Ordering::Relaxed) && !call.is_repeatable {
                     Err(Error::Unknown("the client was closed".into()))
                 } else {
@@ -163,7 +167,7 @@ impl Core {
         }
     }
 
-    /// Refuses a request over the send limit, with gRPC's text.
+    /// Refuses a request over the send limit, with the error message of Go's gRPC.
     fn check_size(&self, size: usize) -> Result<()> {
         let max = self.config.max_call_send_msg_size;
         if size <= max {
@@ -173,8 +177,8 @@ impl Core {
         Err(Error::Refused(Refusal::new(Code::ResourceExhausted, why)))
     }
 
-    /// The client's own login; also returns the endpoint that has answered. It is retried, since a lost token is
-    /// harmless.
+    /// Sends the client's login request, without an auth token. Returns the response and the
+    /// endpoint that answered. The request is retried, because issuing a token twice is harmless.
     pub(super) async fn call_without_token<Q, A>(
         &self,
         method: Method,
@@ -249,13 +253,14 @@ impl Core {
         }
     }
 
-    /// A response counts only if it comes from our cluster.
+    /// Returns the response, or an error if it has the ID of a different cluster.
     fn accept(&self, answer: Box<dyn Answer>, picked: &Picked) -> Result<Box<dyn Answer>> {
         self.check_cluster(answer.header()).inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }
 
-    /// Backs off if the call is to be retried; otherwise returns its error.
+    /// Handles a failed attempt. If the call should be retried, backs off or renews the token and
+    /// returns `Ok`. Otherwise returns the call's error.
     async fn after(
         &self,
         failed: Attempt,
@@ -271,7 +276,8 @@ impl Core {
             Attempt::NotSent(why) => (Error::NoEndpoint(why), true),
             Attempt::NotServing => (self.not_serving(), true),
             Attempt::Lost(why) => (Error::Unknown(why), repeatable),
-            // Users changed after the server had checked the client's certificate. A retry checks it again.
+            // The auth revision changed after the server had authenticated the client by its
+            // certificate. The server authenticates a retry at the new auth revision.
             Attempt::Refused(error)
                 if error.is(EtcdError::AuthOldRevision)
                     && options.token.is_none()
@@ -332,7 +338,7 @@ impl Core {
         error.is(EtcdError::NotSupportedForLearner) && self.balancer.endpoints().len() > 1
     }
 
-    /// Waits a while each time a majority of the endpoints has been tried.
+    /// Sleeps for the backoff interval each time a majority of the endpoints has been tried.
     pub(crate) async fn back_off(&self, attempt: u32) {
         let majority = self.balancer.endpoints().len() as u32 / 2 + 1;
         if attempt.is_multiple_of(majority) {
@@ -342,7 +348,7 @@ impl Core {
     }
 }
 
-/// Tells the server's errors from transport errors.
+/// Classifies the status of a failed attempt as a server error or a transport error.
 fn classify(status: &tonic::Status) -> Attempt {
     let cause = std::error::Error::source(status);
     let wire = cause.and_then(|cause| cause.downcast_ref::<WireError>());

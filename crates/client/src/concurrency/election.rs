@@ -15,7 +15,7 @@ use crate::pb::{self, response_op::Response};
 use crate::watch::WatchStream;
 use crate::{EtcdError, EventType};
 
-/// An election.
+/// A leader election among the sessions that use the same name.
 ///
 /// ```
 /// use etch_client::concurrency::{Election, Session};
@@ -35,9 +35,11 @@ pub struct Election {
     prefix: Bytes,
 }
 
-/// A won election. Dropping it resigns in the background; [`Leadership::resign`] waits for that.
+/// The leadership of an election. Dropping the value resigns in the background. Use
+/// [`Leadership::resign`] to wait until the resignation is complete.
 ///
-/// It ends with the session's lease: await [`Session::lost`], and guard writes with [`Leadership::is_leader`].
+/// The leadership ends with the session's lease: await [`Session::lost`], and guard writes with
+/// [`Leadership::is_leader`].
 ///
 /// ```
 /// use etch_client::concurrency::{Election, Session};
@@ -64,7 +66,7 @@ pub struct Leadership {
 }
 
 impl Election {
-    /// An election of this name.
+    /// Creates a handle for the election called `name`.
     pub fn new(session: &Session, name: impl IntoBytes) -> Election {
         let prefix = lock_queue::prefix(&name.into_bytes());
         Election { session: session.clone(), prefix }
@@ -93,7 +95,7 @@ impl Election {
         }
     }
 
-    /// Creates the candidate's key. If it exists, also returns its value.
+    /// Creates the candidate's key. If the key already exists, also returns its current value.
     async fn join_queue(&self, key: Bytes, value: Bytes) -> Result<(Leadership, Option<Bytes>)> {
         let answer = self
             .session
@@ -124,7 +126,7 @@ impl Election {
         Leadership { session: self.session.clone(), key, created, header, cleanup }
     }
 
-    /// The leader's key and value; [`Error::NotLeading`] if there is none.
+    /// Returns the leader's key and value, or [`Error::NotLeading`] if there is no leader.
     pub async fn leader(&self) -> Result<KeyValue> {
         let read = self.session.client().get(&self.prefix).first(SortTarget::Create).await?;
         read.kvs.into_iter().next().ok_or(Error::NotLeading)
@@ -161,7 +163,7 @@ impl Election {
     }
 }
 
-/// The only key of the transaction's only read.
+/// Returns the candidate's existing key from the response to a campaign's transaction.
 fn only(answer: &pb::TxnResponse) -> Result<&KeyValue> {
     match answer.responses.first().and_then(|r| r.response.as_ref()) {
         Some(Response::ResponseRange(range)) if !range.kvs.is_empty() => Ok(&range.kvs[0]),
@@ -175,7 +177,7 @@ impl Leadership {
         &self.key
     }
 
-    /// The revision at which the key was created: it grows with each leader.
+    /// Returns the create revision of the leader's key, which is higher for each new leader.
     pub fn revision(&self) -> i64 {
         self.created
     }
@@ -190,7 +192,7 @@ impl Leadership {
         Compare::create_revision(&self.key).equal(self.created)
     }
 
-    /// Announces another value, without another election.
+    /// Updates the leader's value without a new election.
     pub async fn proclaim(&mut self, value: impl IntoBytes) -> Result<()> {
         let announce = put(&self.key, value).lease(self.session.lease());
         let client = self.session.client();
@@ -222,7 +224,7 @@ struct Observer {
 }
 
 enum Observing {
-    /// The leader has to be read.
+    /// The current leader is unknown, and must be read from the server.
     Look,
     /// No leader: waiting for the first candidate.
     Empty(WatchStream),
@@ -275,7 +277,8 @@ impl Observer {
                     return;
                 }
             } else if was_empty {
-                // The next read finds this leader or its successor.
+                // The first candidate has appeared. Read the prefix again to find the current
+                // leader.
                 self.state = Observing::Look;
                 return;
             } else {

@@ -10,8 +10,9 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key:
-/// it is deleted when one of them unlocks, or when the last is dropped.
+/// A distributed lock: the session with the oldest key under the prefix holds it. All lock attempts
+/// of one session share that key. The key is deleted when any of the session's guards is unlocked,
+/// or when the last guard or pending attempt is dropped.
 ///
 /// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
 /// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard
@@ -34,7 +35,8 @@ pub struct Mutex {
     prefix: Bytes,
 }
 
-/// A held lock. Dropping it unlocks in the background; [`Guard::unlock`] waits for that.
+/// A held lock. Dropping the guard unlocks in the background. Use [`Guard::unlock`] to wait until
+/// the lock is released.
 ///
 /// ```
 /// use etch_client::concurrency::{Mutex, Session};
@@ -59,7 +61,7 @@ pub struct Guard {
 }
 
 impl Mutex {
-    /// A lock of this name.
+    /// Creates a handle for the lock called `name`.
     pub fn new(session: &Session, name: impl IntoBytes) -> Mutex {
         let prefix = lock_queue::prefix(&name.into_bytes());
         Mutex { session: session.clone(), prefix }
@@ -95,7 +97,8 @@ impl Mutex {
         Err(Error::Locked)
     }
 
-    /// Joins the wait queue; also returns whether we are first.
+    /// Adds the session's key to the lock's wait queue. Also returns whether the key is first in
+    /// the queue, and so holds the lock.
     async fn join(&self) -> Result<(Guard, bool)> {
         if self.session.is_lost() {
             return Err(Error::LeaseLost(self.session.lease()));
@@ -149,7 +152,7 @@ impl Guard {
         self.created
     }
 
-    /// The header of the response that gave the lock.
+    /// The header of the response that confirmed that the lock was acquired.
     pub fn header(&self) -> &pb::ResponseHeader {
         &self.header
     }

@@ -1,4 +1,5 @@
-//! Adds a key to a wait queue and removes it. Both run to completion even if the caller cancels.
+//! Creates and deletes a session's key in the wait queue of a lock or an election. Both operations
+//! run to completion even if the caller cancels.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -17,15 +18,17 @@ use crate::kv::{Compare, Comparison, delete};
 /// The timeout for deleting a key in the background.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the request that creates a session's key in a wait queue. If the future is dropped, the request completes and
-/// its result is dropped, which must delete the key.
+/// Runs the request that creates a session's key in a wait queue. If the future is dropped, the
+/// request completes in the background and its result is dropped. Dropping a `T` must therefore
+/// delete the key.
 pub(crate) async fn join_queue<T: Send + 'static>(
     session: &Session,
     key: &Bytes,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let turn = session.changes().turn(key).await;
-    // Without a response the create revision is unknown, so the lease identifies our key.
+    // If the response is lost, the key's create revision is unknown. The cleanup therefore
+    // identifies the key by the session's lease.
     let ours = Compare::lease(key).equal(session.lease());
     let mut cleanup = Cleanup::of(session, key.clone(), ours);
     cleanup.disarm();
@@ -33,7 +36,8 @@ pub(crate) async fn join_queue<T: Send + 'static>(
         let result = request.await;
         cleanup.armed = result.as_ref().is_err_and(Error::may_have_happened);
         drop(cleanup);
-        // Dropped in this order, so that the cleanup begins before the next change of the key can.
+        // If the caller has canceled, `result` is dropped before `turn`. The key's deletion thus
+        // begins before another call can join the queue with the same key.
         (result, turn)
     };
     // The task is canceled only when the runtime ends.
@@ -41,23 +45,26 @@ pub(crate) async fn join_queue<T: Send + 'static>(
     joined.map_or(Err(Error::Closed), |(result, _turn)| result)
 }
 
-/// The use of each key of a session, whose calls share their keys.
+/// Tracks the holders and running requests of each wait queue key of a session. Concurrent lock or
+/// campaign calls of one session share a key.
 #[derive(Clone, Default)]
 pub(super) struct KeyChanges(Arc<watch::Sender<HashMap<Bytes, KeyUse>>>);
 
 #[derive(Default, PartialEq)]
 struct KeyUse {
-    /// A request that creates or finds the key is running. A delete waits for it, since it may add a holder.
+    /// Whether a request that creates or finds the key is running. A delete waits for that request,
+    /// which may add a holder of the key.
     is_joining: bool,
-    /// The running deletes. A join waits for them: it would otherwise reuse a key that is about to be deleted.
+    /// The number of running deletes of the key. A call waits for zero before it joins the queue,
+    /// because it would otherwise reuse a key that is about to be deleted.
     deletes: usize,
     /// The create revision of each [`Cleanup`] that holds the key.
     holders: Vec<i64>,
-    /// That of a key which is kept until the session ends.
+    /// The key's create revision, if [`Cleanup::keep`] has kept the key until the session ends.
     kept: Option<i64>,
 }
 
-/// Marks one running request until it is dropped.
+/// A guard that marks a join or delete request for a key as running, until the guard is dropped.
 pub(super) struct KeyChange(KeyChanges, Bytes, fn(&mut KeyUse));
 
 impl KeyChanges {
@@ -72,11 +79,13 @@ impl KeyChanges {
     }
 
     async fn wait_for(&self, key: &Bytes, is_met: impl Fn(&KeyUse) -> bool) {
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because `self` owns the channel's sender.
         let _ = self.0.subscribe().wait_for(|keys| keys.get(key).is_none_or(&is_met)).await;
     }
 
-    /// Whether a call holds the key: that of this create revision, if it is known. The answer lasts while a delete is marked.
+    /// Returns whether any call of the session holds the key. If `created` is given, only holders
+    /// with that create revision count. No call can join while the caller has a guard from
+    /// `begin_delete`, so the result stays valid for that long.
     async fn is_held(&self, key: &Bytes, created: Option<i64>) -> bool {
         self.wait_for(key, |used| !used.is_joining).await;
         let is_same = |holder: &i64| created.is_none_or(|created| created == *holder);
@@ -91,7 +100,7 @@ impl KeyChanges {
         KeyChange(self.clone(), key.clone(), |used| used.deletes -= 1)
     }
 
-    /// Marks a join once no other request runs for the key.
+    /// Waits until no request for the key is running, and then marks a join request as running.
     async fn turn(&self, key: &Bytes) -> KeyChange {
         let (is_free, mut has_begun) =
             (|used: &KeyUse| !used.is_joining && used.deletes == 0, false);
@@ -122,17 +131,19 @@ pub(crate) struct Cleanup {
     client: Client,
     changes: KeyChanges,
     key: Bytes,
-    /// True for our key, and false for a later one of the same name.
+    /// A comparison that is true for the key that this session created, and false for a key that
+    /// was created later with the same name.
     ours: Comparison,
     armed: bool,
-    /// The create revision, while it counts as a holder.
+    /// The key's create revision, or `None` if this guard is not registered as a holder of the key.
     created: Option<i64>,
 }
 
 debug_fields!(Cleanup { key, armed });
 
 impl Cleanup {
-    /// For a key that was created at this revision.
+    /// Creates a guard for the key with create revision `created`, and registers the guard as a
+    /// holder of the key.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
         let ours = Compare::create_revision(&key).equal(created);
         session.changes().update(&key, |used| used.holders.push(created));
@@ -141,7 +152,7 @@ impl Cleanup {
         cleanup
     }
 
-    /// Stops counting as a holder, and returns the create revision.
+    /// Unregisters this guard as a holder of the key, and returns the key's create revision.
     fn leave(&mut self) -> Option<i64> {
         let created = self.created.take()?;
         self.changes.update(&self.key, |used| {
@@ -157,7 +168,7 @@ impl Cleanup {
         Cleanup { client, changes, key, ours, armed: true, created: None }
     }
 
-    /// Keeps the key until the session ends, also when other calls for it are dropped.
+    /// Keeps the key until the session ends, even if other guards of the same key are dropped.
     pub fn keep(&mut self) {
         self.changes.update(&self.key, |used| used.kept = used.kept.max(self.created));
         self.disarm();
@@ -170,7 +181,7 @@ impl Cleanup {
         if self.armed { self.now().await } else { Ok(()) }
     }
 
-    /// Leaves the key alone.
+    /// Prevents this guard from deleting the key on drop.
     pub fn disarm(&mut self) {
         self.armed = false;
     }
@@ -192,7 +203,7 @@ impl Cleanup {
         client.txn().when(ours).then(delete(key)).await.map(|_| ())
     }
 
-    /// Spawns the work, if there is a runtime.
+    /// Spawns `work` on the current Tokio runtime. Does nothing outside a runtime.
     pub fn run(work: impl Future<Output = ()> + Send + 'static) {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(work);
@@ -209,7 +220,8 @@ impl Drop for Cleanup {
         let leaving = self.changes.begin_delete(&self.key);
         let (client, key, ours) = (self.client.clone(), self.key.clone(), self.ours.clone());
         Cleanup::run(async move {
-            // A second attempt that fails or is canceled must not release what the first holds.
+            // A failed or canceled lock attempt must not delete the key while another call of the
+            // same session holds it.
             if leaving.0.is_held(&key, created).await {
                 return;
             }

@@ -49,12 +49,12 @@ struct Inner {
     lost: watch::Receiver<Option<Error>>,
     /// The task that renews the lease.
     keeping: tokio::task::AbortHandle,
-    /// Whether a drop revokes the lease.
+    /// Whether dropping the session revokes the lease.
     revoke: std::sync::atomic::AtomicBool,
     changes: KeyChanges,
 }
 
-/// The options of a new session. Await it.
+/// A builder for a [`Session`]. Await the builder to create the session.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -107,7 +107,8 @@ impl IntoFuture for SessionBuilder {
             let mut kept = match client.lease_keep_alive(lease).await {
                 Ok(kept) => kept,
                 Err(error) => {
-                    // Best effort, since the lease expires anyway. A lease of the caller may have other keys.
+                    // Revoke only a lease that was granted here, because the caller's lease may
+                    // have other keys. A failure is ignored, since the lease expires anyway.
                     if given.is_none() {
                         let _ = client.lease_revoke(lease).await;
                     }
@@ -128,14 +129,14 @@ impl IntoFuture for SessionBuilder {
 }
 
 impl Session {
-    /// A new session.
+    /// Returns a builder that creates a session when it is awaited.
     #[allow(clippy::new_ret_no_self)] // Awaiting what it returns gives one.
     pub fn new(client: &Client) -> SessionBuilder {
         SessionBuilder { client: client.clone(), ttl: TTL, lease: None }
     }
 
-    /// Runs a function with a session, and closes that afterwards. If the session is lost first, the function is
-    /// canceled and the reason is returned.
+    /// Runs a function with a new session, and closes the session afterwards. If the session is
+    /// lost first, the function is canceled and the reason is returned.
     ///
     /// ```
     /// use etch_client::concurrency::{Mutex, Session};
@@ -159,7 +160,7 @@ impl Session {
         let result = tokio::select! {
             result = run(session.clone()) => result,
             why = session.lost() => {
-                // Not awaited: the cluster may be unreachable.
+                // Close the session in the background, because the cluster may be unreachable.
                 super::Cleanup::run(async move { _ = session.close().await });
                 return Err(why);
             }
@@ -169,24 +170,25 @@ impl Session {
         closed.map(|()| value)
     }
 
-    /// The client that it belongs to.
+    /// Returns the client that the session was created with.
     pub fn client(&self) -> &Client {
         &self.0.client
     }
 
-    /// The lease.
+    /// Returns the ID of the session's lease.
     pub fn lease(&self) -> i64 {
         self.0.lease
     }
 
-    /// Its running changes of wait queues.
+    /// Returns the tracker of the session's keys in lock and election wait queues.
     pub(super) fn changes(&self) -> &KeyChanges {
         &self.0.changes
     }
 
     /// Whether the lease is known to be lost, or is no longer renewed.
     pub fn is_lost(&self) -> bool {
-        // The other end is held by the task that renews the lease.
+        // The renewal task owns the channel's sender, so a closed channel means that renewals have
+        // stopped.
         self.0.lost.borrow().is_some() || self.0.lost.has_changed().is_err()
     }
 
@@ -197,15 +199,15 @@ impl Session {
         told.ok().and_then(|why| why.clone()).unwrap_or(Error::LeaseLost(self.0.lease))
     }
 
-    /// Stops the renewals without revoking the lease. Its keys stay until it expires, and another session can take it
-    /// over.
+    /// Stops the renewals without revoking the lease. The keys stay until the lease expires, and
+    /// another session can take the lease over.
     pub fn orphan(self) {
         self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
         self.0.keeping.abort();
     }
 
-    /// Ends the session: the lease is revoked, and its keys are deleted. If the future is dropped, that happens in the
-    /// background.
+    /// Ends the session: the lease is revoked, and its keys are deleted. If the future is dropped,
+    /// the lease is revoked in the background.
     pub async fn close(self) -> Result<()> {
         self.0.keeping.abort();
         self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
@@ -220,7 +222,8 @@ impl Session {
 
 impl Inner {
     fn end_lease(&self) -> impl Future<Output = Result<pb::LeaseRevokeResponse>> + Send + use<> {
-        // If it takes longer than that, the lease has run out by itself.
+        // Use the TTL as the timeout of the revocation: after the TTL, the lease has expired
+        // anyway.
         let limit = Duration::from_secs(self.ttl.unsigned_abs());
         let (client, lease) = (self.client.with_timeout(limit), self.lease);
         async move { client.lease_revoke(lease).await }

@@ -27,14 +27,17 @@ use crate::pb::{self, response_op::Response};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Isolation {
-    /// All reads are of one revision, and neither what was read nor what is written has changed since.
+    /// All reads see the same revision. The transaction commits only if no key that it reads or
+    /// writes has changed since that revision.
     #[default]
     SerializableSnapshot,
-    /// All reads are of one revision, and nothing of what was read has changed since.
+    /// All reads see the same revision. The transaction commits only if no key that it has read has
+    /// changed since that revision.
     Serializable,
-    /// A key that was read twice reads the same, and nothing of what was read has changed since.
+    /// Reading a key twice returns the same value. The transaction commits only if no key that it
+    /// has read has changed since the read.
     RepeatableReads,
-    /// What was read was committed; it may have changed since.
+    /// Reads return committed values. The transaction commits even if those values have changed.
     ReadCommitted,
 }
 
@@ -138,10 +141,10 @@ impl Client {
     }
 }
 
-/// A key as it was read.
+/// The result of reading one key in an STM transaction.
 #[derive(Clone)]
 struct Read {
-    /// The store's revision.
+    /// The store's revision in the header of the read's response.
     at: i64,
     kv: Option<KeyValue>,
 }
@@ -159,10 +162,12 @@ debug_fields!(Stm { isolation });
 #[derive(Default)]
 struct State {
     reads: BTreeMap<Bytes, Read>,
-    /// The keys that the last failed commit has read, at one revision. They need no new request.
+    /// The values that the previous, conflicting commit has returned, all at one revision. The
+    /// retry uses these values instead of reading the keys again.
     known: BTreeMap<Bytes, Read>,
     writes: BTreeMap<Bytes, Option<(Bytes, i64)>>,
-    /// The revision of all reads; zero before the first, or if the isolation level fixes none.
+    /// The revision at which all keys are read. Zero before the first read, and for isolation
+    /// levels that do not read at a fixed revision.
     base: i64,
 }
 
@@ -181,7 +186,7 @@ impl Stm {
         }
     }
 
-    /// The key as it is stored, without what this transaction writes.
+    /// Returns the key as the server stores it, ignoring this transaction's pending writes.
     pub async fn stored(&self, key: impl IntoBytes) -> Result<Option<KeyValue>> {
         let key = key.into_bytes();
         self.fetch(std::slice::from_ref(&key)).await?;
@@ -235,7 +240,7 @@ impl Stm {
         }
         let asked = self.ask(&wanted, base, true).await;
         let answer = match asked {
-            // The member that was asked does not have that revision yet.
+            // The member has not applied revision `base` yet. Retry with a linearizable read.
             Err(error) if error.is(EtcdError::FutureRev) => self.ask(&wanted, base, false).await?,
             other => other?,
         };
@@ -247,7 +252,8 @@ impl Stm {
     }
 
     async fn ask(&self, keys: &[Bytes], base: i64, local: bool) -> Result<pb::TxnResponse> {
-        // The first read of a snapshot fixes its revision, so it is linearizable. Others may be serializable.
+        // The first read chooses the revision for the whole transaction, so it must be
+        // linearizable. Later reads, and reads without a fixed revision, may be serializable.
         let local = local && (base > 0 || !self.one_revision());
         let read = |key: &Bytes| -> Get {
             let read = get(key).rev(base);
@@ -256,7 +262,8 @@ impl Stm {
         self.client.txn().then_all(keys.iter().map(read)).await
     }
 
-    /// Commits, or after a conflict returns the current values.
+    /// Commits the transaction. After a conflict, the inner `Err` has the current values of the
+    /// keys that were read, if the isolation level reads at a fixed revision.
     async fn commit(self) -> Result<Result<pb::TxnResponse, BTreeMap<Bytes, Read>>> {
         let (txn, keys) = {
             let state = self.lock();

@@ -1,4 +1,5 @@
-//! Waits in a queue: the keys under a prefix, by create revision. Not here: joining and leaving it (`queue`).
+//! Waits for a key's turn in a wait queue. The queue consists of the keys under a prefix, ordered
+//! by create revision.
 
 use bytes::Bytes;
 
@@ -9,8 +10,8 @@ use crate::header::HasHeader;
 use crate::kv::SortTarget;
 use crate::{EtcdError, EventType};
 
-/// Waits until no key with this prefix was created at this revision or before. Only our predecessor is watched, so an
-/// unlock wakes one waiter.
+/// Waits until no key under `prefix` has a create revision of `created` or lower. Each waiter
+/// watches only its predecessor in the queue, so an unlock wakes only one waiter.
 pub(crate) async fn wait_for_older(session: &Session, prefix: &Bytes, created: i64) -> Result<()> {
     let client = session.client();
     let waiting = async {

@@ -1,4 +1,4 @@
-//! The configuration from `ETCDCTL_*` variables: the names that etcd's command line tool gives its flags.
+//! Reads the configuration from the `ETCDCTL_*` environment variables of `etcdctl`.
 
 use etch_tls::certs_dir::{Kind, Paths};
 use std::time::Duration;
@@ -30,12 +30,14 @@ impl Config {
         let mut config = Config::new(["127.0.0.1:2379"]);
         config.dial_timeout = vars.duration("DIAL_TIMEOUT")?.unwrap_or(Duration::from_secs(2));
         let keep_alive = vars.duration("KEEPALIVE_TIME")?.unwrap_or(Duration::from_secs(2));
-        // The minimum of Go's gRPC: servers disconnect clients that ping too often.
+        // Go's gRPC also raises the keepalive interval to 10 s, because servers disconnect clients
+        // that ping too often.
         config.dial_keep_alive_time = keep_alive.max(Duration::from_secs(10));
         config.dial_keep_alive_timeout =
             vars.duration("KEEPALIVE_TIMEOUT")?.unwrap_or(Duration::from_secs(6));
         if let Some(list) = vars.get("ENDPOINTS") {
-            // Files of variables and compose lists often keep the quotes.
+            // Strip quotes, which environment files and Docker Compose lists often leave in the
+            // value.
             let bare = |endpoint: &str| endpoint.trim().trim_matches('"').to_owned();
             config.endpoints = list.split(',').map(bare).collect();
         }
@@ -96,7 +98,7 @@ impl Vars<'_> {
         config.token = self.get("AUTH_JWT_TOKEN").unwrap_or_default();
     }
 
-    /// As in `etcdctl`, TLS is off unless one of its variables is set.
+    /// Reads the TLS settings. As in `etcdctl`, TLS is off unless a TLS variable is set.
     fn tls(&self) -> Result<Option<Tls>> {
         let mut tls = Tls::new();
         let (ca, cert, key) = match (

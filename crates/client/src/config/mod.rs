@@ -1,5 +1,4 @@
-//! The client's configuration. Not here: files (`yaml`), variables (`env`), endpoints (`address`), certificates
-//! (`tls`).
+//! The client's configuration.
 
 pub(crate) mod address;
 pub(crate) mod env;
@@ -26,10 +25,12 @@ use crate::error::{Error, Result};
 /// ```
 #[derive(Clone, PartialEq)]
 pub struct Config {
-    /// Where the members are: `host:port`, `http://host:port`, `https://host:port`, `unix:path`, `unixs:path`,
-    /// or `srv:domain`, for which DNS is asked once at the start.
+    /// The addresses of the members: `host:port`, `http://host:port`, `https://host:port`,
+    /// `unix:path`, `unixs:path`, or `srv:domain`. SRV records are looked up once, when the client
+    /// is created.
     pub endpoints: Vec<String>,
-    /// How often to replace the endpoints by those of the members; zero for never.
+    /// How often to replace the endpoints with the client URLs in the member list. Zero disables
+    /// the updates.
     pub auto_sync_interval: Duration,
     /// How long a call waits for a connection, and the timeout of each attempt to connect. With zero, only the call's
     /// own timeout applies.
@@ -45,7 +46,7 @@ pub struct Config {
     pub max_call_recv_msg_size: usize,
     /// The TLS settings. If they are given, endpoints without a scheme use TLS too.
     pub tls: Option<Tls>,
-    /// The user; empty for none.
+    /// The user to log in as. If empty, the client does not log in.
     pub username: String,
     /// The user's password.
     pub password: String,
@@ -55,11 +56,11 @@ pub struct Config {
     pub reject_old_cluster: bool,
     /// Whether to send keepalive pings on connections without open calls too.
     pub permit_without_stream: bool,
-    /// The most attempts of a call, including the first.
+    /// The maximum number of attempts of a call, including the first.
     pub max_unary_retries: u32,
     /// How long to wait each time a majority of the endpoints has been tried.
     pub backoff_wait_between: Duration,
-    /// The jitter of that wait, as a fraction of it.
+    /// The random variation of `backoff_wait_between`, as a fraction between 0 and 1.
     pub backoff_jitter_fraction: f64,
     /// Whether calls and streams fail on a member without a leader.
     pub require_leader: bool,
@@ -101,7 +102,7 @@ impl Default for Config {
     }
 }
 
-/// Writes one setter, named after its field.
+/// Generates a builder method for each listed field, with the name of the field.
 macro_rules! setters {
     ($($(#[$doc:meta])* $field:ident: $type:ty;)*) => {
         $(
@@ -116,7 +117,7 @@ macro_rules! setters {
 }
 
 impl Config {
-    /// The defaults, with these endpoints.
+    /// Creates a default configuration with these endpoints.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Config {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         Config { endpoints, ..Config::default() }

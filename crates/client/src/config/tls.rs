@@ -1,4 +1,4 @@
-//! The TLS settings, and their conversion for rustls. Not here: connecting (`net::dial`).
+//! The TLS settings, and their conversion for rustls.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use crate::error::{Error, Result};
 
 /// Certificates or a key, in a file or as PEM text. `Debug` hides the text.
 ///
-/// Files are read again for each new connection, so that renewed certificates and new CAs need no restart. While one of
-/// them is missing or broken, their last good content is used.
+/// Files are read again for each new connection, so that renewed certificates and new CAs need no
+/// restart. While a file is missing or invalid, the last valid TLS configuration is used.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
-    /// A path.
+    /// The path of a PEM file.
     File(PathBuf),
-    /// The text itself.
+    /// PEM text in memory.
     Text(Vec<u8>),
 }
 
@@ -59,7 +59,7 @@ impl Pem {
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// The CAs to trust; those of the system if there is none.
+    /// The CAs to trust. `None` means the system's CAs.
     pub ca: Option<Pem>,
     /// The client's own certificate chain and its key.
     pub identity: Option<(Pem, Pem)>,
@@ -69,7 +69,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// The system's CAs, no certificate of our own.
+    /// Creates settings that trust the system's CAs and have no client certificate.
     pub fn new() -> Tls {
         Tls::default()
     }

@@ -1,5 +1,5 @@
-//! The configuration from a YAML file: the keys that Go's `clientv3/yaml` reads, and the rest of [`Config`] under
-//! names of the same kind.
+//! Reads the configuration from YAML. Accepts the keys of Go's `clientv3/yaml`, and the other
+//! fields of [`Config`] in kebab case.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use serde::Deserialize;
 use super::{Config, Pem, Tls, parse_duration};
 use crate::error::{Error, Result};
 
-/// The keys of a file. Unknown keys are errors, so that a misspelled setting is not ignored.
+/// The content of a YAML configuration file. Unknown keys are errors, so that a misspelled setting
+/// is not ignored.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 struct File {
@@ -67,7 +68,8 @@ impl Config {
         Config::from_yaml(&text)
     }
 
-    /// Reads YAML text. As in Go's client, TLS is on unless it has `insecure-transport: true`.
+    /// Reads YAML text. As in Go's client, TLS is on unless the text has
+    /// `insecure-transport: true`.
     ///
     /// ```
     /// use etch_client::Config;
@@ -197,7 +199,8 @@ server-name: s
 
     #[test]
     fn aliases_that_nest_or_expand_too_much_are_refused() {
-        // A duration is the only value that is read whatever its type is.
+        // The aliases go under `dial-timeout`, because only durations are deserialized from any
+        // YAML type. Other settings would fail on the type before the aliases are expanded.
         for (links, link) in [(20_000, "[@]"), (100, "[@, @]"), (20_000, "{<<: @}")] {
             let item = |n| format!("- &a{n} {}\n", link.replace('@', &format!("*a{}", n - 1)));
             let items: String = (1..links).map(item).collect();

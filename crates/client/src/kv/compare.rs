@@ -33,22 +33,22 @@ pub struct Compare<V> {
 pub struct Comparison(pub(crate) pb::Compare);
 
 impl Compare<i64> {
-    /// How often the key was written since it was created.
+    /// Compares the key's version: the number of writes since the key was created.
     pub fn version(key: impl IntoBytes) -> Compare<i64> {
         Compare::of(key, CompareTarget::Version, TargetUnion::Version)
     }
 
-    /// The revision at which it was created.
+    /// Compares the revision at which the key was created.
     pub fn create_revision(key: impl IntoBytes) -> Compare<i64> {
         Compare::of(key, CompareTarget::Create, TargetUnion::CreateRevision)
     }
 
-    /// The revision at which it was written last.
+    /// Compares the revision at which the key was last modified.
     pub fn mod_revision(key: impl IntoBytes) -> Compare<i64> {
         Compare::of(key, CompareTarget::Mod, TargetUnion::ModRevision)
     }
 
-    /// Its lease.
+    /// Compares the ID of the key's lease.
     pub fn lease(key: impl IntoBytes) -> Compare<i64> {
         Compare::of(key, CompareTarget::Lease, TargetUnion::Lease)
     }
@@ -75,7 +75,7 @@ impl Compare<i64> {
 }
 
 impl Compare<Bytes> {
-    /// Its value.
+    /// Compares the key's value.
     pub fn value(key: impl IntoBytes) -> Compare<Bytes> {
         Compare::of(key, CompareTarget::Value, TargetUnion::Value)
     }
@@ -106,7 +106,7 @@ impl<V> Compare<V> {
         Compare { key: key.into_bytes(), range_end: Bytes::new(), target, union }
     }
 
-    /// Compares every key that has the key as its prefix.
+    /// Treats the key as a prefix, and compares every key with that prefix.
     pub fn prefix(mut self) -> Compare<V> {
         (self.key, self.range_end) = KeyRange::prefix(self.key).to_parts();
         self

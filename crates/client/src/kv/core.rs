@@ -1,4 +1,4 @@
-//! The lowest KV layer, and the builder of a compaction.
+//! The `Kv` implementation that calls the server, and the builder for compaction requests.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::call::method::Call;
 use crate::call::{CallOptions, Core};
 use crate::error::Result;
 
-/// Sends the calls to the server.
+/// The innermost `Kv` layer, which sends calls to the server.
 #[derive(Clone)]
 pub(crate) struct CoreKv(pub Arc<Core>);
 
@@ -60,7 +60,7 @@ pub(crate) fn reads_only(request: &pb::TxnRequest) -> bool {
     })
 }
 
-/// A compaction. Await it.
+/// A builder for a compaction request. Await the builder to send the request.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {

@@ -8,7 +8,8 @@ use super::{Bound, BoxFuture, call_options, key_options};
 use crate::bytes::IntoBytes;
 use crate::error::Result;
 
-/// A deletion: of one key, unless an option widens it. Await it, or put it into a transaction.
+/// A builder for a delete request. It deletes one key, unless an option selects a range. Await the
+/// builder to send the request, or add the builder to a transaction.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -24,7 +25,7 @@ pub struct Delete<T = ()> {
     pub(crate) request: pb::DeleteRangeRequest,
 }
 
-/// A deletion to put into a transaction.
+/// Creates a delete operation for use in a transaction.
 pub fn delete(key: impl IntoBytes) -> Delete {
     let key = key.into_bytes();
     Delete { to: (), request: pb::DeleteRangeRequest { key, ..Default::default() } }
@@ -45,7 +46,7 @@ impl<T> Delete<T> {
         self
     }
 
-    /// The request as it is sent.
+    /// Converts the builder into its protobuf request.
     pub fn into_request(self) -> pb::DeleteRangeRequest {
         self.request
     }

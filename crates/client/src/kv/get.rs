@@ -9,7 +9,8 @@ use super::{Bound, BoxFuture, RangeStream, call_options, key_options};
 use crate::bytes::IntoBytes;
 use crate::error::Result;
 
-/// A read: of one key, unless an option widens it. Await it, or put it into a transaction.
+/// A builder for a range request. It reads one key, unless an option selects a range. Await the
+/// builder to send the request, or add the builder to a transaction.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -27,7 +28,7 @@ pub struct Get<T = ()> {
     pub(crate) request: pb::RangeRequest,
 }
 
-/// A read to put into a transaction.
+/// Creates a read operation for use in a transaction.
 pub fn get(key: impl IntoBytes) -> Get {
     Get { to: (), request: pb::RangeRequest { key: key.into_bytes(), ..Default::default() } }
 }
@@ -47,15 +48,15 @@ impl<T> Get<T> {
         self
     }
 
-    /// At most this many keys; zero for all.
+    /// Returns at most `limit` keys. Zero means no limit.
     pub fn limit(mut self, limit: i64) -> Self {
         self.request.limit = limit;
         self
     }
 
-    /// In this order.
+    /// Sorts the result by the field `by`, in the given order.
     pub fn sort(mut self, by: SortTarget, order: SortOrder) -> Self {
-        // The server's default order needs no sort.
+        // The server returns keys in ascending order anyway, so do not ask it to sort them.
         let default = by == SortTarget::Key && order == SortOrder::Ascend;
         self.request.sort_target = by as i32;
         self.request.sort_order = if default { SortOrder::None } else { order } as i32;
@@ -68,7 +69,7 @@ impl<T> Get<T> {
         self
     }
 
-    /// Without the values.
+    /// Returns the keys without their values.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
@@ -80,41 +81,41 @@ impl<T> Get<T> {
         self
     }
 
-    /// Only keys written at this revision or later.
+    /// Returns only keys last modified at this revision or later.
     pub fn min_mod_rev(mut self, revision: i64) -> Self {
         self.request.min_mod_revision = revision;
         self
     }
 
-    /// Only keys written at this revision or before.
+    /// Returns only keys last modified at this revision or before.
     pub fn max_mod_rev(mut self, revision: i64) -> Self {
         self.request.max_mod_revision = revision;
         self
     }
 
-    /// Only keys created at this revision or later.
+    /// Returns only keys created at this revision or later.
     pub fn min_create_rev(mut self, revision: i64) -> Self {
         self.request.min_create_revision = revision;
         self
     }
 
-    /// Only keys created at this revision or before.
+    /// Returns only keys created at this revision or before.
     pub fn max_create_rev(mut self, revision: i64) -> Self {
         self.request.max_create_revision = revision;
         self
     }
 
-    /// Of all keys that begin with the key, the first in this order.
+    /// Treats the key as a prefix, and returns only the first matching key when sorted by `by`.
     pub fn first(self, by: SortTarget) -> Self {
         self.prefix().sort(by, SortOrder::Ascend).limit(1)
     }
 
-    /// Of all keys that begin with the key, the last in this order.
+    /// Treats the key as a prefix, and returns only the last matching key when sorted by `by`.
     pub fn last(self, by: SortTarget) -> Self {
         self.prefix().sort(by, SortOrder::Descend).limit(1)
     }
 
-    /// The request as it is sent.
+    /// Converts the builder into its protobuf request.
     pub fn into_request(self) -> pb::RangeRequest {
         self.request
     }

@@ -1,4 +1,4 @@
-//! Reading and writing keys: the trait that layers share, and the requests as builders (one file each).
+//! The KV API: the `Kv` trait that each client layer implements, and the request builders.
 
 mod compare;
 mod core;
@@ -114,7 +114,7 @@ pub struct Bound {
 
 debug_fields!(Bound { options });
 
-/// Options of the call itself, for builders that can be awaited.
+/// Generates the `timeout` and `require_leader` methods for a builder that is bound to a client.
 macro_rules! call_options {
     ($name:ident) => {
         impl $name<$crate::kv::Bound> {
@@ -134,10 +134,11 @@ macro_rules! call_options {
 }
 pub(crate) use call_options;
 
-/// Which keys, for builders whose request has a key and a range's end.
+/// Generates the methods that select a key range, for a builder whose request has `key` and
+/// `range_end`.
 macro_rules! key_options {
     ($($field:ident).+) => {
-        /// All keys that begin with the key.
+        /// Treats the key as a prefix, and selects all keys with that prefix.
         pub fn prefix(mut self) -> Self {
             let key = std::mem::take(&mut self.$($field).+.key);
             let range = etch_api::KeyRange::prefix(key);
@@ -145,13 +146,13 @@ macro_rules! key_options {
             self
         }
 
-        /// All keys from the key up to `end`, which is excluded.
+        /// Selects all keys from the key up to `end`, which is excluded.
         pub fn range(mut self, end: impl $crate::IntoBytes) -> Self {
             self.$($field).+.range_end = end.into_bytes();
             self
         }
 
-        /// All keys from the key on.
+        /// Selects all keys that are greater than or equal to the key.
         pub fn from_key(mut self) -> Self {
             if self.$($field).+.key.is_empty() {
                 self.$($field).+.key = bytes::Bytes::from_static(b"\0");

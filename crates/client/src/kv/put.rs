@@ -8,9 +8,11 @@ use super::{Bound, BoxFuture, call_options};
 use crate::bytes::IntoBytes;
 use crate::error::Result;
 
-/// A write. Await it, or put it into a transaction.
+/// A builder for a put request. Await the builder to send the request, or add the builder to a
+/// transaction.
 ///
-/// It is not retried if the connection breaks before the response: see [`crate::Error::may_have_happened`].
+/// A put is not retried if the connection breaks before the response: see
+/// [`crate::Error::may_have_happened`].
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -28,7 +30,7 @@ pub struct Put<T = ()> {
     pub(crate) request: pb::PutRequest,
 }
 
-/// A write to put into a transaction.
+/// Creates a put operation for use in a transaction.
 pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Put {
     let (key, value) = (key.into_bytes(), value.into_bytes());
     Put { to: (), request: pb::PutRequest { key, value, ..Default::default() } }
@@ -53,19 +55,19 @@ impl<T> Put<T> {
         self
     }
 
-    /// Leaves the value as it is; the one given must be empty.
+    /// Keeps the key's current value. The value passed to `put` must be empty.
     pub fn ignore_value(mut self) -> Self {
         self.request.ignore_value = true;
         self
     }
 
-    /// Leaves the lease as it is.
+    /// Keeps the key's current lease.
     pub fn ignore_lease(mut self) -> Self {
         self.request.ignore_lease = true;
         self
     }
 
-    /// The request as it is sent.
+    /// Converts the builder into its protobuf request.
     pub fn into_request(self) -> pb::PutRequest {
         self.request
     }

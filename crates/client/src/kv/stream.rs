@@ -1,4 +1,5 @@
-//! Reads a range in chunks, with the server's `RangeStream` or else with pages.
+//! Reads a range in chunks, with the `RangeStream` RPC or, if the server lacks it, with paginated
+//! `Range` calls.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::kv::CoreKv;
 use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
 
-/// How many keys a page has.
+/// The default number of keys in each page of a paginated read.
 const PAGE: i64 = 1000;
 
 /// The chunks of a range, all at one revision.
@@ -42,13 +43,13 @@ pub struct RangeStream {
 debug_fields!(RangeStream {});
 
 enum State {
-    /// Not begun: the page's size may still be set.
+    /// The stream has not been polled yet, so the page size can still be changed.
     New(Box<dyn FnOnce(i64) -> BoxStream<Result<pb::RangeResponse>> + Send>, i64),
     Begun(BoxStream<Result<pb::RangeResponse>>),
 }
 
 impl RangeStream {
-    /// A stream that is created at its first poll, from the page size.
+    /// Creates a lazy stream. The first poll calls `begin` with the page size to start the read.
     pub fn new(
         begin: impl FnOnce(i64) -> BoxStream<Result<pb::RangeResponse>> + Send + 'static,
     ) -> RangeStream {
@@ -112,7 +113,7 @@ impl Stream for RangeStream {
     }
 }
 
-/// The server's stream, and the request for a retry.
+/// The state of a `RangeStream` call to the server, including the request in case of a retry.
 struct Source {
     core: Arc<Core>,
     options: CallOptions,
@@ -131,7 +132,7 @@ enum SourceState {
 }
 
 impl Source {
-    /// The next chunk. The read can be retried until the first one is delivered.
+    /// Returns the next chunk. Failures are retried only until the first chunk has been delivered.
     async fn step(mut self) -> Option<(Result<pb::RangeResponse>, Source)> {
         let mut attempts = 0;
         let mut avoid = None;
@@ -225,7 +226,7 @@ impl Source {
     }
 }
 
-/// A read page by page, pinned to the revision of its first page.
+/// Reads a range page by page, with all pages at the revision of the first page.
 fn pages(
     kv: Arc<dyn Kv>,
     options: CallOptions,
@@ -234,7 +235,7 @@ fn pages(
 ) -> BoxStream<Result<pb::RangeResponse>> {
     let by_key = request.sort_target == SortTarget::Key as i32;
     let up = request.sort_order != SortOrder::Descend as i32;
-    // Any other order is known only when all keys are: such a read is one page.
+    // Only a range in ascending key order can be paginated. Any other read is sent as one request.
     let pageable = by_key && up && !request.count_only && !request.range_end.is_empty();
     let left = (request.limit > 0).then_some(request.limit);
     let pager = Pager { kv, options, request, page, pageable, left, count: None };
@@ -256,12 +257,12 @@ struct Pager {
     pageable: bool,
     /// How many keys the caller still wants.
     left: Option<i64>,
-    /// The whole range's count: the first page's.
+    /// The number of keys in the whole range, as reported with the first page.
     count: Option<i64>,
 }
 
 impl Pager {
-    /// A page, and whether it is the last.
+    /// Reads the next page, and also returns whether it is the last page.
     async fn next(&mut self) -> Result<(pb::RangeResponse, bool)> {
         if self.pageable {
             self.request.limit = self.left.map_or(self.page, |left| left.min(self.page));

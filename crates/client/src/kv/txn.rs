@@ -8,7 +8,8 @@ use pb::request_op::Request;
 use super::{Bound, BoxFuture, Comparison, Delete, Get, Put, call_options};
 use crate::error::Result;
 
-/// A transaction. Await it, or put it into another.
+/// A builder for a transaction. Await the builder to send the request, or nest the builder in
+/// another transaction.
 ///
 /// ```
 /// use etch_client::{Compare, put, get};
@@ -33,7 +34,7 @@ pub struct Txn<T = ()> {
     pub(crate) request: pb::TxnRequest,
 }
 
-/// A transaction to put into another.
+/// Creates a transaction for nesting in another transaction.
 ///
 /// ```
 /// use etch_client::{Compare, delete, put, txn};
@@ -53,13 +54,13 @@ impl Txn {
 }
 
 impl<T> Txn<T> {
-    /// One more comparison; all have to hold.
+    /// Adds a comparison. The transaction succeeds only if all its comparisons are true.
     pub fn when(mut self, comparison: impl Into<Comparison>) -> Self {
         self.request.compare.push(comparison.into().0);
         self
     }
 
-    /// Several comparisons.
+    /// Adds several comparisons.
     pub fn when_all<C: Into<Comparison>>(
         mut self,
         comparisons: impl IntoIterator<Item = C>,
@@ -68,31 +69,31 @@ impl<T> Txn<T> {
         self
     }
 
-    /// Does this if the comparisons hold.
+    /// Adds an operation that runs if all comparisons are true.
     pub fn then(mut self, op: impl Into<Op>) -> Self {
         self.request.success.push(op.into().0);
         self
     }
 
-    /// Does these if the comparisons hold.
+    /// Adds several operations that run if all comparisons are true.
     pub fn then_all<O: Into<Op>>(mut self, ops: impl IntoIterator<Item = O>) -> Self {
         self.request.success.extend(ops.into_iter().map(|op| op.into().0));
         self
     }
 
-    /// Does this if one of the comparisons does not hold.
+    /// Adds an operation that runs if any comparison is false.
     pub fn otherwise(mut self, op: impl Into<Op>) -> Self {
         self.request.failure.push(op.into().0);
         self
     }
 
-    /// Does these if one of the comparisons does not hold.
+    /// Adds several operations that run if any comparison is false.
     pub fn otherwise_all<O: Into<Op>>(mut self, ops: impl IntoIterator<Item = O>) -> Self {
         self.request.failure.extend(ops.into_iter().map(|op| op.into().0));
         self
     }
 
-    /// The request as it is sent.
+    /// Converts the builder into its protobuf request.
     pub fn into_request(self) -> pb::TxnRequest {
         self.request
     }

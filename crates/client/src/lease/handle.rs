@@ -12,7 +12,8 @@ use super::stream::Command;
 use crate::error::{Error, Result};
 use crate::waiter::Waiter;
 
-/// The newest response for one handle, shared with the task.
+/// Passes the latest keep-alive response, or the loss of the lease, from the renewal task to one
+/// `KeepAlive` handle.
 #[derive(Default)]
 pub(super) struct Slot(Mutex<Inner>);
 
@@ -53,7 +54,8 @@ impl Slot {
     }
 }
 
-/// Renews a lease until it is dropped. It need not be polled.
+/// A handle that keeps a lease alive until the handle is dropped. Renewals continue even if the
+/// handle is never polled.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -75,14 +77,14 @@ pub struct KeepAlive {
     pub(super) slot: Option<Arc<Slot>>,
     pub(super) commands: UnboundedSender<Command>,
     pub(super) ended: bool,
-    /// The first response.
+    /// The response to the first renewal.
     pub(super) first: pb::LeaseKeepAliveResponse,
 }
 
 debug_fields!(KeepAlive { id, ended });
 
 impl KeepAlive {
-    /// The lease.
+    /// Returns the ID of the lease.
     pub fn id(&self) -> i64 {
         self.id
     }
@@ -92,7 +94,8 @@ impl KeepAlive {
         &self.first
     }
 
-    /// The newest unread renewal. When the lease is lost it returns an error, and then `None`.
+    /// Waits for a renewal, and returns the newest unread response. If the lease is lost, returns
+    /// an error once and `None` afterwards.
     pub async fn next(&mut self) -> Option<Result<pb::LeaseKeepAliveResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -130,7 +133,8 @@ impl Stream for KeepAlive {
 
 impl Drop for KeepAlive {
     fn drop(&mut self) {
-        // The task counts the handles, so release ours before notifying it.
+        // The renewal task detects dropped handles by the slot's reference count, so drop the slot
+        // before notifying the task.
         self.slot = None;
         let _ = self.commands.send(Command::Release(self.id));
     }

@@ -14,30 +14,31 @@ use crate::error::Error;
 struct LeaseState {
     /// The time of the next renewal or timeout.
     due: Instant,
-    /// The earliest time at which the lease can expire; before the first response, the deadline for that.
+    /// The earliest time at which the lease can expire. Until the first response arrives, this is
+    /// the deadline for that response.
     deadline: Instant,
     /// When the pending renewal was sent.
     sent: Option<Instant>,
-    /// Whether the server ever answered for it.
+    /// Whether the server has confirmed at least one renewal of this lease.
     answered: bool,
     /// How long to wait for a response before trying another endpoint.
     response_timeout: Duration,
     slots: Vec<Weak<Slot>>,
 }
 
-/// All leases of one stream.
+/// The renewal schedule of all leases that share one keep-alive stream.
 #[derive(Default)]
 pub(super) struct Keeper {
     kept: HashMap<i64, LeaseState>,
     due: BTreeSet<(Instant, i64)>,
 }
 
-/// The work that is due.
+/// The actions that the renewal task must take now.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Due {
     /// The leases to renew.
     pub ask: Vec<i64>,
-    /// The stream does not answer: try another.
+    /// Whether a renewal has timed out, so that the stream should be reopened on another endpoint.
     pub stuck: bool,
 }
 
@@ -46,17 +47,18 @@ impl Keeper {
         self.kept.is_empty()
     }
 
-    /// Whether a lease has holders.
+    /// Returns whether the lease is still being kept alive.
     pub fn keeps(&self, id: i64) -> bool {
         self.kept.contains_key(&id)
     }
 
-    /// When work is due next.
+    /// Returns the time of the next renewal or timeout of any lease.
     pub fn next(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Adds a handle of a lease, which waits for a response.
+    /// Registers a handle for a lease, and schedules an immediate renewal unless one is pending.
+    /// `first` is the timeout for the first response for a new lease.
     pub fn add(&mut self, id: i64, slot: &Arc<Slot>, now: Instant, first: Duration) {
         let slot = Arc::downgrade(slot);
         if let Some(kept) = self.kept.get_mut(&id) {
@@ -78,7 +80,7 @@ impl Keeper {
         self.due.insert((now, id));
     }
 
-    /// Removes dropped handles, and the lease with the last of them.
+    /// Removes a lease's dropped handles, and stops renewing the lease if no handle is left.
     pub fn release(&mut self, id: i64) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
         kept.slots.retain(|slot| slot.strong_count() > 0);
@@ -88,9 +90,10 @@ impl Keeper {
         }
     }
 
-    /// Returns the due work, and reports leases past their deadline as lost.
+    /// Returns the renewals that are due, and reports leases past their deadline as lost.
     ///
-    /// Renewals that are almost due are included, since a batch costs about as much as one.
+    /// Renewals that are almost due are included, since a batch costs about as much as a single
+    /// renewal.
     pub fn due(&mut self, now: Instant) -> Due {
         let mut out = Due::default();
         if self.next().is_none_or(|at| at > now) {
@@ -122,7 +125,7 @@ impl Keeper {
         out
     }
 
-    /// The stream has broken, and its pending renewals are lost.
+    /// Handles a broken stream: schedules all unanswered renewals to be sent again at `now`.
     pub fn on_broken(&mut self, now: Instant) {
         for (id, kept) in &mut self.kept {
             if kept.sent.take().is_some() {
@@ -133,7 +136,6 @@ impl Keeper {
         }
     }
 
-    /// Reschedules a lease.
     fn set_due(&mut self, id: i64, at: Instant) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
         self.due.remove(&(kept.due, id));
@@ -141,7 +143,9 @@ impl Keeper {
         self.due.insert((kept.due, id));
     }
 
-    /// The server has refused this renewal. A retry comes after those of other leases.
+    /// Handles a renewal that the server has refused. After an auth token error, the retry is
+    /// delayed so that other leases are renewed first. After any other error, the lease is reported
+    /// as lost.
     pub fn refused(&mut self, id: i64, error: &Error, now: Instant) {
         if !error.wants_token() {
             return self.lose(id, error);
@@ -151,7 +155,7 @@ impl Keeper {
         }
     }
 
-    /// The server's response.
+    /// Handles a keep-alive response: schedules the next renewal and notifies the lease's handles.
     pub fn answer(&mut self, response: pb::LeaseKeepAliveResponse, now: Instant, jitter: f64) {
         let id = response.id;
         if response.ttl <= 0 {
@@ -270,7 +274,7 @@ mod tests {
         assert_eq!(keeper.due(t + 8 * S), Due { ask: vec![], stuck: true });
         keeper.on_broken(t + 8 * S);
         assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
-        // Nine seconds after the request that was answered: at t, not at t + 2.
+        // The TTL of 9 s counts from the request at `t`, not from its response at `t` + 2 s.
         keeper.due(t + 9 * S);
         assert!(keeper.is_empty());
         assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
@@ -285,10 +289,12 @@ mod tests {
         keeper.due(t);
         keeper.answer(alive(7, 9), t, 0.0);
         keeper.answer(alive(8, 90), t, 0.0);
-        // After a pause of a minute, one lease has expired and the other is late.
+        // After the process pauses for a minute, lease 7 has expired and the renewal of lease 8 is
+        // overdue.
         assert_eq!(keeper.due(t + 60 * S), ask(&[8]));
         assert_eq!(short.take_lost(), Some(Error::LeaseLost(7)));
-        // Another pause before the response is read: its TTL has passed.
+        // The process pauses again before it reads the response, so the new TTL has already
+        // elapsed.
         keeper.answer(alive(8, 90), t + 160 * S, 0.0);
         assert_eq!(keeper.due(t + 160 * S), ask(&[]));
         assert_eq!(long.take_lost(), Some(Error::LeaseLost(8)));

@@ -1,5 +1,4 @@
-//! The lease calls and their trait. Not here: the task (`stream`), schedule (`keeper`) and handle (`handle`) of
-//! renewals.
+//! The lease calls and their trait.
 
 mod handle;
 mod keeper;
@@ -41,7 +40,7 @@ pub trait Lease: Send + Sync + 'static {
         request: pb::LeaseTimeToLiveRequest,
     ) -> BoxFuture<Result<pb::LeaseTimeToLiveResponse>>;
 
-    /// All leases.
+    /// Lists all leases.
     fn leases(
         &self,
         options: CallOptions,
@@ -52,7 +51,7 @@ pub trait Lease: Send + Sync + 'static {
     fn keep_alive(&self, options: CallOptions, id: i64) -> BoxFuture<Result<KeepAlive>>;
 }
 
-/// Sends the calls to the server.
+/// The innermost `Lease` layer, which sends calls to the server.
 pub(crate) struct CoreLease {
     core: Arc<Core>,
     hub: Arc<Hub<stream::Command>>,
@@ -102,7 +101,7 @@ impl Lease for CoreLease {
                     kept.first = response;
                     Ok(kept)
                 }
-                // A lease that was never renewed counts as not found.
+                // If the lease is already gone at the first renewal, report "lease not found".
                 Some(Err(Error::LeaseLost(_))) | None => Err(EtcdError::LeaseNotFound.into()),
                 Some(Err(error)) => Err(error),
             }
@@ -110,7 +109,7 @@ impl Lease for CoreLease {
     }
 }
 
-/// A request for a new lease. Await it.
+/// A builder for a lease grant request. Await the builder to send the request.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -168,25 +167,26 @@ impl Client {
         self.lease.time_to_live(self.options.clone(), request).await
     }
 
-    /// All leases.
+    /// Lists all leases.
     pub async fn leases(&self) -> Result<pb::LeaseLeasesResponse> {
         self.lease.leases(self.options.clone(), pb::LeaseLeasesRequest {}).await
     }
 
     /// Renews a lease after each third of its TTL, until the returned handle is dropped. Leases share a stream.
     ///
-    /// Fails with "lease not found" if there is no such lease, or if the first renewal times out.
+    /// Fails with "lease not found" if there is no such lease, and with [`Error::Deadline`] if the
+    /// first renewal times out.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<KeepAlive> {
         self.lease.keep_alive(self.options.clone(), id).await
     }
 
-    /// Renews a lease once. The response has the new TTL.
+    /// Renews a lease once, and returns its new TTL in seconds.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<i64> {
         let once = self.lease.keep_alive(self.options.clone(), id).await?;
         Ok(once.first().ttl)
     }
 
-    /// A clone that sends lease calls through this layer.
+    /// Returns a clone of the client that sends lease calls through this layer.
     #[must_use]
     pub fn with_lease(&self, lease: Arc<dyn Lease>) -> Client {
         Client { lease, ..self.clone() }

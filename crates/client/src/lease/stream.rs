@@ -20,13 +20,14 @@ use crate::net::endpoint::Endpoint;
 
 /// How long to wait between attempts to open the stream.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
-/// How long the first response may take where the configuration has no dial timeout. Go's client adds a second as well.
+/// The timeout for a lease's first keep-alive response if no dial timeout is configured. As in Go's
+/// client, one second is added to either timeout.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command from a handle to the task.
+/// A command from a `KeepAlive` handle to the renewal task.
 pub(super) enum Command {
     Keep(i64, Arc<Slot>),
-    /// A handle was dropped.
+    /// A handle of the lease with this ID was dropped.
     Release(i64),
 }
 
@@ -58,11 +59,12 @@ struct Task {
     options: CallOptions,
     commands: mpsc::UnboundedReceiver<Command>,
     keeper: Keeper,
-    /// The renewals to send.
+    /// The IDs of the leases whose renewals are waiting to be sent.
     queue: VecDeque<i64>,
     /// The renewals on this stream that await a response.
     asked: HashSet<i64>,
-    /// Whether renewals are sent one at a time: a refusal ends the stream without naming its lease.
+    /// Whether renewals are sent one at a time, to find out which lease the server refuses. A
+    /// refusal ends the stream without naming the lease.
     singly: bool,
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     link: Link<pb::LeaseKeepAliveResponse>,
@@ -72,7 +74,8 @@ struct Task {
 }
 
 impl Drop for Task {
-    /// Notifies the handles if the task's runtime ends: they may be in another runtime.
+    /// Reports all leases as lost when the task's runtime shuts down, because the handles may be
+    /// waiting in another runtime.
     fn drop(&mut self) {
         while let Ok(command) = self.commands.try_recv() {
             self.command(command);
@@ -155,7 +158,7 @@ impl Task {
                 self.down("no answer in time");
             }
         } else {
-            // These renewals are sent when the stream is open again.
+            // The stream is closed, so postpone the due renewals until it is open again.
             self.keeper.on_broken(now + REOPEN_PAUSE);
         }
     }
@@ -209,19 +212,21 @@ impl Task {
                     self.renewals += 1;
                     return;
                 }
-                // The login has failed temporarily, which says nothing about a lease.
+                // The login has failed temporarily. Do not treat that as a refusal of any lease.
                 Err(why) if why.is_transient() => error = why,
                 Ok(false) | Err(_) => {}
             }
         }
-        // A lease can outlast an election, so only `require_leader` ends it. Other errors are retried until it expires.
+        // A lease can outlast a leader election, so "no leader" ends the renewals only with
+        // `require_leader`. Otherwise, transient errors are retried until the lease expires.
         if self.options.require_leader && error.is(EtcdError::NoLeader) {
             return self.keeper.lose_all(&error);
         }
         if error.is_transient() || asked.is_empty() {
             return;
         }
-        // A refusal of one lease must not end the others. Even a single renewal is retried: a proxy may have ended the
+        // A refusal of one lease must not end the renewals of other leases, so retry the renewals
+        // one at a time. Do so even if only one renewal was pending: a proxy may have ended the
         // stream because of another client's lease.
         let was_singly = std::mem::replace(&mut self.singly, true);
         if let (true, Some(id)) = (was_singly, asked.iter().next()) {
@@ -260,7 +265,7 @@ impl Task {
         self.link = Link::Down(Instant::now() + REOPEN_PAUSE);
     }
 
-    /// The client is closed.
+    /// Reports all leases as lost and unregisters the task, after the client was closed.
     fn close(mut self) {
         loop {
             self.keeper.lose_all(&Error::Closed);
@@ -274,7 +279,7 @@ impl Task {
     }
 }
 
-/// Waits for this time; for ever if there is none.
+/// Sleeps until `time`, or forever if `time` is `None`.
 async fn until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,

@@ -1,4 +1,5 @@
-//! The cached values of owned keys. They are used only while the session is alive.
+//! The leasing layer's cache of the keys that this client owns. Cached values are used only while
+//! the client's session is alive.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,12 +17,13 @@ pub(super) struct Cache(Mutex<Inner>);
 struct Inner {
     session: Option<Session>,
     owned: BTreeMap<Bytes, Owned>,
-    /// Keys that were released before the response to their acquisition arrived, with the ownership key's revision.
+    /// Keys that this client had to release while its request to acquire them was still in flight,
+    /// each with the create revision of its ownership key. Such keys must not be cached.
     released: BTreeMap<Bytes, i64>,
 }
 
 struct Owned {
-    /// The revision at which the owner's key was created.
+    /// The create revision of the ownership key, which marks this client as the owner.
     created: i64,
     answer: pb::RangeResponse,
 }
@@ -31,17 +33,17 @@ impl Cache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Uses this session for new ownerships.
+    /// Clears the cache, and sets the session with which keys are acquired from now on.
     pub fn own(&self, session: Session) {
         *self.lock() = Inner { session: Some(session), ..Inner::default() };
     }
 
-    /// Drops all ownerships.
+    /// Clears the cache and drops the session.
     pub fn disown(&self) {
         *self.lock() = Inner::default();
     }
 
-    /// The session, if it lives.
+    /// Returns the session, unless its lease is lost.
     pub fn session(&self) -> Option<Session> {
         self.lock().session.clone().filter(|session| !session.is_lost())
     }

@@ -22,13 +22,13 @@ impl Footprint {
         Footprint { prefix: prefix.clone(), ranges }
     }
 
-    /// Whether a key is in it.
+    /// Returns whether the transaction may write `key`.
     pub fn touches(&self, key: &[u8]) -> bool {
         let range = |(key, end): &(Bytes, Bytes)| KeyRange::new(key.clone(), end.clone());
         self.ranges.iter().any(|parts| range(parts).contains(key))
     }
 
-    /// The owners' keys of each range.
+    /// Maps each written range to the range of its ownership keys under the leasing prefix.
     fn owners_ranges(&self) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
         let add = |key: &[u8]| Bytes::from([&self.prefix[..], key].concat());
         self.ranges.iter().map(move |(key, end)| {
@@ -41,13 +41,13 @@ impl Footprint {
         })
     }
 
-    /// Comparisons that are true if none of its keys has an owner.
+    /// Returns comparisons that are true if no written key has an owner.
     pub fn guards(&self) -> Vec<Comparison> {
         let free = |(key, end): (Bytes, Bytes)| Compare::version(key).range(end).equal(0);
         self.owners_ranges().map(free).collect()
     }
 
-    /// Reads of its ownership keys.
+    /// Returns operations that read the ownership keys of all written ranges.
     pub fn owners(&self) -> Vec<Op> {
         let read = |(key, end): (Bytes, Bytes)| -> Get { get(key).range(end) };
         self.owners_ranges().map(|range| read(range).into()).collect()

@@ -1,10 +1,11 @@
 //! Leasing: a client owns the keys that it has read and answers further reads from memory, until another
 //! client wants to write them.
 //!
-//! Ownership is a key too: the leasing prefix followed by the owned key, bound to the owner's session.
-//! Another writer puts `REVOKE` there, the owner drops its cached value and deletes the key, and only then
-//! the write succeeds, as it requires that there is no owner. So reads stay linearizable, and reads of owned
-//! keys need no round trip. Cached values are in `cache`; the keys and comparisons of a write in `guard`.
+//! Ownership is recorded in an ownership key: the leasing prefix followed by the owned key,
+//! attached to the lease of the owner's session. A write succeeds only if the written keys have no
+//! owner. A writer therefore first puts `REVOKE` into the ownership key, and the owner then drops
+//! its cached value and deletes the ownership key. Reads thus stay linearizable, and reads of owned
+//! keys need no round trip.
 
 mod cache;
 mod guard;
@@ -34,8 +35,9 @@ const REVOKE: &[u8] = b"REVOKE";
 const TTL: i64 = 10;
 
 impl Client {
-    /// A clone that acquires the single keys that it reads, and then answers from a cache. All writers of these keys
-    /// must use leasing with the same prefix: owners do not see other writes.
+    /// Returns a clone of the client that takes ownership of each single key that it reads, and
+    /// answers later reads of the key from a cache. All writers of these keys must use leasing with
+    /// the same prefix: owners do not see other writes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -57,7 +59,7 @@ impl Client {
     }
 }
 
-/// The layer; its last clone ends the ownership.
+/// The leasing `Kv` layer. Dropping its last clone releases all owned keys.
 #[derive(Clone)]
 struct Leasing(Arc<Running>);
 
@@ -68,7 +70,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // That drops the session, which releases all keys.
+        // Aborting the task drops its session, which releases all owned keys.
         self.keeper.abort();
     }
 }
@@ -133,7 +135,8 @@ impl Shared {
             if kv.lease != session.lease() {
                 continue;
             }
-            // Evict first: others may write as soon as the ownership key is deleted.
+            // Evict the cached value first: other clients may write as soon as the ownership key is
+            // deleted.
             self.cache.release(&kv.key.slice(self.prefix.len()..), kv.create_revision);
             let ours = Compare::create_revision(&kv.key).equal(kv.create_revision);
             let done = self.client.txn().when(ours).then(delete(&kv.key)).await;
@@ -143,7 +146,8 @@ impl Shared {
         }
     }
 
-    /// Reads a key, and acquires it if it has no owner. A key with a lease is not acquired: it expires without notice.
+    /// Reads a key, and takes ownership of the key if it has no owner. A key with a lease is never
+    /// owned, because it could expire without the owner being told.
     async fn acquire(
         &self,
         options: CallOptions,
@@ -181,7 +185,7 @@ impl Shared {
         let footprint = Footprint::of(&request, &self.prefix);
         let client = self.client.with_options(options);
         loop {
-            // Release our own keys first.
+            // First release the written keys that this client owns.
             for (key, created) in self.cache.take(&footprint) {
                 let owner_key = self.owner_key(&key);
                 let ours = Compare::create_revision(&owner_key).equal(created);
@@ -228,7 +232,8 @@ impl Shared {
     }
 }
 
-/// Whether a read can be answered from memory: one key, as it is now.
+/// Returns whether the cache can answer a read: the request must be for the current value of a
+/// single key.
 fn is_plain(request: &pb::RangeRequest) -> bool {
     let plain = pb::RangeRequest {
         key: request.key.clone(),
@@ -322,7 +327,7 @@ impl Kv for Leasing {
 }
 
 impl Leasing {
-    /// A write of one operation.
+    /// Runs a single put or delete through `Shared::write`, and returns its header and response.
     async fn one(
         &self,
         options: CallOptions,

@@ -13,14 +13,15 @@ use super::endpoint::Endpoint;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
-/// How long calls prefer the member that has issued the token. Others know it once they have applied the login.
+/// How long calls prefer the member that has issued the token. Other members accept the token only
+/// once they have applied the login.
 const PREFER_AFTER_LOGIN: Duration = Duration::from_secs(2);
 
 /// The endpoints of a client.
 pub(crate) struct Balancer {
     endpoints: RwLock<Arc<[Arc<Endpoint>]>>,
     next: AtomicUsize,
-    /// Where calls go first, and until when.
+    /// The endpoint that calls prefer after a login, and the time at which the preference ends.
     preferred: Mutex<Option<(Arc<Endpoint>, Instant)>>,
     changed: Arc<Notify>,
     pub dialer: Arc<Dialer>,
@@ -37,7 +38,7 @@ impl Balancer {
     pub fn new(addresses: Vec<Address>, dialer: Dialer, dial_timeout: Duration) -> Balancer {
         let balancer = Balancer {
             endpoints: RwLock::new(Arc::new([])),
-            // Spreads clients that start together over the endpoints.
+            // A random start index spreads clients that start together over the endpoints.
             next: AtomicUsize::new(fastrand::usize(..1 << 16)),
             preferred: Mutex::default(),
             changed: Arc::new(Notify::new()),
@@ -53,7 +54,7 @@ impl Balancer {
         self.endpoints.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the endpoints. Those that stay keep their connections.
+    /// Replaces the endpoints. Endpoints that are also in the new list keep their connections.
     pub fn replace(&self, addresses: Vec<Address>) {
         let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
         let mut next: Vec<Arc<Endpoint>> = Vec::with_capacity(addresses.len());
@@ -74,7 +75,8 @@ impl Balancer {
         self.changed.notify_waiters();
     }
 
-    /// The endpoint with this address. If it is not in the list, its connection closes with the last reference.
+    /// Returns the endpoint with this address. For an address that is not in the list, creates a
+    /// temporary endpoint whose connection closes when the last reference is dropped.
     pub fn named(&self, address: Address) -> Arc<Endpoint> {
         let known = self.endpoints().iter().find(|e| e.address == address).cloned();
         known.unwrap_or_else(|| self.start(address))
@@ -85,12 +87,13 @@ impl Balancer {
         Endpoint::start(address, self.dialer.clone(), self.dial_timeout, changed)
     }
 
-    /// Waits for an endpoint, up to the dial timeout. `avoid` is taken only if there is no other.
+    /// Picks a connected endpoint, waiting up to the dial timeout. `avoid` is picked only if no
+    /// other endpoint is connected.
     pub async fn pick(&self, avoid: Option<&Arc<Endpoint>>) -> Result<Picked> {
         self.wait(|| self.pick_now(avoid), || self.endpoints().iter().map(why_of).collect()).await
     }
 
-    /// For a while calls go to this endpoint, as long as it serves.
+    /// Sends calls to this endpoint for `PREFER_AFTER_LOGIN`, as long as the endpoint is available.
     pub fn prefer(&self, endpoint: Arc<Endpoint>) {
         *self.preferred.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((endpoint, Instant::now() + PREFER_AFTER_LOGIN));
@@ -105,7 +108,7 @@ impl Balancer {
         Some(Picked { endpoint: endpoint.clone(), sender })
     }
 
-    /// Waits for this very endpoint, up to the dial timeout.
+    /// Waits until `endpoint` is connected, up to the dial timeout.
     pub async fn pick_one(&self, endpoint: &Arc<Endpoint>) -> Result<Picked> {
         let now = || {
             let sender = endpoint.sender()?;

@@ -33,7 +33,7 @@ pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 /// How TCP connections reach their host.
 #[derive(Clone, Copy, Debug)]
 pub enum Route {
-    /// Through the proxy that the environment names, if it names one.
+    /// Through the proxy in `HTTPS_PROXY`, if the environment sets one for the host.
     Environment,
     /// Without a proxy.
     Direct,
@@ -43,7 +43,8 @@ pub enum Route {
 #[derive(Debug)]
 pub(crate) struct Dialer {
     route: Route,
-    /// Whether errors have the faults of their endpoints.
+    /// Whether connection failures are reported as `Error::Unreachable`, with a typed cause for
+    /// each endpoint, instead of `Error::NoEndpoint`.
     is_typed: bool,
     tls: Tls,
     /// The last valid TLS configuration.
@@ -66,14 +67,14 @@ impl Dialer {
         }
     }
 
-    /// The error for these endpoints' failures.
+    /// Builds the "no endpoint is available" error from each endpoint's connection failure.
     pub fn no_endpoint(&self, failures: Vec<(String, DialFault)>) -> Error {
         let (texts, faults): (Vec<_>, _) = failures.into_iter().unzip();
         let why = texts.join("; ");
         if self.is_typed { Error::Unreachable { why, faults } } else { Error::NoEndpoint(why) }
     }
 
-    /// Connects. The caller sets the timeout.
+    /// Opens an HTTP/2 connection. The caller must apply a timeout.
     pub async fn dial(&self, address: &Address) -> io::Result<(Sender, Driver)> {
         let stream = self.stream(address, HTTP_2).await?;
         let (seen, settings) = oneshot::channel();
@@ -81,7 +82,8 @@ impl Dialer {
         let io = TokioIo::new(Sniff { stream, head: Head::new(seen), fault: Arc::clone(&fault) });
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
-        // One stream with a full window must not starve the others.
+        // The connection's flow control window is larger than a stream's, so that one unread stream
+        // cannot starve the other streams.
         builder.initial_stream_window_size(1 << 20).initial_connection_window_size(8 << 20);
         if !self.keep_alive_time.is_zero() {
             builder
@@ -99,7 +101,8 @@ impl Dialer {
         }
     }
 
-    /// Connects with this ALPN protocol.
+    /// Opens a TCP or Unix socket. If the address uses TLS, also performs the handshake and offers
+    /// `protocol` through ALPN.
     pub(super) async fn stream(
         &self,
         address: &Address,
@@ -136,8 +139,9 @@ impl Dialer {
     }
 }
 
-/// Explains a connection that has ended before the server's SETTINGS. A TLS server answers a plaintext preface with an
-/// alert, but the connection may close before that arrives.
+/// Builds the error for a connection that has ended before the server's SETTINGS. A TLS server
+/// answers a plaintext preface with an alert, but the connection may close before the alert
+/// arrives.
 fn not_greeted(error: Option<hyper::Error>, fault: Option<DialFault>, tls: bool) -> io::Error {
     let fault = match fault.unwrap_or_default() {
         DialFault::Other if tls => DialFault::ClosedAfterHandshake,
@@ -154,7 +158,7 @@ fn not_greeted(error: Option<hyper::Error>, fault: Option<DialFault>, tls: bool)
     fault.error(io::ErrorKind::Other, format!("the server closed the connection {hint}: {why}"))
 }
 
-/// An error and its causes, in one line.
+/// Formats an error and its sources on one line.
 pub(crate) fn text_of(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -172,11 +176,12 @@ pub(crate) fn text_of(error: impl std::error::Error) -> String {
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A stream that checks the first bytes that it receives.
+/// A stream wrapper that checks that the server's first bytes begin an HTTP/2 SETTINGS frame.
 pub(crate) struct Sniff {
     stream: Box<dyn Stream>,
     head: Head,
-    /// The fault of the first failed read. h2 keeps only the text and the kind of an error.
+    /// The cause of the first failed read. It is saved here because h2 keeps only the message and
+    /// kind of an I/O error.
     fault: Arc<OnceLock<DialFault>>,
 }
 
@@ -200,7 +205,8 @@ impl Head {
         let take = came.len().min(self.bytes.len() - self.have);
         self.bytes[self.have..self.have + take].copy_from_slice(&came[..take]);
         self.have += take;
-        // A TLS alert is shorter than a frame header. As a frame length, its first bytes would be invalid.
+        // Detect a TLS alert by its first two bytes, because an alert is shorter than a frame
+        // header. No valid first frame has a length that begins with these bytes.
         if self.have >= 2 && self.bytes[..2] == [21, 3] {
             return Err(DialFault::Protocol.error(
                 io::ErrorKind::InvalidData,

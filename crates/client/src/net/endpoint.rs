@@ -19,21 +19,21 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const PAUSE_GROWTH: f64 = 1.6;
 /// The jitter of a pause, so that clients do not reconnect together.
 const PAUSE_JITTER: f64 = 0.2;
-/// After a connection of this age, reconnecting needs no backoff.
+/// If a connection has lasted this long, the first attempt to reconnect has no backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
-/// How long an endpoint that answered "unavailable" is asked only if there is no other.
+/// How long the balancer prefers other endpoints after an endpoint has answered "unavailable".
 const SUSPECT_PERIOD: Duration = Duration::from_secs(1);
-/// One attempt's timeout where the configuration has none.
+/// The timeout of one connection attempt if no dial timeout is configured.
 const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An endpoint, with its connection if there is one.
 pub(crate) struct Endpoint {
     pub address: Address,
     state: Mutex<State>,
-    /// Notified of each change; shared by all endpoints of a balancer.
+    /// Notified when the connection state changes. All endpoints of a balancer share this `Notify`.
     changed: Arc<Notify>,
     born: Instant,
-    /// Milliseconds after `born` until which the endpoint is suspect.
+    /// The time until which the balancer avoids this endpoint, in milliseconds after `born`.
     suspect_until: AtomicU64,
     /// Whether the endpoint was removed from the client.
     is_removed: watch::Sender<bool>,
@@ -48,7 +48,7 @@ struct State {
 }
 
 impl Endpoint {
-    /// Starts to connect.
+    /// Creates an endpoint, and spawns the task that keeps it connected.
     pub fn start(
         address: Address,
         dialer: Arc<Dialer>,
@@ -91,12 +91,14 @@ impl Endpoint {
         self.suspect_until.store(until.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Whether others should be asked first.
+    /// Returns whether the endpoint was recently unavailable, so that other endpoints are
+    /// preferred.
     pub fn is_suspect(&self) -> bool {
         self.suspect_until.load(Ordering::Relaxed) > self.born.elapsed().as_millis() as u64
     }
 
-    /// Marks the endpoint as removed, so that its streams move.
+    /// Marks the endpoint as removed, so that its watch and keep-alive streams move to another
+    /// endpoint.
     pub fn mark_removed(&self) {
         self.is_removed.send_replace(true);
     }
@@ -161,7 +163,8 @@ async fn keep(
     }
 }
 
-/// The next backoff. It stays below the dial timeout, so that a waiting call sees an attempt.
+/// Returns the next, longer backoff. The backoff stays below the dial timeout `limit`, so that a
+/// new connection attempt is made while a call waits.
 fn longer(pause: Duration, limit: Duration) -> Duration {
     pause.mul_f64(PAUSE_GROWTH).clamp(PAUSE_FIRST, (limit / 4).clamp(PAUSE_FIRST, PAUSE_MAX))
 }

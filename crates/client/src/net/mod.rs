@@ -1,5 +1,5 @@
-//! Connections: opening (`dial`), reconnecting (`endpoint`), choosing (`balancer`), sending (`wire`), and HTTP pages
-//! (`page`). Not here: etcd's API.
+//! Connections: opening (`dial`), reconnecting (`endpoint`), choosing (`balancer`), sending
+//! (`wire`), and HTTP pages (`page`).
 
 pub(crate) mod balancer;
 pub(crate) mod dial;

@@ -1,4 +1,4 @@
-//! Gets a page of a member, such as `/metrics`, over HTTP/1.1. Not here: calls (`wire`).
+//! Gets a page of a member, such as `/metrics`, over HTTP/1.1.
 
 use std::io;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::dial::{Dialer, HTTP_1, text_of};
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
-/// The size limit of a page.
+/// The maximum size of an HTTP response body, in bytes.
 const PAGE_MAX: usize = 64 << 20;
 
 impl Dialer {

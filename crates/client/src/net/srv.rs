@@ -1,4 +1,4 @@
-//! Endpoints from the SRV records that etcd's tools use. Not here: the lookup (`dns`).
+//! Endpoints from the SRV records that etcd's tools use.
 
 use crate::config::address::srv_domain;
 use crate::dns::Dns;

@@ -12,18 +12,17 @@ use tower_service::Service;
 
 use super::dial::{Sender, text_of};
 
-/// The `user-agent` header.
 const USER_AGENT: &str = concat!("etch-client/", env!("CARGO_PKG_VERSION"));
 const GRPC_STATUS: &str = "grpc-status";
 
-/// One connection, for one call.
+/// An HTTP/2 connection as a tower `Service`, through which tonic sends one call.
 #[derive(Clone)]
 pub(crate) struct Wire(pub Sender);
 
 /// Why a request got no response.
 #[derive(Debug)]
 pub(crate) struct WireError {
-    /// Whether it is certain that the server has not seen it, or will not act on it.
+    /// Whether the server has certainly not processed the request, and never will.
     pub never_left: bool,
     pub why: String,
 }
@@ -59,8 +58,8 @@ impl Service<Request<Body>> for Wire {
     }
 }
 
-/// Fails if it ends without a gRPC status, as it may when the server stops. tonic would make up a status, which looks
-/// like one from the server.
+/// A response body that fails if it ends without a gRPC status, as can happen when the server
+/// stops. tonic would otherwise invent a status that looks as if the server had sent it.
 pub(crate) struct ResponseBody {
     body: Incoming,
     needs_status: bool,
@@ -93,12 +92,14 @@ impl hyper::body::Body for ResponseBody {
     }
 }
 
-/// HTTP/2 guarantees that a refused stream was not processed.
+/// Returns whether the server has refused the request's stream. HTTP/2 guarantees that such a
+/// request was not processed.
 fn is_refused_stream(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
         if let Some(h2) = cause.downcast_ref::<h2::Error>() {
-            // Only streams after the last that a GOAWAY names fail with it.
+            // A graceful GOAWAY fails only the streams above its last stream ID, which the server
+            // has not processed.
             let unseen =
                 if h2.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
             return h2.is_remote() && h2.reason() == Some(unseen);

@@ -1,4 +1,5 @@
-//! Barriers: one that a client opens, and one that opens when enough clients have arrived.
+//! Barriers: a client releases a `Barrier` explicitly, and a `DoubleBarrier` opens when enough
+//! clients have entered.
 
 use bytes::Bytes;
 
@@ -31,7 +32,7 @@ pub struct Barrier {
 }
 
 impl Barrier {
-    /// The barrier of this name.
+    /// Creates a handle for the barrier called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> Barrier {
         Barrier { client: client.clone(), key: name.into_bytes() }
     }
@@ -106,7 +107,7 @@ pub struct DoubleBarrier {
 }
 
 impl DoubleBarrier {
-    /// The barrier of this name, for `count` participants.
+    /// Creates a handle for the barrier called `name`, with `count` participants.
     pub fn new(session: &Session, name: impl IntoBytes, count: usize) -> DoubleBarrier {
         DoubleBarrier { session: session.clone(), key: name.into_bytes(), count, mine: None }
     }
@@ -159,7 +160,7 @@ impl DoubleBarrier {
         }
     }
 
-    /// Waits until all have left.
+    /// Leaves the barrier, and waits until all participants have left.
     pub async fn leave(&mut self) -> Result<()> {
         let client = self.session.client().clone();
         let mut mine = self.mine.take();
@@ -172,7 +173,9 @@ impl DoubleBarrier {
             if is_first && waiters.kvs.len() == 1 {
                 client.delete(self.key("/ready")).await?;
             }
-            // The first waits for the last; the others leave and wait for the first, which is thus the last to go.
+            // The oldest participant waits for the newest participant's key to be deleted. The
+            // other participants delete their keys and wait for the oldest, which therefore leaves
+            // last.
             if !is_first || waiters.kvs.len() == 1 {
                 if let Some((_, cleanup)) = mine.take() {
                     cleanup.now().await?;

@@ -1,4 +1,5 @@
-//! Queues, barriers and a read-write lock. They have the keys of Go's recipes, so both languages can share them.
+//! Queues, barriers and a read-write lock. They use the same key layout as the recipes of Go's
+//! client, so programs in both languages can share them.
 
 mod barrier;
 mod queue;
@@ -19,8 +20,9 @@ use crate::error::Result;
 use crate::header::HasHeader;
 use crate::kv::{Compare, put};
 
-/// The name of a new key under the prefix: the time. A process uses no name twice, even if its clock stands still or is
-/// set back. Another process may have the same name.
+/// Returns a new key under `prefix`, named after the current time in nanoseconds. A process never
+/// uses a name twice, even if its clock stands still or is set back. Another process may choose the
+/// same name.
 fn new_name(prefix: &[u8]) -> Bytes {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as u64);
@@ -29,14 +31,14 @@ fn new_name(prefix: &[u8]) -> Bytes {
     Bytes::from([prefix, b"/", name.to_string().as_bytes()].concat())
 }
 
-/// Creates the key and returns its revision; nothing if there is such a key already.
+/// Creates the key and returns its create revision, or `None` if the key already exists.
 async fn create(client: &Client, key: &Bytes, value: &Bytes, lease: i64) -> Result<Option<i64>> {
     let free = Compare::version(key).equal(0);
     let answer = client.txn().when(free).then(put(key, value).lease(lease)).await?;
     Ok(answer.succeeded.then(|| answer.revision()))
 }
 
-/// A session's key in a queue.
+/// A session's key in the wait queue of a read-write lock or a double barrier.
 struct QueueKey {
     key: Bytes,
     created: i64,

@@ -29,7 +29,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// The queue of this name.
+    /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> Queue {
         Queue { client: client.clone(), prefix: name.into_bytes() }
     }
@@ -51,7 +51,8 @@ impl Queue {
     }
 }
 
-/// A distributed queue that returns the lowest priority number first, and equal ones in their order of arrival.
+/// A distributed queue that returns the lowest priority number first, and items of equal priority
+/// in their order of arrival.
 ///
 /// ```
 /// use etch_client::recipes::PriorityQueue;
@@ -71,7 +72,7 @@ pub struct PriorityQueue {
 }
 
 impl PriorityQueue {
-    /// The queue of this name.
+    /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> PriorityQueue {
         let prefix = [&name.into_bytes()[..], b"/"].concat().into();
         PriorityQueue { client: client.clone(), prefix }
@@ -104,7 +105,7 @@ impl PriorityQueue {
     }
 }
 
-/// The number at the end of a key.
+/// Parses the sequence number at the end of a priority queue key.
 fn number_of(kv: &KeyValue) -> Result<u64> {
     let text = std::str::from_utf8(&kv.key).ok().and_then(|key| key.rsplit('/').next());
     let number = text.and_then(|text| text.parse().ok());

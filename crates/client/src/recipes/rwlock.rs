@@ -36,7 +36,7 @@ pub struct RwGuard {
 }
 
 impl RwLock {
-    /// The lock of this name.
+    /// Creates a handle for the lock called `name`.
     pub fn new(session: &Session, name: impl IntoBytes) -> RwLock {
         let prefix = [&name.into_bytes()[..], b"/"].concat().into();
         RwLock { session: session.clone(), prefix }

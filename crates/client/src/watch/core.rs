@@ -1,4 +1,4 @@
-//! The lowest watch layer.
+//! The `Watcher` implementation that calls the server.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::call::{CallOptions, Core};
 use crate::error::{Error, Result};
 use crate::kv::BoxFuture;
 
-/// Sends the calls to the server.
+/// The innermost `Watcher` layer, which sends calls to the server.
 pub(crate) struct CoreWatcher {
     core: Arc<Core>,
     hub: Arc<Hub<Command>>,

@@ -7,16 +7,18 @@ use etch_api::pb::mvccpb::Event;
 use super::{WatchResponse, WatchSpec};
 use crate::error::{Error, EtcdError, Refusal};
 
-/// The position of a watch.
+/// The position of a watch in the event history, used to resume the watch after a reconnect.
 #[derive(Debug)]
 pub(super) struct Cursor {
     create: pb::WatchCreateRequest,
-    /// The revision to resume from; zero until a watch without a start revision is created.
+    /// The revision to resume from. For a watch without a start revision, zero until the server has
+    /// created the watch.
     next: i64,
-    /// No event from this revision on was delivered. It is less than `next` after a progress notification, which etcd
-    /// before 3.4.25 and 3.5.8 may send ahead of events that it covers.
+    /// The revision after the last delivered event, or else the start revision. Older events are
+    /// duplicates. Unlike `next`, this field ignores progress notifications, because etcd
+    /// before 3.4.25 and 3.5.8 may send a notification ahead of events that it covers.
     delivered: i64,
-    /// Fragments of a response that is not whole yet.
+    /// The events of a fragmented response whose last fragment has not arrived yet.
     partial: Vec<Event>,
 }
 
@@ -25,7 +27,7 @@ pub(super) struct Cursor {
 pub(super) enum Step {
     /// Nothing to deliver.
     Nothing,
-    /// Deliver this if it fits, then call [`Cursor::advance`].
+    /// Deliver this response if it fits into the watch's buffer, and then call [`Cursor::advance`].
     Deliver(WatchResponse),
     /// The watch is over.
     End(Error),
@@ -34,7 +36,7 @@ pub(super) enum Step {
 impl Cursor {
     pub fn new(spec: &WatchSpec) -> Cursor {
         let mut create = spec.create.clone();
-        // Fragments keep large responses below the message limit. They are joined here.
+        // Fragments keep large responses below the message limit. `take` reassembles the fragments.
         create.fragment = true;
         // The server assigns the ids.
         create.watch_id = 0;
@@ -91,7 +93,8 @@ impl Cursor {
 
     /// Advances past a delivered response.
     pub fn advance(&mut self, last: Option<i64>, header_revision: i64) {
-        // The header can be ahead of pending events, so it counts only in a progress notification.
+        // The header's revision can be ahead of events that are still to come, so it is used only
+        // for a progress notification.
         self.next = self.next.max(last.unwrap_or(header_revision) + 1);
         self.delivered = last.map_or(self.delivered, |last| last + 1);
     }
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!(delivered(&mut cursor, response(9, &[7, 8])), [8]);
         assert_eq!(delivered(&mut cursor, response(9, &[7, 8])), [0i64; 0]);
         assert_eq!(cursor.request().start_revision, 9);
-        // Progress promises that nothing up to it is still to come.
+        // A progress notification promises that all events up to its revision have been sent.
         delivered(&mut cursor, response(30, &[]));
         assert_eq!(cursor.request().start_revision, 31);
     }

@@ -1,4 +1,4 @@
-//! The watch API. Not here: the stream's task (`stream`), resuming (`cursor`), the buffer of events (`queue`).
+//! The watch API.
 
 mod core;
 mod cursor;
@@ -33,7 +33,7 @@ pub enum Overflow {
     /// the watch ends with that error. Other watches are not affected.
     #[default]
     Wait,
-    /// It ends with [`crate::Error::SlowConsumer`].
+    /// The watch ends with [`crate::Error::SlowConsumer`].
     Fail,
 }
 
@@ -50,7 +50,7 @@ pub struct WatchSpec {
 }
 
 impl WatchSpec {
-    /// A watch of these keys, with the defaults.
+    /// Creates the options for this request, with the default buffer size and overflow behaviour.
     pub fn new(create: pb::WatchCreateRequest) -> WatchSpec {
         WatchSpec { create, buffer: BUFFER, overflow: Overflow::default() }
     }
@@ -82,12 +82,13 @@ pub trait Watcher: Send + Sync + 'static {
     fn request_progress(&self, options: CallOptions) -> BoxFuture<Result<()>>;
 }
 
-/// Events of a watch. Without events it is a progress notification: all up to the header's revision were delivered.
+/// A batch of watch events. A response without events is a progress notification: all events up to
+/// the header's revision have been delivered.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WatchResponse {
     /// The header, with the store's revision at the time of sending.
     pub header: pb::ResponseHeader,
-    /// The events, in order. Those of one revision are never split.
+    /// The events, in order. The events of one revision are never split across responses.
     pub events: Vec<Event>,
 }
 
@@ -98,7 +99,8 @@ impl WatchResponse {
     }
 }
 
-/// A running watch. It ends after an error; dropping it cancels it on the server.
+/// A running watch. The stream ends after an error. Dropping the stream cancels the watch on the
+/// server.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -130,7 +132,8 @@ impl WatchStream {
         WatchStream { created, responses: Box::pin(responses) }
     }
 
-    /// The header of the watch's creation. Without a start revision, the watch begins after this header's revision.
+    /// Returns the header of the response that confirmed the watch. Without a start revision, the
+    /// watch begins after this header's revision.
     pub fn created(&self) -> &pb::ResponseHeader {
         &self.created
     }
@@ -149,7 +152,8 @@ impl Stream for WatchStream {
     }
 }
 
-/// A request to watch one key, unless an option widens it. Await it.
+/// A builder for a watch. It watches one key, unless an option selects a range. Await the builder
+/// to create the watch.
 ///
 /// ```
 /// use etch_client::Overflow;
@@ -211,19 +215,21 @@ impl Watch {
         self
     }
 
-    /// Sets the buffer's size in events, and the behaviour when it is full. One response always fits.
+    /// Sets the buffer's size in events, and the behaviour when it is full. An empty buffer accepts
+    /// a response of any size.
     pub fn buffer(mut self, events: usize, overflow: Overflow) -> Watch {
         (self.spec.buffer, self.spec.overflow) = (events, overflow);
         self
     }
 
-    /// Sets the timeout for creating the watch. The watch itself has none.
+    /// Sets the timeout for creating the watch. A running watch has no timeout.
     pub fn timeout(mut self, timeout: std::time::Duration) -> Watch {
         self.options.timeout = Some(timeout);
         self
     }
 
-    /// Ends the watch with "no leader" when its member has none.
+    /// Ends the watch with the error "no leader" when the member that serves the watch has no
+    /// leader.
     pub fn require_leader(mut self) -> Watch {
         self.options.require_leader = true;
         self
@@ -260,7 +266,7 @@ impl Client {
         self.watcher.request_progress(self.options.clone()).await
     }
 
-    /// A clone that sends watch calls through this layer.
+    /// Returns a clone of the client that sends watch calls through this layer.
     #[must_use]
     pub fn with_watcher(&self, watcher: Arc<dyn Watcher>) -> Client {
         Client { watcher, ..self.clone() }

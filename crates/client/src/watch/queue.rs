@@ -1,4 +1,5 @@
-//! The buffer between a stream's task and one watch's reader. The task enforces its bound.
+//! The buffer between a stream's task and one watch's reader. The task enforces the buffer's size
+//! limit.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,19 +14,20 @@ use super::stream::Command;
 use crate::error::{Error, Result};
 use crate::waiter::Waiter;
 
-/// Shared by the task and the reader.
+/// The buffered responses of one watch, shared by the stream's task and the watch's reader.
 #[derive(Default)]
 pub(super) struct Queue(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
     responses: VecDeque<WatchResponse>,
-    /// Events in `responses`.
+    /// The total number of events in `responses`.
     events: usize,
     reader: Waiter,
-    /// The error that follows the responses.
+    /// The error that ends the watch, which the reader gets after all buffered responses.
     end: Option<Error>,
-    /// The watch is canceled on the server until the buffer is empty.
+    /// Whether the watch is paused because its buffer was full. A paused watch is canceled on the
+    /// server, and is created again when the buffer is empty.
     parked: bool,
 }
 
@@ -34,7 +36,8 @@ impl Queue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether these many events fit. One response always does.
+    /// Returns whether `events` more events fit within `bound`. An empty buffer accepts a response
+    /// of any size.
     pub fn fits(&self, events: usize, bound: usize) -> bool {
         let inner = self.lock();
         inner.responses.is_empty() || inner.events + events <= bound
@@ -55,7 +58,8 @@ impl Queue {
         inner.reader.wake();
     }
 
-    /// Marks the watch as paused until the buffer is empty. False if it is empty already.
+    /// Marks the watch as paused until the buffer is empty. Returns false, without pausing, if the
+    /// buffer is empty already.
     pub fn park(&self) -> bool {
         let mut inner = self.lock();
         inner.parked = !inner.responses.is_empty();
@@ -63,10 +67,10 @@ impl Queue {
     }
 }
 
-/// The reader's end.
+/// The receiving end of a watch's buffer. Dropping the reader cancels the watch.
 pub(super) struct Reader {
     pub queue: Arc<Queue>,
-    /// The watch's number in its stream's task.
+    /// The client-side ID by which the stream's task knows this watch.
     pub key: u64,
     pub commands: UnboundedSender<Command>,
     pub ended: bool,

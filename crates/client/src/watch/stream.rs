@@ -23,43 +23,44 @@ use crate::net::endpoint::Endpoint;
 /// The longest pause between attempts to open the stream again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A command to the task.
+/// A command to the task that runs a watch stream.
 pub(super) enum Command {
     Watch(Box<New>),
-    /// The reader was dropped.
+    /// Cancels a watch, because its reader was dropped.
     Cancel(u64),
     /// The reader of a paused watch has emptied its buffer.
     Unpark(u64),
     Progress,
 }
 
-/// A watch to set up.
+/// A request to create a watch, with the channel for the result.
 pub(super) struct New {
     pub spec: WatchSpec,
     pub made: oneshot::Sender<Result<WatchStream>>,
     pub commands: mpsc::UnboundedSender<Command>,
 }
 
-/// A watch.
 struct Entry {
     cursor: Cursor,
     queue: Arc<Queue>,
     buffer: usize,
     overflow: Overflow,
     state: State,
-    /// The caller that waits for the watch's first creation.
+    /// The reply channel of the caller that waits for the watch, and the command sender for the
+    /// watch's reader. `None` once the server has first confirmed the watch.
     made: Option<(oneshot::Sender<Result<WatchStream>>, mpsc::UnboundedSender<Command>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// To be requested when the stream opens.
+    /// The create request will be sent when the stream opens.
     Wanted,
-    /// Requested, and not confirmed yet.
+    /// The create request was sent, and the server has not confirmed it yet.
     Requested,
-    /// Running on the server, with this id.
+    /// The watch is running on the server, with this watch ID.
     Live(i64),
-    /// Canceled on the server until its buffer is empty.
+    /// The watch's buffer was full, so the watch is canceled on the server until the buffer is
+    /// empty.
     Parked,
 }
 
@@ -70,16 +71,17 @@ pub(super) struct Task {
     commands: mpsc::UnboundedReceiver<Command>,
     entries: BTreeMap<u64, Entry>,
     next_key: u64,
-    /// The watches by the server's ids.
+    /// Maps the server's watch IDs to the keys of `entries`.
     ids: HashMap<i64, u64>,
     /// The unconfirmed watches, in the order of their requests.
     requested: VecDeque<u64>,
     out: Option<mpsc::UnboundedSender<pb::WatchRequest>>,
     link: Link<pb::WatchResponse>,
-    /// The current or last endpoint. Weak, so that a removed endpoint is closed.
+    /// The stream's current or last endpoint. The reference is weak, so that it does not keep the
+    /// connection of a removed endpoint open.
     endpoint: Option<Weak<Endpoint>>,
     generation: u64,
-    /// Failures since a watch was last created or got a response.
+    /// The number of stream failures since a watch was last created or got a response.
     failures: u32,
     renewals: u32,
 }
@@ -185,7 +187,7 @@ impl Task {
         }
     }
 
-    /// Requests a watch now, or else when the stream opens.
+    /// Sends a watch's create request. If the stream is closed, `open` sends the request later.
     fn ask(&mut self, key: u64) {
         if self.out.is_none() {
             return;
@@ -227,7 +229,8 @@ impl Task {
         }
     }
 
-    /// No watch is on the server, and the stream is to be opened again.
+    /// Drops the stream, and schedules it to be reopened at once with all watches that are not
+    /// paused.
     fn reset(&mut self) {
         self.out = None;
         self.requested.clear();
@@ -251,7 +254,8 @@ impl Task {
                 Err(why) => error = why,
             }
         }
-        // A login also fails without a leader. That ends only watches with `require_leader`.
+        // "No leader" can also come from the login. The error ends the watches only if they have
+        // `require_leader`.
         let is_final = self.options.require_leader && error.is(EtcdError::NoLeader);
         let is_for_voters = self.core.is_for_voters(&error);
         let may_go_on = error.is_transient() || is_for_voters;
@@ -299,14 +303,15 @@ impl Task {
         }
     }
 
-    /// The server's response to the oldest request.
+    /// Handles the server's response to the oldest pending create request.
     async fn created(&mut self, response: pb::WatchResponse) {
         let Some(key) = self.requested.pop_front() else { return };
         if response.canceled || response.watch_id == -1 {
             let mut error = why_canceled(&response);
             if error.wants_token() && self.renewals < RENEWALS {
                 match self.core.renew_token(&self.options, self.generation).await {
-                    // A stream has one token, so all watches move to a new stream.
+                    // A stream keeps the auth token that it was opened with, so move all watches to
+                    // a new stream.
                     Ok(true) => {
                         self.renewals += 1;
                         return self.reset();
@@ -317,7 +322,7 @@ impl Task {
                     Err(why) => error = why,
                 }
             }
-            // The other watches keep running.
+            // End only the refused watch. The other watches on the stream keep running.
             return self.end(key, error);
         }
         (self.failures, self.renewals) = (0, 0);
@@ -372,7 +377,6 @@ impl Task {
         self.cancel(id);
     }
 
-    /// Ends a watch.
     fn end(&mut self, key: u64, error: Error) {
         let Some(entry) = self.entries.remove(&key) else { return };
         match entry.made {
@@ -398,7 +402,7 @@ impl Task {
         }
     }
 
-    /// The client is closed.
+    /// Ends all watches and unregisters the task, after the client was closed.
     fn close(mut self) {
         loop {
             self.end_all(&Error::Closed);

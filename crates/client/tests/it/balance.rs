@@ -22,7 +22,7 @@ fn calls_go_round_and_pass_over_a_dead_endpoint_at_once() {
         endpoints.extend(proxies.iter().map(|proxy| proxy.endpoint.clone()));
         let client = Client::connect(Config::new(endpoints.clone())).await.expect("a client");
         until("all three are connected", || async {
-            // More bytes than a handshake, so it has carried a call.
+            // A proxy that has forwarded more bytes than a handshake takes has carried a call.
             client.get("a").await.is_ok() && proxies.iter().all(|proxy| proxy.asked() > 2000)
         })
         .await;
@@ -47,8 +47,8 @@ fn calls_go_round_and_pass_over_a_dead_endpoint_at_once() {
     let (went, attempts) = of("KV/Put");
     assert!(went.iter().all(|calls| (99..=101).contains(calls)), "{went:?}");
     assert_eq!(attempts, [1; 300]);
-    // A read that meets the dying connection is sent again, to the next endpoint, without a pause: the first pause comes
-    // when most of three have failed.
+    // A read that is sent on the closing connection is retried on the next endpoint without a
+    // backoff. The first backoff comes only after two of the three endpoints have failed.
     let (went, attempts) = of("Cluster/MemberList");
     assert_eq!((went[0], went.iter().sum()), (0, 30), "{went:?}");
     assert!(went[1] > 0 && went[2] > 0, "{went:?}");

@@ -55,7 +55,7 @@ fn a_session_ends_even_if_its_close_is_dropped() {
         let _lock = Mutex::new(&session, "holds the session, too");
         {
             let mut closing = std::pin::pin!(session.close());
-            // Poll it once, then drop it.
+            // Poll the `close` future once, and then drop it.
             _ = std::future::poll_fn(|cx| Poll::Ready(closing.as_mut().poll(cx))).await;
         }
         until("the lease is revoked", || async {
@@ -65,7 +65,8 @@ fn a_session_ends_even_if_its_close_is_dropped() {
     });
 }
 
-/// The cluster may be unreachable, and then the revocation would hang too.
+/// `Session::scope` must not wait to revoke a lost lease: the cluster may be unreachable, and the
+/// revocation would then hang.
 #[test]
 fn a_scope_does_not_wait_for_the_end_of_a_lost_lease() {
     run(async {
@@ -80,7 +81,7 @@ fn a_scope_does_not_wait_for_the_end_of_a_lost_lease() {
                     let id = request.id;
                     call.say(&pb::LeaseKeepAliveResponse { header: None, id, ttl });
                 }
-                // Until the client ends the stream.
+                // Keep the call open until the client ends the stream.
                 call.next::<pb::LeaseKeepAliveRequest>().await;
             }
             _ => std::future::pending().await,
@@ -93,7 +94,8 @@ fn a_scope_does_not_wait_for_the_end_of_a_lost_lease() {
     });
 }
 
-/// As Go writes it: a number below zero has a sign.
+/// Lock and election keys end with the lease ID in hexadecimal. As in Go, a negative ID has a minus
+/// sign.
 #[test]
 fn places_in_line_bear_the_lease_as_go_writes_it() {
     each(async |server| {
@@ -188,7 +190,7 @@ fn who_gives_up_while_it_asks_is_not_left_in_line() {
         let far = crate::common::client(&proxy.endpoint).await;
         let session = Session::new(&far).ttl(60).await.expect("session");
         for campaigns in [false, true] {
-            // Dropped before the answer comes.
+            // The caller drops the future before the response arrives.
             proxy.set(Mode::HoldReplies);
             let asking = tokio::spawn(stand(session.clone(), campaigns));
             in_line(1).await;
@@ -196,7 +198,7 @@ fn who_gives_up_while_it_asks_is_not_left_in_line() {
             assert!(asking.await.is_err_and(|error| error.is_cancelled()));
             proxy.set(Mode::Pass);
             in_line(0).await;
-            // The answer is lost.
+            // The connection breaks before the response arrives.
             proxy.set(Mode::HoldReplies);
             let asking = tokio::spawn(stand(session.clone(), campaigns));
             in_line(1).await;
@@ -233,7 +235,7 @@ fn a_second_attempt_of_a_session_does_not_release_the_first() {
         let mutex = Mutex::new(&session, "l");
         let first = mutex.lock().await.expect("lock");
         drop(mutex.lock().await.expect("lock"));
-        // It waits for any cleanup of the second.
+        // This call waits for any cleanup that dropping the second guard has started.
         let third = mutex.lock().await.expect("lock");
         assert_eq!(third.fencing(), first.fencing());
         drop((first, third));
@@ -263,7 +265,7 @@ fn a_drop_during_a_second_attempt_does_not_release_its_key() {
         drop(first);
         proxy.set(Mode::Pass);
         let _second = second.await.expect("lock");
-        // It waits for any cleanup of the first.
+        // This call waits for any cleanup that dropping the first guard has started.
         assert_eq!(mutex.lock().await.expect("lock").fencing(), fencing);
     });
 }
@@ -415,7 +417,8 @@ fn money_is_neither_made_nor_lost_by_transfers() {
 #[test]
 fn isolation_levels_differ_where_they_should() {
     each(async |server| {
-        // What another writes between our read and our commit.
+        // Each row has the expected number of attempts when a concurrent write changes a key that
+        // the transaction reads (`read`), or a key that the transaction only writes (`blind`).
         for (isolation, read, blind) in [
             (Isolation::SerializableSnapshot, 2, 2),
             (Isolation::Serializable, 2, 1),

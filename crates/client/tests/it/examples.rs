@@ -1,4 +1,4 @@
-//! The examples run, and end well.
+//! Runs the example programs, and checks that they succeed.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -62,7 +62,7 @@ async fn example(server: &Server, name: &str, args: &[&str]) -> String {
 
 #[test]
 fn the_examples_run() {
-    // Built before the clock runs.
+    // Build the examples before the test's timeout starts.
     directory();
     run(async {
         let server = Server::start(Kind::Etch).await;
@@ -76,7 +76,8 @@ fn the_examples_run() {
         assert!(out.contains("refused: "), "{out}");
         let out = example(&server, "stm_transfer", &[]).await;
         assert!(out.ends_with("in all: 400\n"), "{out}");
-        // One place to look, two that offer the service: the channel must find both.
+        // Register two addresses for the service, and let both discovery examples resolve and call
+        // it.
         let other = Proxy::start(server.address()).await;
         let offer = |address: &str| {
             let mut offer = command(&server, "discovery_register", &["services/kv", address]);

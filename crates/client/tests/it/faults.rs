@@ -1,4 +1,5 @@
-//! What breaks, and which error it is: nothing hangs, no write is sent twice, every outcome is told apart.
+//! Tests of failures: no call hangs, no write is sent twice, and each kind of failure has its own
+//! error.
 
 use std::time::Duration;
 
@@ -55,12 +56,13 @@ fn a_time_limit_of_nothing_sends_nothing() {
     });
 }
 
-/// A port that sends these bytes on each connection.
+/// Starts a listener that sends `hello` on each connection, and returns its address.
 async fn answering(hello: &'static [u8]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
-        // Held open: closing with unread data resets the connection, which discards the response.
+        // Keep the sockets open: closing with unread data resets the connection, which discards the
+        // response.
         let mut held = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
             let _ = tokio::io::AsyncWriteExt::write_all(&mut stream, hello).await;
@@ -70,7 +72,7 @@ async fn answering(hello: &'static [u8]) -> String {
     at
 }
 
-/// A port that ends every connection.
+/// Starts a listener that closes each connection when data arrives, and returns its address.
 async fn hanging_up() -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address").to_string();
@@ -86,7 +88,7 @@ async fn hanging_up() -> String {
 fn a_port_that_speaks_something_else_is_no_endpoint() {
     run(async {
         let server = Server::start(Kind::Etch).await;
-        // TLS to a plain port.
+        // Connect with TLS to a plaintext port.
         let secured = format!("https://{}", server.address());
         let config = Config::new([secured]).tls(Tls::new()).dial_timeout(SHORT);
         let client = Client::connect(config).await.expect("a client");
@@ -103,7 +105,7 @@ fn a_port_that_speaks_something_else_is_no_endpoint() {
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("a", "1").await.expect_err("TLS there");
         assert!(error.to_string().contains("the endpoint needs https"), "{error}");
-        // Both to a server that resets the connection.
+        // Connect with and without TLS to a server that resets the connection.
         let rude = hanging_up().await;
         let client = Client::connect(Config::new([rude.clone()]).dial_timeout(SHORT)).await;
         let error = client.expect("a client").put("a", "1").await.expect_err("no greeting");
@@ -112,7 +114,7 @@ fn a_port_that_speaks_something_else_is_no_endpoint() {
         let client = Client::connect(config.dial_timeout(SHORT)).await.expect("a client");
         let error = client.put("a", "1").await.expect_err("no handshake");
         assert!(error.to_string().contains("as one does that does not speak TLS"), "{error}");
-        // HTTP/2 to what answers nothing, and to what answers nonsense.
+        // Connect to a server that never responds, and to a server that speaks another protocol.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address").to_string();
         let config = Config::new([at.clone()]).dial_timeout(SHORT);
@@ -149,7 +151,7 @@ fn i14890_a_write_whose_answer_is_lost_is_unknown_and_happens_once() {
         assert!(matches!(error, Error::Unknown(_)), "{error:?}");
         assert!(error.may_have_happened());
         proxy.set(Mode::Pass);
-        // The connection comes back; nothing is repeated over it.
+        // After it reconnects, the client does not send the write again.
         let answer = client.get("once").await.expect("get");
         assert_eq!(answer.kvs[0].version, 1);
     });
@@ -176,12 +178,14 @@ fn a_read_is_repeated_when_its_answer_is_lost() {
 fn without_a_status_a_read_is_repeated_and_a_write_is_unknown() {
     run(async {
         let server = Mock::start(async |mut call| {
-            // A put has its key in the same field as a range.
+            // A `PutRequest` can be decoded as a `RangeRequest` here, because both have the key in
+            // field 1.
             let request: pb::RangeRequest = call.next().await.expect("a request");
             assert_eq!(request.key, "a");
             let revision = call.number as i64;
             let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-            // Both answers have the header first.
+            // This response also decodes as a `PutResponse`, because both types have the header in
+            // field 1.
             call.say(&pb::RangeResponse { header, ..Default::default() });
             match call.number {
                 2 => call.end(0, ""),
@@ -197,7 +201,8 @@ fn without_a_status_a_read_is_repeated_and_a_write_is_unknown() {
     });
 }
 
-/// Without a token, the server knows the client by its certificate, and looks again at each attempt.
+/// A client without a token retries a write after `AuthOldRevision`, because the server
+/// authenticates each attempt anew by the client's certificate.
 #[test]
 fn a_write_that_a_change_of_users_has_overtaken_is_repeated() {
     run(async {
@@ -255,7 +260,8 @@ fn calls_go_on_elsewhere_at_once() {
         .await;
         one.set(Mode::Cut);
         for n in 0..20 {
-            // A write may meet the dying connection, and is then unknown; a read never fails.
+            // Only reads are tested: a write on the closing connection could fail with an unknown
+            // outcome.
             client.get("a").await.unwrap_or_else(|e| panic!("read {n}: {e}"));
         }
     });
@@ -329,7 +335,8 @@ fn the_last_clone_ends_connections_and_tasks() {
     });
 }
 
-/// A thread of another runtime waits for them.
+/// When a runtime shuts down, its watches and keep-alives end with an error, so readers in another
+/// runtime do not hang.
 #[test]
 fn what_a_runtime_renews_and_watches_ends_with_it() {
     let runtime = || {
@@ -347,7 +354,7 @@ fn what_a_runtime_renews_and_watches_ends_with_it() {
         _ => {
             call.next::<pb::WatchRequest>().await.expect("a request");
             call.say(&pb::WatchResponse { created: true, ..Default::default() });
-            // Until the client ends the stream.
+            // Keep the call open until the client ends the stream.
             call.next::<pb::WatchRequest>().await;
         }
     }));

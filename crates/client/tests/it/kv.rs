@@ -1,4 +1,5 @@
-//! Keys through a real server: every option of a read, writes, deletions, transactions, pieces.
+//! Tests of the KV API against a real server: read options, puts, deletes, transactions and range
+//! streams.
 
 use crate::common::each;
 use etch_client::{
@@ -121,7 +122,7 @@ fn pieces_are_the_answer_in_one() {
                 let mut piece = piece.expect("a piece");
                 kvs.append(&mut piece.kvs);
                 last = Some(piece);
-                // Written in between: the stream stays at its revision.
+                // Write between two chunks. The stream must keep reading at its original revision.
                 client.put("p/zz", "late").await.expect("put");
             }
             let last = last.expect("at least one");

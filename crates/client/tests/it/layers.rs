@@ -1,4 +1,4 @@
-//! Layers over the client, mirrors, and names, through a real server.
+//! Tests of namespaces, ordering, leasing, mirroring and service discovery against a real server.
 
 use std::collections::BTreeMap;
 

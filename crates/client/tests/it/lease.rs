@@ -1,4 +1,5 @@
-//! Leases kept alive through a real server: pace, loss, many holders, broken and stuck streams.
+//! Tests of lease keep-alives: renewals, lost leases, multiple handles, and broken or stalled
+//! streams.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ fn a_lease_lives_while_it_is_kept_and_no_longer() {
         client.put("l", "1").lease(lease).await.expect("put");
         let mut one = client.lease_keep_alive(lease).await.expect("kept");
         let two = client.lease_keep_alive(lease).await.expect("kept twice");
-        // Longer than its TTL, by its own renewals.
+        // Four renewals take longer than the TTL, so the lease survives only if the renewals work.
         for _ in 0..4 {
             one.next().await.expect("goes on").expect("alive");
         }
@@ -58,7 +59,8 @@ fn a_broken_stream_is_opened_again_and_a_stuck_one_is_left() {
         kept.next().await.expect("goes on").expect("alive");
         two.cut_once().await;
         kept.next().await.expect("goes on").expect("alive");
-        // One of the two hangs; whichever the stream is on, it ends up on the other in time.
+        // Make each proxy hang in turn. The stream must move to the other proxy before the lease
+        // expires.
         for hung in [&one, &two] {
             hung.set(Mode::Hang);
             for _ in 0..2 {
@@ -74,7 +76,8 @@ fn renewed(id: i64) -> pb::LeaseKeepAliveResponse {
     pb::LeaseKeepAliveResponse { header: None, id, ttl: 3 }
 }
 
-/// As etcd ends them over TLS when it is stopped.
+/// When etcd is stopped, it ends its streams over TLS without a gRPC status. The client must reopen
+/// such a stream.
 #[test]
 fn a_stream_that_ends_without_a_status_is_opened_again() {
     run(async {
@@ -105,7 +108,8 @@ fn a_lease_that_may_not_be_kept_is_given_up_alone() {
         })
         .await;
         let client = crate::common::client(&server.endpoint).await;
-        // All at once, and one beside others that live.
+        // The server refuses lease 8: first when all leases start together, and then while the
+        // other leases are being renewed.
         let all = futures_util::future::join_all((6..11).map(|id| client.lease_keep_alive(id)));
         let mut kept = Vec::new();
         for (id, lease) in (6..).zip(all.await) {
@@ -158,7 +162,8 @@ fn a_lease_runs_out_while_a_login_hangs() {
     });
 }
 
-/// A member that has started again without a majority knows no token and gives none.
+/// Simulates a member that has restarted without a quorum: the member refuses the old auth token,
+/// and logins fail for a while.
 #[test]
 fn a_lease_outlives_logins_that_fail() {
     run(async {
@@ -167,7 +172,8 @@ fn a_lease_outlives_logins_that_fail() {
                 call.say(&token());
                 call.end(0, "");
             }
-            // More of them than there is time for, if each counted as a refusal of the lease.
+            // Six logins fail. The keep-alive would time out if each failure delayed the renewal as
+            // a refusal of the lease does.
             2 | 4 | 6 | 8 | 10 | 12 => call.end(14, "etcdserver: no leader"),
             number => {
                 while let Some(request) = call.next::<pb::LeaseKeepAliveRequest>().await {
@@ -179,7 +185,7 @@ fn a_lease_outlives_logins_that_fail() {
             }
         })
         .await;
-        // It also says how long a lease may wait for its first answer.
+        // The dial timeout also limits the wait for a lease's first keep-alive response.
         let limit = Duration::from_secs(11);
         let mut config =
             Config::new([server.endpoint.as_str()]).user("alice", "a").dial_timeout(limit);

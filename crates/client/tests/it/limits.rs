@@ -19,7 +19,8 @@ fn a_lost_leader_is_told_to_who_requires_one_and_to_nobody_else() {
             let mut untold = client.watch("a").await.expect("watch");
             let lease = client.lease_grant(60).await.expect("grant").id;
             let mut kept = strict.lease_keep_alive(lease).await.expect("kept");
-            // A second voter that never comes: no quorum, and soon no leader.
+            // Add a second voter that never starts, so that the cluster loses its quorum and then
+            // its leader.
             client.member_add(["http://127.0.0.1:9"]).await.expect("added");
             let error = told.next().await.expect("an end").expect_err("no leader");
             assert!(error.is(EtcdError::NoLeader), "{kind:?}: {error:?}");
@@ -39,7 +40,8 @@ fn a_lost_leader_is_told_to_who_requires_one_and_to_nobody_else() {
 fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
     each(async |server| {
         let proxy = Proxy::start(server.address()).await;
-        // A hundred attempts with this timeout would exceed the test's own.
+        // The dial timeout is chosen so that a call that waited for it on each of 100 attempts
+        // would exceed the test's timeout.
         let config = Config::new([proxy.endpoint.as_str()])
             .dial_timeout(LIMIT / 80)
             .dial_keep_alive_time(Duration::from_millis(500))
@@ -49,10 +51,11 @@ fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
         let mut watch = client.watch("w").await.expect("watch");
 
         proxy.set(Mode::Halve);
-        // Sooner than the connection is found dead.
+        // The call times out before keepalive pings detect the dead connection.
         let late = client.get("a").timeout(Duration::from_secs(1)).await;
         assert_eq!(late.expect_err("half an answer"), Error::Deadline { sent: true });
-        // Without a limit of its own: the connection is found dead; a read is tried again, a write is not.
+        // A call without a timeout waits until keepalive pings detect the dead connection. A read
+        // is then retried, and a write is not.
         let read = client.get("a").await.expect_err("nobody left");
         assert!(matches!(read, Error::NoEndpoint(_)), "{read:?}");
 
@@ -65,7 +68,8 @@ fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
         let answer = client.get("a").await.expect("get");
         assert_eq!((&answer.kvs[0].value[..], answer.kvs[0].version), (&b"2"[..], 2));
 
-        // A range in pieces breaks off with an error, and is never taken for whole.
+        // An interrupted range stream ends with an error, so it cannot be mistaken for a complete
+        // result.
         client.put("b", vec![b'x'; 1 << 20]).await.expect("put");
         let mut pieces = client.get("").from_key().stream();
         proxy.set(Mode::Halve);
@@ -75,7 +79,7 @@ fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
         }
         assert!(ended.is_some_and(|e| matches!(e, Error::Unknown(_) | Error::NoEndpoint(_))));
 
-        // And the watch has missed nothing.
+        // The watch has survived all the broken connections.
         proxy.set(Mode::Pass);
         client.put("w", "1").await.expect("put");
         let event = watch.next().await.expect("goes on").expect("no error");
@@ -83,7 +87,7 @@ fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
     });
 }
 
-/// A page of the client port.
+/// Sends an HTTP GET to the server's client port, and returns the raw response.
 async fn page(address: &str, path: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.expect("connected");
     let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n\r\n");
@@ -93,7 +97,7 @@ async fn page(address: &str, path: &str) -> String {
     text
 }
 
-/// The sum of all series that begin with this.
+/// Sums the values of all Prometheus series whose names begin with `name`.
 fn sum(page: &str, name: &str) -> i64 {
     let series = page.lines().filter(|line| line.starts_with(name));
     series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as i64
@@ -129,7 +133,8 @@ fn nothing_is_left_on_either_side() {
             let mut pieces = client.get("").from_key().stream();
             let _ = tokio::time::timeout(Duration::from_micros(50), pieces.next()).await;
             let snapshot = client.snapshot().await.expect("snapshot");
-            // Dropped at any moment: before it is sent, under way, answered.
+            // Vary the timeout, so that calls are dropped before they are sent, in flight, and
+            // after the response.
             let soon = Duration::from_micros(100 * round);
             let _ = tokio::time::timeout(soon, client.put("b", round.to_string())).await;
             let _ = tokio::time::timeout(soon, client.watch("b")).await;
@@ -156,7 +161,8 @@ fn nothing_is_left_on_either_side() {
     });
 }
 
-/// A process that was asleep for longer than its lease has lost it, and is told at once; its watch goes on.
+/// A process that was paused for longer than its lease's TTL learns at once that the lease is lost.
+/// The process's watch continues.
 #[test]
 fn who_was_asleep_for_too_long_is_told_at_once() {
     each(async |server| {

@@ -1,4 +1,4 @@
-//! The client against real servers, all in one program: it is linked once.
+//! The client's integration tests. They form one binary, so that they are linked only once.
 
 mod balance;
 mod common;

@@ -1,5 +1,5 @@
-//! The examples of `docs/client.md`, each on an empty server. The page shows their code alone; `generated/manual.rs` has
-//! the same code within tests.
+//! Runs each example of `docs/client.md` against an empty server. `generated/manual.rs` wraps the
+//! code of each example in a test.
 
 #![allow(unused_variables)]
 

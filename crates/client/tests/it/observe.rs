@@ -1,4 +1,4 @@
-//! What an operator sees of a client: spans of calls, dials and streams, and counters.
+//! Tests of the client's tracing spans and metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
@@ -13,7 +13,7 @@ use tracing::{Event, Subscriber};
 use crate::common::{Kind, LIMIT, Server, server::free_port};
 use etch_client::{Client, Config};
 
-/// Spans, each as its name and fields.
+/// A tracing subscriber that records each span as a string of its name and fields.
 #[derive(Clone, Default)]
 struct Spans(Arc<Mutex<Vec<String>>>);
 
@@ -53,7 +53,7 @@ impl Subscriber for Spans {
 #[derive(Clone, Default)]
 pub struct Counts(Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>);
 
-/// A histogram that counts.
+/// A histogram that only counts its samples.
 struct Told(Arc<AtomicU64>);
 
 impl HistogramFn for Told {
@@ -93,13 +93,13 @@ impl metrics::Recorder for Counts {
     }
 }
 
-/// Runs all of a test on one thread, where its spans and counters are caught.
+/// Runs a test on one thread, and returns the spans and metrics that the test has recorded.
 pub fn observed(test: impl Future<Output = ()>) -> (Vec<String>, Counts) {
     let (spans, counts) = (Spans::default(), Counts::default());
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    // As long as there is one subscriber only, a place in the code that another test reaches first asks that test's
-    // thread whether its spans are wanted, and remembers the answer.
+    // Register a second subscriber. With only one, `tracing` caches whether a callsite is enabled
+    // from the thread that reaches the callsite first, which may belong to another test.
     let _second = tracing::Dispatch::new(spans.clone());
     tracing::subscriber::with_default(spans.clone(), || {
         metrics::with_local_recorder(&counts, || {
@@ -126,7 +126,7 @@ fn calls_dials_and_streams_have_spans_and_are_counted() {
         let _kept = client.lease_keep_alive(lease).await.expect("kept");
         client.put("a", "2").await.expect("put");
         watch.next().await.expect("goes on").expect("an event");
-        // Cut off: the stream breaks, and that is counted.
+        // Closing the client ends its watch and keep-alive streams.
         client.close();
         let nobody = Config::new([format!("127.0.0.1:{}", free_port())])
             .dial_timeout(std::time::Duration::from_millis(100));

@@ -19,7 +19,8 @@ impl Wake for Woken {
     }
 }
 
-/// Drops the future when its key is stored, but before it has seen the answer, and waits until the key is gone.
+/// Drops the future `asking` after the server has stored its key but before the future has seen the
+/// response. Then waits until the key is deleted.
 async fn drop_while_asking<T>(client: &Client, asking: impl Future<Output = T>) {
     let in_line = async || client.get("l/").prefix().await.expect("get").count;
     {
@@ -47,7 +48,7 @@ fn a_dropped_rwlock_or_double_barrier_leaves_no_key_behind() {
     });
 }
 
-/// The answer to a write is lost, unless it is in a transaction.
+/// A `Kv` layer that fails every put as if the response was lost. Transactions pass through.
 struct LosesPuts(Arc<dyn Kv>);
 
 impl Kv for LosesPuts {

@@ -1,4 +1,4 @@
-//! Users and tokens, TLS, sockets in the file system.
+//! Tests of authentication, TLS and Unix sockets.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::balance::field;
 use crate::common::{Kind, Proxy, Server, each, run, until};
 use crate::observe::observed;
 
-/// Runs a test against a real etcd, where there is one.
+/// Runs a test against a real etcd, if `ETCD_BIN` is set.
 fn etcd<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
     if Kind::all().contains(&Kind::Etcd) {
         run(test());
@@ -51,7 +51,8 @@ fn a_token_is_fetched_and_renewed_for_calls_and_streams() {
         let mut watch = alice.watch("w/").prefix().await.expect("watch");
         let session = Session::new(&alice).ttl(30).await.expect("session");
 
-        // Simple tokens do not outlive the server: all of this needs a new one.
+        // A restart invalidates simple tokens, so the calls, the watch and the session all need a
+        // new token.
         server.kill();
         server.spawn();
         let alice = alice.with_timeout(Duration::from_secs(20));
@@ -67,7 +68,8 @@ fn a_token_is_fetched_and_renewed_for_calls_and_streams() {
     });
 }
 
-/// etcd asks for a login only when a watch is made. etch ends those from before, too.
+/// Runs only against etcd, which checks authentication only when a watch is created. etch also ends
+/// the watches that were created before authentication was enabled.
 #[test]
 fn a_watch_refused_for_want_of_a_login_ends_alone() {
     etcd(async || {
@@ -85,7 +87,8 @@ fn a_watch_refused_for_want_of_a_login_ends_alone() {
     });
 }
 
-/// Other members may not have applied the login yet, and would refuse the token.
+/// After a login, calls go to the member that issued the token. Other members may not have applied
+/// the login yet, and would refuse the token.
 #[test]
 fn a_new_token_is_shown_first_where_it_was_given() {
     const RENEWALS: usize = 5;
@@ -101,12 +104,12 @@ fn a_new_token_is_shown_first_where_it_was_given() {
         let all = Config::new(proxies.iter().map(|proxy| proxy.endpoint.clone()));
         let alice = Client::connect(all.user("alice", "a")).await.expect("a client");
         until("all three are connected", || async {
-            // More bytes than a handshake, so it has carried a call.
+            // A proxy that has forwarded more bytes than a handshake takes has carried a call.
             alice.get("w/a").await.is_ok() && proxies.iter().all(|proxy| proxy.asked() > 2000)
         })
         .await;
         for _ in 0..RENEWALS {
-            // Even the same password invalidates her tokens.
+            // A password change invalidates the user's tokens, even if the password stays the same.
             root.user_change_password("alice", "a").await.expect("changed");
             alice.put("w/a", "1").await.expect("with a new token");
             alice.put("w/b", "1").await.expect("with the same one");

@@ -1,4 +1,4 @@
-//! Watches through a real server: history and live, resuming, many on a stream, slow readers, ends.
+//! Tests of watches: past and live events, resuming, shared streams, slow readers and cancellation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use etch_client::{
     pb,
 };
 
-/// Reads until this many events came; their values.
+/// Reads at least `count` events, and returns their values.
 async fn values(watch: &mut WatchStream, count: usize) -> Vec<String> {
     let mut out = Vec::new();
     while out.len() < count {
@@ -100,7 +100,8 @@ fn resumes_after_the_server_was_killed_and_started_again() {
     });
 }
 
-/// As etcd ends them over TLS when it is stopped.
+/// When etcd is stopped, it ends its streams over TLS without a gRPC status. The client must reopen
+/// such a stream.
 #[test]
 fn a_stream_that_ends_without_a_status_is_opened_again() {
     run(async {
@@ -232,7 +233,8 @@ fn what_cannot_be_watched_is_refused() {
     });
 }
 
-/// A member that has started again without a majority knows no token and gives none.
+/// Simulates a member that has restarted without a quorum: the member refuses the old auth token,
+/// and logins fail for a while.
 #[test]
 fn a_watch_outlives_a_login_that_fails_for_a_while() {
     run(async {
@@ -250,7 +252,7 @@ fn a_watch_outlives_a_login_that_fails_for_a_while() {
                     created.cancel_reason = "etcdserver: invalid auth token".into();
                 }
                 call.say(&created);
-                // Until the client ends the stream.
+                // Keep the call open until the client ends the stream.
                 call.next::<pb::WatchRequest>().await;
             }
         })
@@ -262,7 +264,8 @@ fn a_watch_outlives_a_login_that_fails_for_a_while() {
     });
 }
 
-/// The same server under two names is a learner first, and then a voter.
+/// Two endpoints lead to one mock server, which refuses each stream as a learner would and then
+/// accepts the retry.
 #[test]
 fn streams_are_opened_elsewhere_than_at_a_learner() {
     run(async {
@@ -276,7 +279,7 @@ fn streams_are_opened_elsewhere_than_at_a_learner() {
             1 => {
                 call.next::<pb::WatchRequest>().await.expect("a request");
                 call.say(&pb::WatchResponse { created: true, ..Default::default() });
-                // Until the client ends the stream.
+                // Keep the call open until the client ends the stream.
                 call.next::<pb::WatchRequest>().await;
             }
             _ => {
@@ -295,7 +298,7 @@ fn streams_are_opened_elsewhere_than_at_a_learner() {
     });
 }
 
-/// A server that tells each watch of one event, at this revision.
+/// Starts a mock server that sends each watch one event at `mod_revision`.
 async fn telling(mod_revision: i64) -> Mock {
     Mock::start(move |mut call| async move {
         call.next::<pb::WatchRequest>().await.expect("a request");
@@ -303,7 +306,7 @@ async fn telling(mod_revision: i64) -> Mock {
         let kv = KeyValue { mod_revision, ..Default::default() };
         let events = vec![Event { kv: Some(kv), ..Default::default() }];
         call.say(&pb::WatchResponse { events, ..Default::default() });
-        // Until the client ends the stream.
+        // Keep the call open until the client ends the stream.
         call.next::<pb::WatchRequest>().await;
     })
     .await

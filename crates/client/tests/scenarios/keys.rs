@@ -1,4 +1,4 @@
-//! The steps that read and write keys.
+//! The scenario steps that read and write keys.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use etch_client::{
 use crate::words::{Words, shown, value};
 use crate::world::{Run, failed, no_answer};
 
-/// Sets the options of a read, bound to a client or for a transaction.
+/// Applies a step's options to a `Get` builder, whether standalone or part of a transaction.
 macro_rules! get_options {
     ($run:expr, $words:expr, $get:expr) => {{
         let mut get = $get;
@@ -141,7 +141,7 @@ impl Run {
         format!("{header} [{kvs}] of {} more {}", answer.count, answer.more)
     }
 
-    /// Waits until a key has this value, or with the empty one, is not there.
+    /// Polls until the step's key has the step's value. An empty value also matches a missing key.
     async fn wait_for(&self, client: &Client, words: &Words) -> Result<String> {
         loop {
             let read = get_options!(self, words, client.get(words.arg(0)));
@@ -155,7 +155,7 @@ impl Run {
         }
     }
 
-    /// Writes a key that is not there, once, however often it takes.
+    /// Creates a key unless it exists, and retries until the outcome is known.
     async fn ensure(&self, client: &Client, words: &Words) -> Result<String> {
         let client = client.with_timeout(Duration::from_secs(2));
         loop {

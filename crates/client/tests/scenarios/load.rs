@@ -1,7 +1,7 @@
 //! Checks that a load is linearizable while servers are killed, paused and partitioned. The store must start empty.
 //!
-//! A failed write is in the history only if `may_have_happened` is true. So an effect of any other one is a violation,
-//! as is a write that was applied twice.
+//! A failed write is in the history only if `may_have_happened` is true. So an effect of any other
+//! failed write is a violation, as is a write that was applied twice.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,7 @@ const KEYS: u64 = 5;
 /// Time limit of a request.
 const LIMIT: Duration = Duration::from_millis(700);
 
-/// The faults, each with its repair.
+/// Pairs of a command that injects a fault and the command that undoes the fault.
 const FAULTS: &[(&str, &str)] = &[
     ("kill leader", "start all"),
     ("cut all", "heal all"),
@@ -34,7 +34,7 @@ const FAULTS: &[(&str, &str)] = &[
 struct World {
     began: Instant,
     until: Instant,
-    /// How many answers there must be before it ends.
+    /// The minimum number of successful responses before the load may end.
     enough: usize,
     operations: Mutex<Vec<Operation>>,
     clients: AtomicU32,
@@ -50,7 +50,8 @@ impl World {
         self.operations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the load has gone on for long enough, and found out enough.
+    /// Returns whether the load has run for long enough and has received enough successful
+    /// responses.
     fn is_over(&self) -> bool {
         let is_answer = |op: &&Operation| matches!(op.outcome, Outcome::Ok(_));
         Instant::now() >= self.until
@@ -160,7 +161,7 @@ impl Worker {
                 Request::Txn(txn.into_request())
             }
             _ => {
-                // Both change, or neither.
+                // A transaction with two writes, which must be applied atomically.
                 let txn = txn().then(put(format!("key-a{key}"), value)).then(get(other));
                 Request::Txn(txn.then(delete("key-b")).into_request())
             }
@@ -181,7 +182,7 @@ impl Worker {
             Err(Error::Refused(refusal)) if refusal.error.is_some() => {
                 (0, Outcome::Refused(refusal.message))
             }
-            // The client claims that it had no effect.
+            // The client reports that the request had no effect, so leave it out of the history.
             Err(_) => return false,
         };
         let well = outcome != Outcome::Unknown;

@@ -1,10 +1,16 @@
-//! etch-client's side of the scenarios of `tests/interop`. Not here: the servers, their faults, the expected output.
+//! Runs the scenarios of `tests/interop` with etch-client. The Go tests there start the servers,
+//! inject the faults and check the output.
 //!
-//! It prints a line for each step. A line that begins with `!` requests a fault, which standard input confirms.
+//! The program prints one line for each step. A line that begins with `!` asks the Go test to
+//! inject a fault, and the confirmation arrives on standard input.
 //!
-//! `scenarios run FILE NAME ENDPOINTS...`: first the members' proxies, then the members.
-//! `scenarios load MILLISECONDS SEED ANSWERS ENDPOINTS...`: for MILLISECONDS, and until it has ANSWERS answers
-//! `scenarios tls DIRECTORY ENDPOINTS...`
+//! `scenarios run FILE NAME ENDPOINTS...` runs one scenario. ENDPOINTS lists the members' proxies
+//! first, and then the members.
+//!
+//! `scenarios load MILLISECONDS SEED ANSWERS ENDPOINTS...` runs a load for at least MILLISECONDS
+//! and until ANSWERS requests have succeeded.
+//!
+//! `scenarios tls DIRECTORY ENDPOINTS...` tries several TLS configurations.
 
 mod keys;
 mod load;
@@ -19,7 +25,7 @@ use etch_client::{Client, Config, Tls};
 use words::Words;
 use world::Run;
 
-/// Ends a step that hangs.
+/// The timeout after which a scenario step is considered hung.
 const STEP_LIMIT: Duration = Duration::from_secs(180);
 /// How long to wait for a response that is not expected.
 const IN_VAIN: Duration = Duration::from_secs(2);
@@ -64,7 +70,8 @@ fn steps<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
         .filter(|line| *line != "needs 3")
 }
 
-/// Tries a secured endpoint in each way; a line each.
+/// Connects to each TLS endpoint with valid and invalid TLS settings, and prints one line for each
+/// attempt.
 async fn tls(dir: &str, endpoints: Vec<String>) {
     let file = |name: &str| format!("{dir}/{name}");
     let ca = || Tls::new().ca_file(file("ca.pem"));

@@ -1,4 +1,4 @@
-//! The steps that watch keys, and that make leases and keep them.
+//! The scenario steps for watches and leases.
 
 use std::collections::VecDeque;
 
@@ -82,7 +82,7 @@ impl Run {
         }
     }
 
-    /// Reads the number of events that the step gives.
+    /// Reads as many watch events as the step's second argument specifies, and formats them.
     async fn events(&self, events: &mut Events, words: &Words) -> Result<String> {
         let count: usize = words.arg(1).parse().unwrap_or_default();
         while events.left.len() < count {

@@ -1,4 +1,4 @@
-//! The steps of sessions, locks and elections.
+//! The scenario steps of sessions, locks and elections.
 
 use etch_client::concurrency::{Election, Mutex, Session};
 use etch_client::{Client, Result, get};
@@ -25,14 +25,16 @@ impl Run {
                 self.locks.set(name, guard);
             }
             "unlock" => {
-                // One that failed goes on by itself, in the background.
+                // If this step is a retry, the guard is gone: the failed unlock continues in the
+                // background.
                 if let Some(guard) = self.locks.take(name) {
                     guard.unlock().await?;
                 }
             }
             "owner" => {
                 let guard = self.locks.take(name).expect("a lock");
-                // A transaction that reads nothing may be answered by a member that is behind.
+                // Include a linearizable read, because a lagging member may answer a transaction
+                // without reads from stale data.
                 let asked = client.txn().when(guard.is_owner()).then(get("x")).await;
                 self.locks.set(name, guard);
                 return Ok(format!("ok {}", asked?.succeeded));

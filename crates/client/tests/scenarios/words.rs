@@ -1,4 +1,5 @@
-//! A step, taken apart. Options that any step may have are taken out.
+//! Parses a scenario step into its verb, arguments and options. The options common to all steps
+//! have their own fields.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -61,7 +62,7 @@ impl Words {
         }
     }
 
-    /// An argument; the empty one if it is not there.
+    /// Returns the argument at index `at`, or an empty string if it is missing.
     pub fn arg(&self, at: usize) -> &str {
         self.args.get(at).map_or("", String::as_str)
     }
@@ -72,7 +73,7 @@ impl Words {
     }
 }
 
-/// Milliseconds or seconds.
+/// Parses a duration such as `500ms` or `2s`.
 pub fn duration(text: &str) -> Duration {
     let number = |digits: &str| digits.parse().expect("a number");
     match text.strip_suffix("ms") {
@@ -81,7 +82,7 @@ pub fn duration(text: &str) -> Duration {
     }
 }
 
-/// A value as it is written in a step: `x*900000` is many of x.
+/// Parses a value in a step. `x*900000` stands for `x` repeated 900,000 times.
 pub fn value(word: &str) -> Vec<u8> {
     match word.split_once('*') {
         Some((one, many)) if one.len() == 1 && many.parse::<usize>().is_ok() => {
@@ -91,7 +92,8 @@ pub fn value(word: &str) -> Vec<u8> {
     }
 }
 
-/// The reverse.
+/// Formats a value for the output. A value over 100 bytes is shortened to its first byte and its
+/// length, such as `x*900000`.
 pub fn shown(value: &[u8]) -> String {
     if value.len() > 100 {
         return format!("{}*{}", char::from(value[0]), value.len());

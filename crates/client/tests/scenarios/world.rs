@@ -14,7 +14,8 @@ use tokio::task::JoinHandle;
 use crate::streams::Events;
 use crate::words::{Words, duration};
 
-/// Objects that steps have created, by name. A step that needs one exclusively removes it and puts it back.
+/// Objects that steps have created, by name. A step that needs exclusive access removes the object
+/// and puts it back afterwards.
 pub struct Named<V>(Mutex<HashMap<String, V>>);
 
 impl<V> Default for Named<V> {
@@ -53,7 +54,7 @@ pub struct Inner {
     later: Named<JoinHandle<String>>,
 }
 
-/// A scenario under way; steps may run side by side.
+/// A running scenario. Clones share the state, so that steps can run concurrently.
 #[derive(Clone)]
 pub struct Run(Arc<Inner>);
 
@@ -85,12 +86,12 @@ async fn settle() -> Result<()> {
     }
 }
 
-/// A slow machine takes its time to answer a connection.
+/// Returns a configuration with a dial timeout that is long enough for slow machines.
 fn config(endpoints: &[String]) -> Config {
     Config::new(endpoints.to_vec()).dial_timeout(Duration::from_secs(20))
 }
 
-/// The output for an error.
+/// Formats an error as a step's output line.
 pub fn failed(error: &Error) -> String {
     match error {
         Error::Deadline { .. } => "deadline".into(),
@@ -114,7 +115,8 @@ pub fn failed(error: &Error) -> String {
     }
 }
 
-/// Whether the client, or the member that it asked, does not know what came of a request.
+/// Returns whether a step's output line reports a timeout or an unavailable cluster, and so no
+/// definite outcome.
 pub fn no_answer(line: &str) -> bool {
     const TEXTS: &[&str] = &[
         "deadline",
@@ -128,13 +130,14 @@ pub fn no_answer(line: &str) -> bool {
     TEXTS.iter().any(|text| line.starts_with(text))
 }
 
-/// The output for a call without a result.
+/// Converts the success of a call without a return value into the output line `ok`.
 pub fn plain(result: Result<()>) -> Result<String> {
     result.map(|()| "ok".into())
 }
 
 impl Run {
-    /// With a client of all proxies, and one of the members themselves.
+    /// Starts a scenario with two clients: `c` connects through the proxies, and `direct` connects
+    /// to the members.
     pub async fn begin(endpoints: Vec<String>) -> Result<Run> {
         let (proxies, members) = endpoints.split_at(endpoints.len() / 2);
         let direct = Client::connect(config(members)).await?;
@@ -212,18 +215,19 @@ impl Run {
         }
     }
 
-    /// A revision, counted from the scenario's beginning.
+    /// Formats a revision relative to the revision at which the scenario started.
     pub fn rel(&self, revision: i64) -> String {
         format!("{:+}", revision - self.base)
     }
 
-    /// A number; with a plus, a revision.
+    /// Parses a number. A leading `+` marks a revision relative to the start of the scenario.
     pub fn number(&self, word: &str) -> i64 {
         let number: i64 = word.parse().unwrap_or_default();
         if word.starts_with('+') { number + self.base } else { number }
     }
 
-    /// The revision of an answer, unless the step may have been repeated.
+    /// Formats `ok` with the response's relative revision. Omits the revision if the step is quiet
+    /// or may have been retried.
     pub fn header(&self, words: &Words, answer: &impl HasHeader) -> String {
         if words.quiet || words.retry {
             return "ok".into();
@@ -231,7 +235,7 @@ impl Run {
         format!("ok {}", self.rel(answer.revision()))
     }
 
-    /// The lease of this name, or number.
+    /// Returns the ID of the lease called `name`. A numeric name is itself the ID.
     pub fn lease(&self, name: &str) -> i64 {
         match name.parse() {
             Ok(number) => number,
@@ -250,7 +254,7 @@ impl Run {
                 Some(digits) => (&self.endpoints[self.proxies().len()..], digits),
                 None => (self.proxies(), word),
             };
-            // A world of one member has fewer.
+            // Skip indexes that are out of range, because the scenario may run on a single member.
             list.extend(digits.parse().ok().and_then(|n: usize| list_of.get(n)).cloned());
         }
         let mut config = config(&list).require_leader(words.has("hasleader"));
@@ -304,7 +308,8 @@ impl Run {
         Ok("ok".into())
     }
 
-    /// Makes root and alice, who may touch what begins with w/, and turns users on; or off.
+    /// Creates the users `root` and `alice`, gives `alice` access to the prefix `w/`, and enables
+    /// authentication. If `what` is `off`, undoes all of that.
     async fn auth(&self, what: &str) -> Result<()> {
         let direct = self.clients.get("direct");
         if what == "off" {

@@ -12,15 +12,15 @@ use prost::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Answers calls until it is dropped.
+/// A mock gRPC server, which accepts connections until it is dropped.
 pub struct Mock {
     pub endpoint: String,
     task: JoinHandle<()>,
 }
 
-/// A call to answer.
+/// A gRPC call that the mock server has received.
 pub struct Call {
-    /// How many calls there were before.
+    /// The number of calls that the mock server received before this call.
     pub number: usize,
     requests: RecvStream,
     buffer: BytesMut,
@@ -29,7 +29,7 @@ pub struct Call {
 }
 
 impl Mock {
-    /// Answers each call like this.
+    /// Starts a mock server that runs `answer` for each call.
     pub async fn start<F>(answer: impl Fn(Call) -> F + Send + Sync + 'static) -> Mock
     where
         F: Future<Output = ()> + Send + 'static,
@@ -66,7 +66,7 @@ impl Drop for Mock {
 }
 
 impl Call {
-    /// The next request; none once the client has ended them.
+    /// Returns the next request, or `None` once the client has closed the request stream.
     pub async fn next<Q: Message + Default>(&mut self) -> Option<Q> {
         loop {
             if let Some(head) = self.buffer.first_chunk::<5>() {
@@ -103,7 +103,7 @@ impl Call {
         let _ = self.answers().send_data(Bytes::new(), true);
     }
 
-    /// Ends the answer with a status.
+    /// Ends the response with a gRPC status.
     pub fn end(mut self, code: u32, message: &str) {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", code.into());

@@ -1,4 +1,5 @@
-//! What the tests share: real servers to talk to, and a proxy that breaks connections in a chosen way.
+//! Shared test support: real servers, a mock server, and a proxy that breaks connections in a
+//! chosen way.
 
 #![allow(dead_code)] // Each test file uses its part.
 
@@ -15,7 +16,7 @@ pub use mock::Mock;
 pub use proxy::{Mode, Proxy};
 pub use server::{Kind, Server};
 
-/// A test that takes this long hangs.
+/// The timeout after which a test is considered hung.
 pub const LIMIT: Duration = Duration::from_secs(240);
 
 /// Threads of a test's runtime.

@@ -1,4 +1,4 @@
-//! A TCP proxy that can be told to break: cut connections, swallow replies, hang.
+//! A TCP proxy that injects faults: it can close connections, hold back responses, or hang.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,22 +9,23 @@ use tokio::net::{TcpListener, TcpStream, tcp};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// What the proxy does with bytes.
+/// How the proxy treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Passes them on.
+    /// Forwards traffic in both directions.
     Pass,
-    /// Passes on what the client sends; holds the server's answers back.
+    /// Forwards requests, and holds back responses.
     HoldReplies,
-    /// Passes on half of the next piece of an answer, and then holds answers back. A new connection gets none.
+    /// Forwards half of the next chunk from the server, and then holds back responses. A new
+    /// connection receives nothing.
     Halve,
-    /// Holds both back.
+    /// Holds back both requests and responses.
     Hang,
-    /// Closes connections, those that are open and those to come.
+    /// Closes all open connections, and every new connection.
     Cut,
 }
 
-/// A proxy before one server.
+/// A fault-injecting TCP proxy in front of one server.
 pub struct Proxy {
     pub endpoint: String,
     mode: watch::Sender<Mode>,
@@ -34,7 +35,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts one before this address.
+    /// Starts a proxy that forwards to the address `to`.
     pub async fn start(to: &str) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
@@ -56,19 +57,19 @@ impl Proxy {
         Proxy { endpoint: format!("http://{at}"), mode, open, asked, task }
     }
 
-    /// Changes what it does from now on.
+    /// Sets the mode for all open and future connections.
     pub fn set(&self, mode: Mode) {
         self.mode.send_replace(mode);
     }
 
-    /// Closes what is open now, then passes on.
+    /// Closes all open connections, and then forwards traffic again.
     pub async fn cut_once(&self) {
         self.set(Mode::Cut);
         super::until("connections are cut", || async { self.open() == 0 }).await;
         self.set(Mode::Pass);
     }
 
-    /// How many bytes clients have sent through it.
+    /// Returns the number of bytes that clients have sent through the proxy.
     pub fn asked(&self) -> usize {
         self.asked.load(Ordering::SeqCst)
     }
@@ -109,7 +110,8 @@ async fn serve(
     }
 }
 
-/// Copies while the mode is one of `passing`, and waits while it is not; counts bytes.
+/// Copies from `from` to `to` while the mode is in `passing`, and waits in other modes. Adds the
+/// number of copied bytes to `bytes`.
 async fn copy(
     mut from: tcp::OwnedReadHalf,
     mut to: tcp::OwnedWriteHalf,

@@ -1,4 +1,5 @@
-//! Real servers: etch within this process, and etcd as a child process where there is one.
+//! Real servers for tests: etch inside this process, and etcd as a child process if `ETCD_BIN` is
+//! set.
 
 use std::any::Any;
 use std::process::{Child, Command, Stdio};
@@ -7,7 +8,7 @@ use etch_client::{Client, Config, Tls};
 use etch_host::tcp::ReservedPort;
 use tempfile::TempDir;
 
-/// Which server.
+/// The server implementation that a test runs against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Etch,
@@ -15,7 +16,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Those that can be started here.
+    /// Returns the available implementations: etch, and etcd if `ETCD_BIN` is set.
     pub fn all() -> Vec<Kind> {
         let mut all = vec![Kind::Etch];
         if std::env::var_os("ETCD_BIN").is_some() {
@@ -25,7 +26,7 @@ impl Kind {
     }
 }
 
-/// A process that is killed with this value.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -35,12 +36,12 @@ impl Drop for Process {
     }
 }
 
-/// A server of one member; it ends with this value.
+/// A single-member cluster that stops on drop.
 pub struct Server {
     pub kind: Kind,
     pub endpoint: String,
     args: Vec<String>,
-    /// Dropping it ends the server as in a crash.
+    /// The running server. Dropping this value stops the server as in a crash.
     running: Option<Box<dyn Any + Send + Sync>>,
     _held: (TempDir, ReservedPort),
 }
@@ -51,12 +52,12 @@ impl Server {
         Server::start_with(kind, &[]).await
     }
 
-    /// The same, with more flags.
+    /// Like `start`, with additional command line flags.
     pub async fn start_with(kind: Kind, more: &[&str]) -> Server {
         Server::start_on(kind, "http", more).await
     }
 
-    /// A real etcd that makes itself a certificate.
+    /// Starts a real etcd that serves TLS with a self-signed certificate.
     pub async fn start_secured() -> Server {
         Server::start_on(Kind::Etcd, "https", &["--auto-tls"]).await
     }
@@ -81,7 +82,7 @@ impl Server {
         server
     }
 
-    /// Starts it again, on the same directory and port.
+    /// Starts or restarts the server, always with the same data directory and port.
     pub fn spawn(&mut self) {
         self.running = Some(match self.kind {
             Kind::Etch => Box::new(etch_server::Server::start(&self.args).expect("etch starts")),
@@ -96,7 +97,7 @@ impl Server {
         });
     }
 
-    /// Waits until it answers.
+    /// Waits until the server answers a read.
     pub async fn wait(&self) {
         let tls = Tls::new().dangerously_skip_verify();
         let config = Config::new([self.endpoint.as_str()]);
@@ -105,17 +106,17 @@ impl Server {
         super::until("the server answers", || async { client.get("ready?").await.is_ok() }).await;
     }
 
-    /// A client of it.
+    /// Returns a new client for this server.
     pub async fn client(&self) -> Client {
         super::client(&self.endpoint).await
     }
 
-    /// `host:port`.
+    /// Returns the server's client address as `host:port`.
     pub fn address(&self) -> &str {
         self.endpoint.trim_start_matches("http://").trim_start_matches("https://")
     }
 
-    /// Ends it at once, as `kill -9` does.
+    /// Stops the server at once, as `kill -9` does.
     pub fn kill(&mut self) {
         self.running = None;
     }
