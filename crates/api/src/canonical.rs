@@ -1,14 +1,13 @@
-//! The canonical encoding of a request: the only one that may enter the log.
+//! The canonical protobuf encoding of requests. Only this encoding may be written to the raft log.
 //!
 //! Protobuf has many encodings for one message, and etcd's releases disagree about the unusual ones. etcd 3.5 and 3.6
 //! take a `range_end` that is present and empty for "all later keys", and panic on an entry with a field of the wrong
 //! wire type. They rely on the proposing member to encode each request again, so we must do the same. That holds at any
 //! cluster version: after a downgrade an older etcd reads the log.
 //!
-//! The canonical encoding has the fields in the order of their numbers, each once, without default values, and with the
-//! shortest varints. Unlike etcd's it has no unknown fields, which a later release might give a meaning.
-//!
-//! Not here: which requests are accepted (`decode`), the entry around a request (`internal`).
+//! The canonical encoding has the fields in the order of their numbers, each once, without default
+//! values, and with the shortest varints. Unlike etcd's encoding, it has no unknown fields, which a
+//! later release might give a meaning.
 
 use bytes::Bytes;
 use prost::{Message, Name};
@@ -16,22 +15,24 @@ use prost::{Message, Name};
 use crate::schema::{Fields, Kind, Label, SCHEMA, fields_of};
 use crate::wire;
 
-/// Limits the recursion of the check. Deeper messages are encoded again.
+/// The recursion limit of `is_canonical`. Messages that are nested more deeply are always encoded
+/// again.
 const MAX_DEPTH: usize = 100;
 
 /// Wire types.
 const VARINT: u64 = 0;
 const LENGTH_DELIMITED: u64 = 2;
 
-/// The canonical encoding of `request`, which was decoded from `received`. Most clients send it, and then nothing is
-/// copied.
+/// Returns the canonical encoding of `request`, which was decoded from `received`. Most clients
+/// already send the canonical encoding, and `received` is then returned without a copy.
 #[inline]
 pub fn canonical<M: Message + Name>(request: &M, received: Bytes) -> Bytes {
     if is_canonical::<M>(&received) { received } else { request.encode_to_vec().into() }
 }
 
-/// True only if encoding the message in `bytes` again would give the same bytes. It allocates nothing and skips over keys
-/// and values. For some rare encodings, such as a negative enum, it is false although they are canonical.
+/// Returns true only if decoding `bytes` and encoding the message again would give the same bytes.
+/// The check does not allocate, and skips over keys and values. It returns false for some rare
+/// canonical encodings, such as a negative enum value.
 #[inline]
 pub fn is_canonical<M: Name>(bytes: &[u8]) -> bool {
     check(fields_of::<M>(), bytes, 1).is_some()
@@ -48,7 +49,7 @@ fn check(fields: Fields, mut rest: &[u8], depth: usize) -> Option<()> {
             Label::Oneof => number > previous && !std::mem::replace(&mut has_oneof, true),
         };
         previous = number;
-        // An integer's value, or the length of anything else.
+        // This varint is the value of an integer field, or the length of a length-delimited field.
         let value = take_shortest_varint(&mut rest)?;
         let is_needed = value != 0 || label != Label::Single || matches!(kind, Kind::Nested(_));
         let is_valid = match (kind, key & 7) {
@@ -150,7 +151,8 @@ mod tests {
         }
     }
 
-    /// Tries the encoding of `request`, and all that differ from it in one byte or have one more field.
+    /// Tests `is_canonical` on the encoding of `request`, and on every variant with one byte
+    /// changed or one field inserted.
     fn check_neighbours<M: Message + Default + Name>(request: &M) {
         let sent = Bytes::from(request.encode_to_vec());
         assert_eq!(canonical(request, sent.clone()).as_ptr(), sent.as_ptr(), "it is not copied");

@@ -1,14 +1,15 @@
-//! Decoding requests as a Go server decodes them, whatever a client sends.
+//! Decodes requests exactly as a Go server does, including malformed and unusual ones.
 //!
-//! prost does it, in one pass, and for what honest clients send that is all. It refuses two things that Go's
-//! decoder takes: a field of another wire type than its own, which for Go is a field that it does not know, and
-//! messages nested deeper than 100 levels, of which Go takes 10,000. So what prost refuses is looked at a second
-//! time, slowly, by the table of fields (`schema`): either it is broken for Go as well, and the
-//! error says so in Go's words, or what Go would pass over is taken out and the rest is decoded.
+//! prost decodes ordinary requests in one pass. However, prost refuses two things that Go's decoder
+//! accepts: a field with the wrong wire type, which Go treats as an unknown field, and messages
+//! nested deeper than 100 levels, where Go allows 10,000.
 //!
-//! Nothing here recurses: a client chooses how deep its message is, and must not choose how much stack it takes.
+//! A message that prost refuses therefore gets a second, slower pass, guided by the field table in
+//! `schema`. If Go would refuse the message too, the result is Go's error message. Otherwise the
+//! fields that Go would skip are removed, and the rest is decoded.
 //!
-//! Not here: integers and fields one by one (`wire`), and the raft entry around a request (`internal`).
+//! The second pass does not recurse, so a client cannot overflow the stack with a deeply nested
+//! message.
 
 use std::ops::Range;
 
@@ -21,30 +22,30 @@ use crate::schema::Kind::{self, Blob, Bool, Nested, Text, Varint, Varint32, Vari
 use crate::schema::{Fields, SCHEMA, fields_of};
 use crate::{Status, wire};
 
-/// Messages within messages, the outermost counted: Go's limit.
+/// Go's limit on the nesting depth of messages, including the outermost message.
 pub const MAX_DEPTH: usize = 10_000;
-/// Groups within groups in a field that is passed over: Go's limit.
+/// Go's limit on the nesting depth of protobuf groups in a skipped field.
 const MAX_GROUPS: usize = 10_001;
-/// The highest number of a field.
+/// The highest valid protobuf field number.
 const MAX_FIELD: u64 = (1 << 29) - 1;
-/// The highest number that Go lets stand inside of a group that it passes over.
+/// The highest field number that Go accepts inside a skipped group.
 const MAX_GROUP_FIELD: u64 = i32::MAX as u64;
-/// Messages within messages that prost decodes.
+/// prost's limit on the nesting depth of messages.
 const PROST_DEPTH: usize = 100;
 
-/// Why bytes are no message, in Go's words.
+/// The reason why a protobuf message cannot be decoded. Displays as Go's error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broken {
-    /// They are not protobuf.
+    /// The bytes are not valid protobuf wire format.
     Format,
-    /// Text that is not UTF-8.
+    /// A string field is not valid UTF-8.
     Utf8,
     /// Messages nested deeper than [`MAX_DEPTH`].
     Depth,
 }
 
 impl Broken {
-    /// What Go's decoder says.
+    /// Returns the error message of Go's decoder.
     pub const fn message(self) -> &'static str {
         match self {
             Broken::Format => "proto: cannot parse invalid wire-format data",
@@ -63,7 +64,7 @@ impl std::fmt::Display for Broken {
 impl std::error::Error for Broken {}
 
 impl From<Broken> for Status {
-    /// What a Go server answers to a unary request that is broken.
+    /// Returns the status with which a Go server answers a unary request that it cannot decode.
     fn from(why: Broken) -> Status {
         Status::internal(format!("grpc: error unmarshalling request: {why}"))
     }
@@ -73,20 +74,21 @@ impl From<Broken> for Status {
 pub fn decode<M: Message + Default + Name>(bytes: &Bytes) -> Result<M, Broken> {
     M::decode(bytes.clone()).or_else(|_| {
         let clean = Clean::new::<M>(bytes)?;
-        // No message but a transaction can hold itself.
+        // The cleaned bytes are valid, so prost can fail only at its depth limit. Only transactions
+        // can be nested that deeply, and `decode_txn` handles them.
         M::decode(clean.bytes()).map_err(|_| Broken::Depth)
     })
 }
 
-/// Decodes a message of a stream, or says what a Go server would.
+/// Decodes a message of a streaming RPC. On failure, returns the same status as a Go server.
 pub fn decode_streamed<M: Message + Default + Name>(message: &Bytes) -> Result<M, Status> {
     decode(message).map_err(|why| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {why}"))
     })
 }
 
-/// Decodes a transaction as Go would, at any depth of nesting. Dropping it recurses, and needs a stack of
-/// `etch_state::txn::STACK`.
+/// Decodes a transaction as Go would, up to Go's nesting limit. Dropping the result recurses, and
+/// needs a stack of `etch_state::txn::STACK`.
 pub fn decode_txn(bytes: &Bytes) -> Result<TxnRequest, Broken> {
     TxnRequest::decode(bytes.clone()).or_else(|_| {
         let clean = Clean::new::<TxnRequest>(bytes)?;
@@ -97,26 +99,28 @@ pub fn decode_txn(bytes: &Bytes) -> Result<TxnRequest, Broken> {
     })
 }
 
-/// A message without anything in it that Go's decoder passes over.
+/// A validated, encoded message without the unknown and mistyped fields that Go's decoder skips.
 struct Clean<'a> {
     source: &'a [u8],
     pieces: Vec<Piece>,
-    /// Messages within messages, the outermost counted.
+    /// The greatest nesting depth found, including the outermost message.
     depth: usize,
 }
 
 enum Piece {
-    /// These bytes as they are.
+    /// A range of source bytes to copy unchanged.
     Keep(Range<usize>),
-    /// A message's key, and how long the message is without what is left out.
+    /// The start of a nested message: its field key in the source, and its length without the
+    /// dropped fields.
     Enter { key: Range<usize>, len: usize },
 }
 
-/// A message that is being walked through.
+/// The scan state of one message on the stack of nested messages.
 struct Level {
     fields: Fields,
     end: usize,
-    /// Where its [`Piece::Enter`] is; none for the outermost.
+    /// The index of the message's [`Piece::Enter`] in `pieces`, or `None` for the outermost
+    /// message.
     piece: Option<usize>,
     len: usize,
 }
@@ -152,7 +156,7 @@ impl<'a> Clean<'a> {
                 (Some(Varint | Varint32 | Bool | Varints), 0) => {
                     skip(source, &mut at, level.end, number, wire_type)?;
                 }
-                // Unknown, or of a wire type that makes it so.
+                // Drop a field that is unknown or has the wrong wire type.
                 _ => {
                     skip(source, &mut at, level.end, number, wire_type)?;
                     continue;
@@ -202,7 +206,8 @@ impl<'a> Clean<'a> {
     }
 }
 
-/// Whether a known field's bytes are what they should be.
+/// Validates the content of a length-delimited field: UTF-8 for strings, and complete varints for
+/// packed integers.
 fn check(kind: Kind, value: &[u8]) -> Result<(), Broken> {
     match kind {
         Text if std::str::from_utf8(value).is_err() => Err(Broken::Utf8),
@@ -225,7 +230,7 @@ fn take_varint(source: &[u8], at: &mut usize, end: usize) -> Result<u64, Broken>
     Ok(value)
 }
 
-/// A field's number and wire type.
+/// Reads a field's number and wire type.
 fn take_key(source: &[u8], at: &mut usize, end: usize, max: u64) -> Result<(u64, u8), Broken> {
     let key = take_varint(source, at, end)?;
     let number = key >> 3;
@@ -235,7 +240,7 @@ fn take_key(source: &[u8], at: &mut usize, end: usize, max: u64) -> Result<(u64,
     Ok((number, (key & 7) as u8))
 }
 
-/// Where a value with its length in front of it lies.
+/// Reads a length-delimited value, and returns the range of its content in `source`.
 fn take_value(source: &[u8], at: &mut usize, end: usize) -> Result<Range<usize>, Broken> {
     let len = take_varint(source, at, end)?;
     match usize::try_from(len) {
@@ -248,7 +253,7 @@ fn take_value(source: &[u8], at: &mut usize, end: usize) -> Result<Range<usize>,
     }
 }
 
-/// Passes over the value of a field, of any wire type and however many groups within groups it is.
+/// Skips a field's value of any wire type, including nested groups.
 fn skip(
     source: &[u8],
     at: &mut usize,
@@ -286,13 +291,13 @@ fn skip(
     }
 }
 
-/// A message of a transaction that is being put together.
+/// A partly decoded transaction or operation, on the stack of `deep_txn`.
 enum Building {
     Txn(TxnRequest),
     Op { op: RequestOp, number: u64 },
 }
 
-/// Decodes a transaction that is known to be sound.
+/// Decodes a deeply nested transaction without recursion. `source` must be the output of `Clean`.
 fn deep_txn(source: Bytes) -> Result<TxnRequest, Broken> {
     let mut at = 0;
     let mut ends = vec![source.len()];
@@ -319,7 +324,8 @@ fn deep_txn(source: Bytes) -> Result<TxnRequest, Broken> {
                 op.merge(source.slice(start..at)).map_err(|_| Broken::Format)?;
                 continue;
             }
-            // A field that comes twice is one message.
+            // Protobuf merges a message field that occurs twice, so continue the earlier
+            // transaction.
             Some(Building::Op { op, .. }) => match op.request.take() {
                 Some(Request::RequestTxn(first)) => Building::Txn(first),
                 _ => Building::Txn(TxnRequest::default()),
@@ -333,7 +339,8 @@ fn deep_txn(source: Bytes) -> Result<TxnRequest, Broken> {
     Err(Broken::Format)
 }
 
-/// What is done goes into what it is a part of; the outermost comes out.
+/// Pops the finished message and adds it to its parent. Returns the transaction if the finished
+/// message was the outermost one.
 fn put_into_outer(building: &mut Vec<Building>) -> Option<TxnRequest> {
     let done = building.pop();
     match (done, building.last_mut()) {
@@ -422,7 +429,7 @@ mod tests {
         ] {
             assert_eq!(after_odd(broken), Err(Broken::Format), "{broken:x?}");
         }
-        // A longer number than needed is no fault, nor is a number of a field that ends just below.
+        // An overlong varint is valid, and so is the highest field number.
         assert!(after_odd(&[0x18, 0x81, 0x80, 0x80, 0x00]).is_ok());
         assert!(after_odd(&[0xf8, 0xff, 0xff, 0xff, 0x0f, 0]).is_ok());
         let text = field(1, b"\xff");
@@ -445,9 +452,11 @@ mod tests {
         assert_eq!(nested(1_000_000), Err(Broken::Format));
     }
 
-    /// `n` transactions within one another, with something in each, before and behind.
+    /// Wraps the encoded transaction `within` in `n` transactions, each of which also has a field
+    /// with the wrong wire type.
     fn bomb(n: usize, within: &[u8]) -> Bytes {
-        // Built from the inside, backwards, so that it takes no time by the square of the depth.
+        // Build the bytes in reverse from the innermost message, so that the time is not quadratic
+        // in the depth.
         let mut backwards: Vec<u8> = within.iter().rev().copied().collect();
         for _ in 0..n {
             for key in [4 << 3 | 2, 2 << 3 | 2] {
@@ -496,7 +505,7 @@ mod tests {
             assert_eq!(decode_txn(&bomb(5000, b"")), Err(Broken::Depth));
             assert_eq!(decode_txn(&bomb(300_000, b"")), Err(Broken::Depth));
         };
-        // To let go of what is deep takes stack; decoding itself does not.
+        // Dropping a deeply nested transaction needs a large stack, although decoding it does not.
         let thread = std::thread::Builder::new().stack_size(32 << 20).spawn(test);
         thread.unwrap().join().unwrap();
     }

@@ -1,7 +1,7 @@
-//! The one table of request errors: each error's gRPC code and its exact text.
+//! The table of etcd's request errors, with the gRPC code and exact message of each error.
 //!
-//! Clients of etcd recognise an error by its text, so the text matters even more than the code.
-//! Operational errors (a full disk, a peer that is gone) are not in here, nor is the mapping to HTTP.
+//! etcd clients recognise an error by its message, so the message matters even more than the code.
+//! Operational errors, such as a full disk or an unreachable peer, do not belong in this table.
 
 use std::{borrow::Cow, fmt};
 
@@ -30,7 +30,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// Every code, at the place of its number.
+    /// All codes, indexed by their numeric value.
     pub const ALL: [Code; 17] = [
         Code::Ok,
         Code::Canceled,
@@ -85,7 +85,8 @@ macro_rules! errors {
     ($($name:ident, $code:ident, $text:literal;)*) => {
         /// A request that was refused, or that could not be carried out.
         ///
-        /// The names are those of etcd's own list, without its prefix.
+        /// The variants are named after the errors of etcd's `rpctypes` package, without the
+        /// `ErrGRPC` prefix.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Error {
             $(#[doc = $text] $name,)*
@@ -95,14 +96,15 @@ macro_rules! errors {
             /// Every request error there is.
             pub const ALL: &'static [Error] = &[$(Error::$name,)*];
 
-            /// The code the table gives, and that a client library reports. See [`Error::code`] for what is sent.
+            /// Returns the gRPC code in etcd's error table, which client libraries report. See
+            /// [`Error::code`] for the code that a server sends.
             pub const fn nominal_code(self) -> Code {
                 match self {
                     $(Error::$name => Code::$code,)*
                 }
             }
 
-            /// The exact text, as sent.
+            /// Returns etcd's exact message for this error.
             pub const fn message(self) -> &'static str {
                 match self {
                     $(Error::$name => $text,)*
@@ -187,8 +189,8 @@ errors! {
 }
 
 impl Error {
-    /// The error that a text reports in another form than the table's: within a watch's cancel reason or a peer's HTTP
-    /// response, or in the words of gRPC or of etcd's auth store.
+    /// Finds the error that `text` mentions, for example in a watch's cancel reason or a peer's
+    /// HTTP response. Also recognises the equivalent messages of gRPC and of etcd's auth store.
     #[doc(hidden)]
     pub fn within(text: &str) -> Option<Error> {
         let synonyms = [
@@ -198,16 +200,17 @@ impl Error {
         let unprefixed =
             |error: &Error| (error.message().trim_start_matches("etcdserver: "), *error);
         let parts = Error::ALL.iter().map(unprefixed).chain(synonyms);
-        // Some texts begin with another.
+        // Some error messages are a prefix of another message, so take the longest match.
         let found =
             parts.filter(|(part, _)| text.contains(part)).max_by_key(|(part, _)| part.len());
         found.map(|(_, error)| error)
     }
 
-    /// The gRPC code as sent.
+    /// Returns the gRPC code that a server sends for this error.
     ///
-    /// It is the table's, but for two errors: etcd's server hands these to gRPC as the client library's
-    /// values, in which gRPC sees no status, so that they leave as `Unknown` with their text.
+    /// This equals [`Error::nominal_code`], except for `TooManyRequests` and
+    /// `MemberNotEnoughStarted`. etcd's server returns those two as Go errors without a gRPC
+    /// status, so gRPC sends them with the code `Unknown`.
     pub const fn code(self) -> Code {
         match self {
             Error::TooManyRequests | Error::MemberNotEnoughStarted => Code::Unknown,
@@ -224,14 +227,15 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// How a call ended: what goes into `grpc-status` and `grpc-message`.
+/// The result of a gRPC call, as sent in the `grpc-status` and `grpc-message` trailers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The gRPC code.
     pub code: Code,
     /// The text, in plain UTF-8 and not yet percent-encoded; empty for `Ok`.
     pub message: Cow<'static, str>,
-    /// Whether the call has met damaged data on this member. It is not sent.
+    /// Whether the call has failed because of corrupt data on this member. This flag is not sent to
+    /// the client.
     pub is_damage: bool,
 }
 
@@ -239,8 +243,11 @@ impl Status {
     /// Success.
     pub const OK: Status = Status::fixed(Code::Ok, "");
 
-    /// A member that has had no quorum since its start, or has yet to join its cluster, has not looked at the request.
-    /// It is the only kind of status after which Go's client sends a write to another member, so the text cannot say more.
+    /// The status with which a member rejects a request without processing it, because the member
+    /// has had no quorum since its start or has not joined its cluster yet.
+    ///
+    /// Go's client retries a write on another member only after this kind of status, which it
+    /// recognises by the message. The message therefore cannot be more specific.
     pub const NOT_PROCESSED: Status =
         Status::fixed(Code::Unavailable, "there is no connection available");
 
@@ -248,7 +255,8 @@ impl Status {
         Status { code, message: Cow::Borrowed(message), is_damage: false }
     }
 
-    /// A status that is not in the table.
+    /// Creates a status with any code and message. For etcd's standard errors, convert an [`Error`]
+    /// instead.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Status {
         Status { code, message: message.into(), is_damage: false }
     }
@@ -258,17 +266,18 @@ impl Status {
         Status::new(Code::Internal, message)
     }
 
-    /// Whether the call ended well.
+    /// Returns whether the call has succeeded.
     pub fn is_ok(&self) -> bool {
         self.code == Code::Ok
     }
 }
 
 impl From<Error> for Status {
-    /// The error as a server sends it.
+    /// Converts the error to the status that an etcd server sends for it.
     fn from(error: Error) -> Status {
         let message = match error {
-            // It never reached raft. etcd then answers as Go's gRPC does for any call whose time is up.
+            // The request timed out before it reached raft. etcd then returns the generic timeout
+            // message of Go's gRPC.
             Error::DeadlineExceeded => "context deadline exceeded",
             other => other.message(),
         };
@@ -277,7 +286,7 @@ impl From<Error> for Status {
 }
 
 impl fmt::Display for Status {
-    /// As etcd writes it where a status becomes text, for instance in a watch's cancel reason.
+    /// Formats the status as etcd does, for example in a watch's cancel reason.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rpc error: code = {} desc = {}", self.code.name(), self.message)
     }
@@ -307,7 +316,7 @@ mod tests {
         assert_eq!(Error::from_message("key not found"), None);
     }
 
-    /// How many rows each code has in etcd 3.7.1's own list.
+    /// The expected numbers of errors for each code come from the error table of etcd 3.7.1.
     #[test]
     fn the_list_is_complete() {
         let rows = |code| Error::ALL.iter().filter(|e| e.nominal_code() == code).count();

@@ -1,19 +1,25 @@
-//! The guard of a transaction: a last operation that makes etcd 3.5 and 3.6 check its ranges.
+//! Transaction guards. A guard is an extra operation at the end of a transaction's branch, which
+//! makes etcd 3.5 and 3.6 members validate the branch's range reads.
 //!
-//! A transaction fails as a whole if one of its ranges names a compacted or future revision, or keys that the user may
-//! not read. But those releases remove the ranges of a transaction that another member has proposed before they check it
-//! (upstream 18667), so they apply the writes that we refuse. They keep the ranges of a nested transaction, and the guard
-//! is one with copies of those that can fail. It writes nothing, and we skip it.
+//! A transaction fails as a whole if one of its ranges names a compacted or future revision, or
+//! keys that the user may not read. However, etcd 3.5 and 3.6 remove the ranges from a transaction
+//! that another member has proposed before they validate it (upstream 18667). They would therefore
+//! apply writes that etch refuses.
 //!
-//! Not here: the checks themselves (`etch_state::txn`, `etch_state::auth`).
+//! Those releases do keep the ranges of a nested transaction. The guard is a nested transaction
+//! with copies of the ranges that can fail. The guard writes nothing, and etch skips it.
 
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 
-/// Ends the branch that a guard never takes. It marks the guard: a client's transaction with an empty operation is refused.
+/// The empty operation that identifies a nested transaction as a guard. It ends the guard's failure
+/// branch, which never runs. Clients cannot forge a guard, because their transactions are refused
+/// if they have an empty operation.
 const MARK: RequestOp = RequestOp { request: None };
 
-/// A transaction that writes, with a guard in each branch that needs one. None if no branch does, as is usual.
+/// Returns a copy of a write transaction with a guard appended to each branch that needs one. A
+/// guard is a nested transaction that makes etcd 3.5 and 3.6 validate the branch's ranges. Returns
+/// `None` in the usual case that no branch needs a guard.
 pub fn with_guards(request: &TxnRequest, has_user: bool) -> Option<TxnRequest> {
     let guard = |ops| guard(ops, &request.compare, has_user);
     let (success, failure) = (guard(&request.success), guard(&request.failure));
@@ -26,7 +32,8 @@ pub fn with_guards(request: &TxnRequest, has_user: bool) -> Option<TxnRequest> {
     Some(guarded)
 }
 
-/// The operations of a branch that its client has sent.
+/// Returns a branch's operations as the client sent them, without the guard that [`with_guards`]
+/// may have appended.
 pub fn without_guard(ops: &[RequestOp]) -> &[RequestOp] {
     match ops {
         [sent @ .., RequestOp { request: Some(Request::RequestTxn(last)) }]
@@ -38,13 +45,16 @@ pub fn without_guard(ops: &[RequestOp]) -> &[RequestOp] {
     }
 }
 
-/// Revisions are checked only in the branch that is taken, permissions in both.
+/// Builds the guard for one branch, or returns `None` if the branch needs none. etcd checks
+/// revisions only in the branch that runs, but permissions in both branches. A range that needs
+/// only a permission check therefore goes into the guard's failure branch, which never runs.
 fn guard(ops: &[RequestOp], compares: &[Compare], has_user: bool) -> Option<RequestOp> {
     let writes = ops.iter().any(|op| !matches!(op.request, Some(Request::RequestRange(_))));
     let (mut success, mut failure) = (Vec::new(), Vec::new());
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
-        // A comparison of the same keys needs the same permission.
+        // If the transaction compares the same keys, etcd already checks the read permission for
+        // them.
         let is_same = |it: &Compare| it.key == range.key && it.range_end == range.range_end;
         if writes && range.revision != 0 {
             success.push(count(range));
@@ -60,7 +70,7 @@ fn guard(ops: &[RequestOp], compares: &[Compare], has_user: bool) -> Option<Requ
     Some(RequestOp { request: Some(Request::RequestTxn(nested)) })
 }
 
-/// The cheapest range with the same keys and revision.
+/// Returns a count-only copy of a range request: the cheapest read of the same keys and revision.
 fn count(range: &RangeRequest) -> RequestOp {
     let (key, range_end, revision) = (range.key.clone(), range.range_end.clone(), range.revision);
     let count = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
@@ -79,7 +89,8 @@ mod tests {
         op(Request::RequestRange(RangeRequest { key: key.into(), revision, ..Default::default() }))
     }
 
-    /// Which branches get a guard, in a transaction that compares `a`.
+    /// Returns whether the success and the failure branch get a guard, in a transaction that
+    /// compares the key `a`.
     fn guarded(success: Vec<RequestOp>, failure: Vec<RequestOp>, has_user: bool) -> [bool; 2] {
         let compare = vec![Compare { key: "a".into(), ..Default::default() }];
         let sent = TxnRequest { compare, success, failure };

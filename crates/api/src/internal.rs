@@ -11,12 +11,13 @@ use crate::wire;
 
 /// The number of the `header` field.
 const HEADER: u32 = 100;
-/// The number of the `ID` field, which stands for `header.ID` in entries of old releases.
+/// The field number of the top-level `ID`, which old etcd releases use instead of `header.ID`.
 const ID: u32 = 1;
 
 macro_rules! kinds {
     ($($name:ident = $tag:literal, $message:ident, $field:ident;)*) => {
-        /// Which request an entry carries; the number is that of its field.
+        /// The type of request in a raft entry. The discriminant is the request's field number in
+        /// `InternalRaftRequest`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u32)]
         pub enum RequestKind {
@@ -24,7 +25,7 @@ macro_rules! kinds {
         }
 
         impl RequestKind {
-            /// Every kind, in the order of their numbers.
+            /// All request kinds, ordered by field number.
             pub const ALL: &'static [RequestKind] = &[$(RequestKind::$name,)*];
 
             /// The kind with this field number.
@@ -35,7 +36,8 @@ macro_rules! kinds {
                 }
             }
 
-            /// The field's name, as metrics and logs show it.
+            /// Returns the request's field name in `InternalRaftRequest`, which metrics and logs
+            /// use.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(RequestKind::$name => stringify!($field),)*
@@ -79,20 +81,21 @@ kinds! {
 }
 
 impl RequestKind {
-    /// The number of the field.
+    /// Returns the request's field number in `InternalRaftRequest`.
     pub const fn tag(self) -> u32 {
         self as u32
     }
 }
 
-/// Who asked: what goes before the body of an entry.
+/// The `RequestHeader` of a raft entry: the request ID and the user who sent the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Header<'a> {
-    /// Pairs the applied entry with the call that waits for it.
+    /// The request ID, which matches the applied entry to the call that waits for its result.
     pub id: u64,
-    /// The caller; empty while auth is off.
+    /// The name of the user who sent the request. Empty while authentication is disabled.
     pub username: &'a str,
-    /// The auth store's revision when the caller was checked; 0 while auth is off.
+    /// The auth store's revision when the user was authenticated. Zero while authentication is
+    /// disabled.
     pub auth_revision: u64,
 }
 
@@ -116,15 +119,16 @@ impl Header<'_> {
     }
 }
 
-/// An entry's content for a request of an anonymous caller (or of the cluster itself).
+/// Encodes an `InternalRaftRequest` without a user, for an anonymous or internal request.
 pub fn encode_entry(id: u64, kind: RequestKind, body: &[u8]) -> Bytes {
     encode_entry_from(&Header { id, ..Header::default() }, kind, body)
 }
 
-/// An entry's content: `body` is the encoded message of `kind`.
+/// Encodes an `InternalRaftRequest`. `body` is the encoded request, of the type that `kind` names.
 ///
-/// Fields stand in the order of their numbers, as etcd writes them: the header is after a store request and
-/// before an auth or cluster request. The bytes thus are etcd's own if the body's are.
+/// As in etcd, fields are written in the order of their numbers: the header comes after a store
+/// request, and before an auth or cluster request. If `body` is encoded as etcd would encode it,
+/// the result is byte for byte the same as etcd's.
 pub fn encode_entry_from(header: &Header<'_>, kind: RequestKind, body: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(encoded_len(header, kind, body.len()));
     if kind.tag() < HEADER {
@@ -137,37 +141,41 @@ pub fn encode_entry_from(header: &Header<'_>, kind: RequestKind, body: &[u8]) ->
     out.freeze()
 }
 
-/// How long [`encode_entry_from`]'s result is for a body of `body_len` bytes: what etcd holds against
-/// `--max-request-bytes`.
+/// Returns the length of [`encode_entry_from`]'s result for a body of `body_len` bytes. etcd
+/// compares this length with `--max-request-bytes`.
 pub fn encoded_len(header: &Header<'_>, kind: RequestKind, body_len: usize) -> usize {
     wire::field_bytes_len(HEADER, header.body_len()) + wire::field_bytes_len(kind.tag(), body_len)
 }
 
-/// An entry's content, taken apart. What it holds shares the entry's memory.
+/// An `InternalRaftRequest` with a decoded header and a still encoded body. The fields share the
+/// raft entry's buffer.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct InternalEntry {
-    /// `header.ID`, or the `ID` of old releases where that is 0.
+    /// The request ID: `header.ID`, or the top-level `ID` of old etcd releases if `header.ID` is 0.
     pub id: u64,
-    /// The caller; empty while auth is off. Valid UTF-8.
+    /// The name of the user who sent the request, in valid UTF-8. Empty while authentication is
+    /// disabled.
     pub username: Bytes,
-    /// The auth store's revision when the caller was checked.
+    /// The auth store's revision when the user was authenticated. Zero while authentication is
+    /// disabled.
     pub auth_revision: u64,
-    /// Which request; `None` if there is none that we know.
+    /// The type of the request, or `None` if the entry has no known request field.
     pub kind: Option<RequestKind>,
-    /// The encoded message of that kind; not looked into.
+    /// The encoded request, which has not been validated.
     pub body: Bytes,
 }
 
 impl InternalEntry {
-    /// The caller's name.
+    /// Returns the name of the user who sent the request.
     pub fn username(&self) -> &str {
         std::str::from_utf8(&self.username).unwrap_or_default()
     }
 }
 
-/// Takes an entry's content apart, without copying.
+/// Decodes the `InternalRaftRequest` in a raft entry, without copying or decoding its body.
 ///
-/// Unknown fields are passed over. etcd writes one request an entry; if there are more, the last one counts.
+/// Unknown fields are skipped. etcd writes one request in each entry. If an entry has several
+/// requests, the last one is used.
 pub fn decode_entry(data: &Bytes) -> Result<InternalEntry, DecodeError> {
     let mut entry = InternalEntry::default();
     let mut old_id = 0;
@@ -267,7 +275,7 @@ mod tests {
             let data = encode_entry(3, kind, b"");
             let entry = decode_entry(&data).unwrap();
             assert_eq!((entry.id, entry.kind, &entry.body[..]), (3, Some(kind), &b""[..]));
-            // If prost did not know the field it would drop it.
+            // prost drops unknown fields, so the round trip shows that the field number is right.
             let by_prost = InternalRaftRequest::decode(data.clone()).unwrap();
             assert_eq!(by_prost.encode_to_vec(), data, "{kind:?}");
             assert!(
@@ -325,7 +333,8 @@ mod tests {
             b"\x0a\x01a",
         );
         for cut in 1..data.len() {
-            // A cut between two fields leaves a shorter entry, any other an error; none may panic.
+            // Truncation between two fields leaves a valid entry, and truncation elsewhere is an
+            // error. Neither may panic.
             let _ = decode_entry(&data.slice(..cut));
         }
         assert!(decode_entry(&data.slice(..data.len() - 1)).is_err());

@@ -1,33 +1,36 @@
-//! How keys are grouped by their beginnings, for those who count: `/registry/pods/` for all pods of Kubernetes. Not here:
-//! what is counted.
+//! Groups keys by prefix for usage and traffic statistics. For example, all Kubernetes pods are in
+//! the group `/registry/pods/`.
 
-/// Separators, and how many levels make a group.
+/// The rule that maps a key to its group's prefix: the separators between path levels, and the
+/// number of levels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
-    /// By byte: whether a level ends with it, or with several such in a row. As a table, so that a key takes the same time
-    /// however many separators there are.
+    /// For each byte value, whether it separates path levels. Consecutive separators count as one.
+    /// The table makes the cost per key independent of the number of separators.
     is_separator: [bool; 256],
-    /// Levels of a group's prefix.
+    /// The number of path levels in a group's prefix.
     pub depth: usize,
 }
 
 impl Default for Levels {
-    /// As keys of Kubernetes are made: one group for each kind of object.
+    /// Groups by two levels separated by `/`, which gives one group for each kind of Kubernetes
+    /// object.
     fn default() -> Self {
         Self::new(b"/", 2)
     }
 }
 
 impl Levels {
-    /// `depth` levels, each of which ends with one of the `separators`.
+    /// Groups keys by their first `depth` levels, each of which ends with one of the `separators`.
     pub fn new(separators: &[u8], depth: usize) -> Self {
         let mut is_separator = [false; 256];
         separators.iter().for_each(|byte| is_separator[usize::from(*byte)] = true);
         Self { is_separator, depth }
     }
 
-    /// Where the prefix of the key's group ends, with levels counted from the byte `from` on; as an error where the
-    /// key has fewer levels than groups have.
+    /// Returns the length of the key's group prefix, counting levels from byte offset `from`. If
+    /// the key has fewer than `depth` levels, returns `Err` with the end of its last complete
+    /// level.
     pub fn prefix_len(&self, key: &[u8], from: usize) -> Result<usize, usize> {
         if self.depth == 0 {
             return Ok(from);

@@ -1,8 +1,8 @@
-//! The wire of etch: messages, the tables of methods and request errors, ranges and groups of
-//! keys, and the form of a raft entry.
+//! The protocol types of etch: protobuf messages, the tables of gRPC methods and request errors,
+//! key ranges and prefix groups, and the encoding of raft entries.
 //!
-//! No logic, no runtime, no gRPC library: a request is bytes and plain types here, and who carries them
-//! is decided in `rpc`, `client` and `server`.
+//! This crate has no server logic, and depends on no async runtime or gRPC library. The crates
+//! `rpc`, `client` and `server` transport the messages.
 
 #![forbid(unsafe_code)]
 
@@ -21,11 +21,12 @@ mod secret;
 pub mod stored;
 pub mod wire;
 
-/// The release of etcd that etch stands for: what clients are told, and choose features by. All other versions derive
-/// from it; `docs/development/etcd-release.md` says what moving to another one takes.
+/// The etcd release that etch reports to clients, which use it to choose features. All other
+/// reported etcd versions derive from this constant. `docs/development/etcd-release.md` explains
+/// how to move to another release.
 pub const ETCD_VERSION: &str = "3.7.5";
 
-/// The version of its API: the release without the patch.
+/// The etcd API version: [`ETCD_VERSION`] without the patch number.
 pub const API_VERSION: &str = {
     let (bytes, mut end) = (ETCD_VERSION.as_bytes(), ETCD_VERSION.len());
     while bytes[end - 1] != b'.' {

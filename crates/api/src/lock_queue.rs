@@ -1,6 +1,6 @@
-//! The queue behind locks and elections: keys under a prefix in the order of their creation, of which the
-//! oldest is first. It has the requests and the interpretation of their responses, which the client and the
-//! server share. Not here: sending them, and waiting.
+//! The wait queue of locks and elections: the keys under a prefix, ordered by create revision. The
+//! oldest key holds the lock or leads. This module builds the requests and interprets their
+//! responses, for both the client and the server.
 
 use bytes::Bytes;
 
@@ -15,19 +15,20 @@ use crate::pb::etcdserverpb::{
 use crate::pb::mvccpb::KeyValue;
 use crate::range::prefix_end;
 
-/// The prefix of the keys of a line with this name.
+/// Returns the key prefix of the lock or election called `name`.
 pub fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The key of a lease in a line.
+/// Returns a lease's key in a wait queue: the prefix followed by the lease ID in hexadecimal.
 pub fn key(prefix: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let number = format!("{sign}{:x}", lease.unsigned_abs());
     [prefix, number.as_bytes()].concat().into()
 }
 
-/// Stands in line with a value, unless the key is there already; says in either case who is at the head.
+/// Builds a transaction that adds `key` to the wait queue unless the key exists. In either case,
+/// the transaction also reads the first key in the queue.
 pub fn join(prefix: &Bytes, key: &Bytes, value: Bytes, lease: i64) -> TxnRequest {
     let stand = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
     let head = || op(Request::RequestRange(head(prefix)));
@@ -38,18 +39,18 @@ pub fn join(prefix: &Bytes, key: &Bytes, value: Bytes, lease: i64) -> TxnRequest
     }
 }
 
-/// What came of [`join`].
+/// The result of a [`join`] transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
     /// The revision at which our key was created.
     pub created: i64,
-    /// The value that was there before, if the key was.
+    /// The key's value, if the key already existed.
     pub before: Option<Bytes>,
-    /// Whether we are at the head.
+    /// Whether the key is first in the queue, and so holds the lock or leads.
     pub is_first: bool,
 }
 
-/// Reads the answer to [`join`]; none if it is no such answer.
+/// Interprets the response to [`join`]. Returns `None` if the response is malformed.
 pub fn joined(answer: &TxnResponse) -> Option<Joined> {
     let (created, before) = if answer.succeeded {
         (answer.header.as_ref()?.revision, None)
@@ -75,23 +76,25 @@ pub fn before(prefix: &Bytes, created: i64) -> RangeRequest {
     }
 }
 
-/// Asks for a key.
+/// Builds a request that reads one key.
 pub fn whole(key: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
 
-/// Whether the key that stood in line is still there, by the answer to [`whole`].
+/// Returns whether the response to [`whole`] shows that the key still exists with create revision
+/// `created`.
 pub fn still_stands(answer: &RangeResponse, created: i64) -> bool {
     answer.kvs.first().is_some_and(|ours| ours.create_revision == created)
 }
 
-/// Puts another value, if the key is still the one that was created then.
+/// Builds a transaction that updates the key's value if its create revision is still `created`.
 pub fn proclaim(key: &Bytes, created: i64, value: Bytes, lease: i64) -> TxnRequest {
     let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
     when_ours(key, created, Request::RequestPut(put))
 }
 
-/// Leaves the line, if the key is still the one that was created then.
+/// Builds a transaction that deletes the key from the wait queue if its create revision is still
+/// `created`.
 pub fn leave(key: &Bytes, created: i64) -> TxnRequest {
     let gone = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     when_ours(key, created, Request::RequestDeleteRange(gone))

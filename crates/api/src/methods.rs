@@ -1,14 +1,14 @@
-//! The table of the API's methods: their paths, how messages flow, which requests may be repeated, and the routes of the
-//! JSON gateway. Server, proxy, client and gateway derive theirs from it. Not here: what the methods do.
+//! The table of gRPC methods: each method's path, streaming type, retry rule and JSON gateway
+//! routes. The server, proxy, client and gateway all use this table.
 
-/// How messages flow in a call.
+/// The streaming type of a gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Streaming {
-    /// One in, one out.
+    /// One request and one response.
     Unary,
-    /// One in, many out.
+    /// One request and a stream of responses.
     Server,
-    /// Many in, many out.
+    /// A stream of requests and a stream of responses.
     Bidi,
 }
 
@@ -26,9 +26,9 @@ impl Streaming {
 /// Whether a request may be sent again when its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Retry {
-    /// It changes nothing, or the same thing however often it is carried out.
+    /// The request is read-only or idempotent, so a retry is safe.
     Repeatable,
-    /// Only if the first surely was not carried out.
+    /// The request may be retried only if the first attempt was certainly not processed.
     Once,
 }
 
@@ -41,7 +41,7 @@ struct Row {
     routes: &'static [&'static str],
 }
 
-/// What a path names that is none of the methods.
+/// The reason why a gRPC path matches no method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
     /// The API has the service, but no such method.
@@ -85,9 +85,10 @@ macro_rules! methods {
     };
 }
 
-// What may be repeated is what etcd's client repeats, with these differences. Granting and revoking a lease and moving
-// the leader are repeated there, though a second grant leaves a lease that no client knows, and a second revocation
-// turns success into an error. Reading in pieces and asking whether auth is on are not, though they only read.
+// The retry rules are those of etcd's Go client, with these differences. The Go client retries
+// `LeaseGrant`, `LeaseRevoke` and `MoveLeader`, although a second grant leaks a lease and a second
+// revocation turns success into an error. The Go client does not retry `RangeStream` and
+// `AuthStatus`, although both only read.
 methods! {
     "etcdserverpb.KV" {
         Range "Range" Unary Repeatable ["/v3/kv/range"]
@@ -178,42 +179,42 @@ impl Method {
         &ROWS[self as usize]
     }
 
-    /// The service: `etcdserverpb.KV`.
+    /// Returns the full name of the method's service, such as `etcdserverpb.KV`.
     pub fn service(self) -> &'static str {
         self.row().service
     }
 
-    /// The name within the service: `Range`.
+    /// Returns the method's name within its service, such as `Range`.
     pub fn name(self) -> &'static str {
         self.row().name
     }
 
-    /// The path of its calls: `/etcdserverpb.KV/Range`.
+    /// Returns the method's gRPC path, such as `/etcdserverpb.KV/Range`.
     pub fn path(self) -> &'static str {
         self.row().path
     }
 
-    /// How messages flow.
+    /// Returns whether the method is unary, server-streaming or bidirectional.
     pub fn streaming(self) -> Streaming {
         self.row().streaming
     }
 
-    /// Whether a request may be sent again when its outcome is unknown. Any other is sent again only if it surely was
-    /// not carried out.
+    /// Whether a request may be sent again when its outcome is unknown. If not, the request may be
+    /// retried only if it was certainly not processed.
     pub fn is_repeatable(self) -> bool {
         self.row().retry == Retry::Repeatable
     }
 
-    /// The routes of the JSON gateway, all of them for POST: `/v3/kv/range`.
+    /// Returns the method's POST routes in the JSON gateway, such as `/v3/kv/range`.
     pub fn routes(self) -> &'static [&'static str] {
         self.row().routes
     }
 
-    /// The method with this number.
+    /// Returns the method with this index in [`Method::ALL`].
     ///
     /// # Panics
     ///
-    /// If there is none.
+    /// Panics if `number` is out of range.
     pub fn from_number(number: u16) -> Method {
         Method::ALL[usize::from(number)]
     }
@@ -228,7 +229,8 @@ mod tests {
 
     use super::*;
 
-    /// Health checks and reads in pieces have no routes in etcd either, and our own service leaves its routes alone.
+    /// The table includes the methods without a JSON route: health checks and `RangeStream`, which
+    /// have none in etcd either, and etch's own `Ledger` service.
     #[test]
     fn the_table_has_each_rpc_of_the_protos_once() {
         let protos = FileDescriptorSet::decode(crate::pb::FILE_DESCRIPTOR_SET).expect("our own");

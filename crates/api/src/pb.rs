@@ -1,5 +1,5 @@
-//! The messages under their packages' names, generated from `proto/` by `cargo xtask generate`, and their descriptors.
-//! Nothing in `generated/` is written by hand.
+//! The protobuf messages in one module per package, generated from `proto/` by
+//! `cargo xtask generate`, and their descriptors. Nothing in `generated/` is written by hand.
 
 /// All of `proto/` as an encoded `FileDescriptorSet`, for generating stubs or JSON.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");
@@ -23,7 +23,7 @@ package!(
     authpb, "authpb.rs"
 );
 package!(
-    /// What members publish about themselves.
+    /// Raft requests that set member attributes, the cluster version and the downgrade state.
     membershippb, "membershippb.rs"
 );
 package!(
@@ -51,11 +51,11 @@ package!(
     snappb, "snappb.rs"
 );
 package!(
-    /// Our own service: what a member tells of the load on it.
+    /// etch's own Ledger service, which reports a member's storage use and traffic.
     etchpb, "etchpb.rs"
 );
 package!(
-    /// Leases as stored and as asked for between peers.
+    /// The stored form of leases, and the lease messages between peers.
     leasepb, "leasepb.rs"
 );
 

@@ -1,6 +1,4 @@
 //! Key ranges: what a request's `key` and `range_end` mean together.
-//!
-//! Nothing else about keys lives here: permissions and the index bring their own structures.
 
 use std::ops::Bound;
 
@@ -14,15 +12,15 @@ use bytes::Bytes;
 /// |---|---|---|
 /// | k | empty | k alone |
 /// | k | one zero byte | k and everything after it |
-/// | k | e | from k up to, but not with, e; none if e <= k |
+/// | k | e | from k up to but excluding e; none if e <= k |
 /// | one zero byte | one zero byte | all |
 ///
-/// The empty key is not a key. As the start of a range with an end it is simply the smallest start.
+/// The empty string is not a valid key. As the start of a range, it sorts before every key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum KeyRange {
     /// One key.
     Single(Bytes),
-    /// From the first, up to but not including the second.
+    /// The keys from the start key up to, but not including, the end key.
     HalfOpen(Bytes, Bytes),
     /// This key and everything after it.
     From(Bytes),
@@ -30,11 +28,12 @@ pub enum KeyRange {
     All,
 }
 
-/// The `range_end` that stands for no end, and the smallest key.
+/// A single zero byte. As `range_end` it means "no upper bound", and as `key` it is the smallest
+/// key.
 const ZERO: &[u8] = b"\0";
 
 impl KeyRange {
-    /// Reads a request's pair.
+    /// Interprets the `key` and `range_end` of a request.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         if range_end.is_empty() {
             KeyRange::Single(key)
@@ -53,7 +52,7 @@ impl KeyRange {
         if prefix.is_empty() { KeyRange::All } else { KeyRange::new(prefix, end) }
     }
 
-    /// The pair to put into a request.
+    /// Returns the `key` and `range_end` that select this range in a request.
     pub fn to_parts(&self) -> (Bytes, Bytes) {
         let zero = Bytes::from_static(ZERO);
         match self {
@@ -89,7 +88,8 @@ impl KeyRange {
 
     /// The range as bounds for an ordered map.
     ///
-    /// An empty range comes out as the empty span at its start: `BTreeMap::range` panics on an inverted one.
+    /// An inverted range gives empty bounds at its start key, because `BTreeMap::range` panics if
+    /// the start is after the end.
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         match self {
             KeyRange::Single(key) => (Bound::Included(key), Bound::Included(key)),
@@ -102,7 +102,8 @@ impl KeyRange {
     }
 }
 
-/// The smallest key after all keys with this prefix; a zero byte, thus "no end", if there is none.
+/// Returns the smallest key that sorts after all keys with this prefix. If there is no such key,
+/// returns a zero byte, which means "no upper bound".
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|&byte| byte < 0xff) {
         Some(last) => {

@@ -1,12 +1,11 @@
-//! The table of all messages and their fields, generated from `proto/`. Not here: what reads a message by it (`decode`,
-//! `canonical`).
+//! The table of all messages and their fields, generated from `proto/`.
 
 use prost::Name;
 
 use Kind::{Blob, Bool, Nested, Text, Varint, Varint32, Varints};
 use Label::{Oneof, Repeated, Single};
 
-/// What a field holds, as far as its encoding depends on it.
+/// The type of a protobuf field, in as much detail as the wire encoding needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     /// An integer of 64 bits.
@@ -14,12 +13,12 @@ pub(crate) enum Kind {
     /// An enum, or an integer of 32 bits.
     Varint32,
     Bool,
-    /// A list of any of these three: one by one, or packed into one value.
+    /// A repeated integer, enum or bool field, either packed or unpacked.
     Varints,
     Blob,
     /// Bytes that must be UTF-8.
     Text,
-    /// A message: its place in [`SCHEMA`].
+    /// A nested message, with its index in [`SCHEMA`].
     Nested(usize),
 }
 
@@ -40,7 +39,7 @@ pub(crate) type Fields = &'static [(u64, Kind, Label)];
 /// Every message by its full name.
 pub(crate) static SCHEMA: &[(&str, Fields)] = include!("generated/schema.rs");
 
-/// The fields of a message. They are looked up when the program is compiled.
+/// Returns the fields of the message type `M`. The lookup happens at compile time.
 pub(crate) fn fields_of<M: Name>() -> Fields {
     const {
         let mut at = 0;

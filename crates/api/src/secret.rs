@@ -1,5 +1,4 @@
-//! How messages with a password or a token are shown where values are printed: without it. Not here: who
-//! prints them.
+//! `Debug` implementations that hide the passwords and tokens in messages.
 
 use std::fmt;
 
@@ -10,7 +9,7 @@ use crate::pb::etcdserverpb::{
     InternalAuthenticateRequest,
 };
 
-/// Stands for what is not shown; says no more than whether there is something.
+/// A placeholder for a secret in `Debug` output. It shows only whether the secret is empty.
 struct Hidden(bool);
 
 impl fmt::Debug for Hidden {
@@ -41,7 +40,7 @@ hidden! {
     InternalAuthenticateRequest { name; password, simple_token }
 }
 
-/// Without the body, which may hold any of them.
+/// Omits the entry's body, which may contain a password or a token.
 impl fmt::Debug for InternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InternalEntry")
@@ -89,7 +88,7 @@ mod tests {
         let raw = crate::internal::InternalEntry { body: "s3cret".into(), ..Default::default() };
         let shown = format!("{entry:?} {raw:?} {ask:?} {answer:?} {user:?}");
         assert!(!shown.contains("s3cret") && shown.matches("ann").count() == 5, "{shown}");
-        // Bytes print as numbers in some messages: those are not there, either.
+        // Some messages print bytes as numbers, so also look for the secret in that form.
         assert!(!shown.contains("115, 51"), "{shown}");
     }
 }

@@ -1,8 +1,10 @@
-//! Constructors for what raft leaves on disk, which set exactly the fields that etcd 3.7.1 sets.
+//! Constructors for the raft messages that are stored on disk. Each constructor sets exactly the
+//! fields that etcd 3.7.1 sets.
 //!
-//! These messages are proto2: a zero that is set is written, one that is not is left out, and etcd's bytes
-//! differ by that. Releases before 3.7 set everything; both kinds have to be read, so read with prost's getters
-//! (`entry.term()`), which take absence for zero. The files themselves (frames, checksums) are in `disk`.
+//! These messages are proto2: a field that is set to zero is encoded, and an unset field is not.
+//! The bytes therefore match etcd's only if the same fields are set. Releases before 3.7 set every
+//! field. To read both forms, use prost's getters (`entry.term()`), which return zero for an unset
+//! field. The file formats (frames, checksums) are in the `disk` crate.
 
 use bytes::Bytes;
 
@@ -14,36 +16,38 @@ use crate::pb::raftpb::{
 use crate::pb::{snappb, walpb};
 
 impl Entry {
-    /// A request's entry. It has no type; a leader's empty entry has no data either.
+    /// Creates a normal entry. The `type` field is unset, and so is `data` in a new leader's empty
+    /// entry.
     pub fn normal(term: u64, index: u64, data: Bytes) -> Entry {
         let data = (!data.is_empty()).then_some(data);
         Entry { r#type: None, term: Some(term), index: Some(index), data }
     }
 
-    /// An entry whose type is spelled out: a change of configuration (`data` is the encoded change), or a
-    /// change that raft refused and replaced by an empty entry of type normal.
+    /// Creates an entry with an explicit `type`. etcd sets the type for a configuration change
+    /// (`data` is the encoded change), and for the empty normal entry with which raft replaces a
+    /// refused change.
     pub fn typed(r#type: EntryType, term: u64, index: u64, data: Bytes) -> Entry {
         Entry { r#type: Some(r#type.into()), ..Entry::normal(term, index, data) }
     }
 }
 
 impl HardState {
-    /// All three fields are set.
+    /// Creates a hard state with all three fields set, even if they are zero.
     pub fn of(term: u64, vote: u64, commit: u64) -> HardState {
         HardState { term: Some(term), vote: Some(vote), commit: Some(commit) }
     }
 }
 
 impl ConfState {
-    /// A configuration that is not joint; `auto_leave` is set.
+    /// Creates a configuration that is not joint, with `auto_leave` explicitly set to false.
     pub fn simple(voters: Vec<u64>, learners: Vec<u64>) -> ConfState {
         ConfState { voters, learners, auto_leave: Some(false), ..ConfState::default() }
     }
 }
 
 impl ConfChange {
-    /// A change to one member. `id` pairs it with the waiting call, and is not set (0) in a new cluster's
-    /// first entries; an empty `context` is not set.
+    /// Creates a configuration change for one member. `id` matches the change to the waiting call.
+    /// An `id` of 0, as in a new cluster's first entries, and an empty `context` are left unset.
     pub fn of(id: u64, r#type: ConfChangeType, node_id: u64, context: Bytes) -> ConfChange {
         ConfChange {
             id: (id != 0).then_some(id),
@@ -55,7 +59,7 @@ impl ConfChange {
 }
 
 impl Snapshot {
-    /// A raft snapshot. Empty data is not set.
+    /// Creates a raft snapshot. The `data` field is left unset if it is empty.
     pub fn of(index: u64, term: u64, conf_state: ConfState, data: Bytes) -> Snapshot {
         let metadata =
             SnapshotMetadata { conf_state: Some(conf_state), index: Some(index), term: Some(term) };
@@ -71,7 +75,8 @@ impl Message {
 }
 
 impl walpb::Record {
-    /// A record. Type and checksum are always set; empty data, as in a crc record, is not.
+    /// Creates a WAL record. The type and checksum are always set. The `data` field is left unset
+    /// if it is empty, as in a CRC record.
     pub fn of(r#type: i64, crc: u32, data: Bytes) -> walpb::Record {
         walpb::Record {
             r#type: Some(r#type),
@@ -82,7 +87,8 @@ impl walpb::Record {
 }
 
 impl walpb::Snapshot {
-    /// The log's note that a snapshot exists. Only the one at 0, which opens a new log, has no configuration.
+    /// Creates the WAL record that marks a snapshot. Only the record at index 0, which begins a new
+    /// WAL, has no `conf_state`.
     pub fn of(index: u64, term: u64, conf_state: Option<ConfState>) -> walpb::Snapshot {
         walpb::Snapshot { index: Some(index), term: Some(term), conf_state }
     }
@@ -96,13 +102,13 @@ impl snappb::Snapshot {
 }
 
 impl Metadata {
-    /// Whose log it is.
+    /// Creates the WAL metadata, which names the member and the cluster that own the WAL.
     pub fn of(node_id: u64, cluster_id: u64) -> Metadata {
         Metadata { node_id: Some(node_id), cluster_id: Some(cluster_id) }
     }
 }
 
-/// The bytes are those of a log that etcd 3.7.1 wrote: a new cluster of one, then requests.
+/// The expected bytes come from a WAL that etcd 3.7.1 wrote for a new single-member cluster.
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
@@ -187,7 +193,7 @@ mod tests {
         let ours = internal::decode_entry(&entry.data.unwrap()).unwrap();
         assert_eq!(by_prost.header.unwrap().id, ours.id);
         assert_eq!(by_prost.put.unwrap(), PutRequest::decode(ours.body).unwrap());
-        // A release before 3.7 spells the type out.
+        // etcd before 3.7 encodes the `type` field even for normal entries.
         assert_eq!(Entry::decode(&b"\x08\x00\x10\x02\x18\x05"[..]).unwrap().index(), 5);
     }
 

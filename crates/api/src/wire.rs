@@ -1,6 +1,7 @@
-//! Protobuf by hand, for the paths where building a message first would cost: integers, fields, reply headers.
+//! Low-level protobuf encoding of varints, fields and response headers, for hot paths where
+//! building a message struct first would be too slow.
 //!
-//! Whole messages are prost's business; the raft entry is in [`crate::internal`].
+//! prost encodes whole messages, and [`crate::internal`] encodes the content of raft entries.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::DecodeError;
@@ -13,7 +14,7 @@ pub fn put_varint(value: u64, out: &mut impl BufMut) {
 
 /// How many bytes [`put_varint`] would append.
 pub const fn varint_len(value: u64) -> usize {
-    // Seven bits a byte; 0 takes one as well.
+    // Each byte holds seven bits, and the value 0 also takes one byte.
     ((63 - (value | 1).leading_zeros() as usize) / 7) + 1
 }
 
@@ -34,7 +35,8 @@ pub const fn field_bytes_len(tag: u32, len: usize) -> usize {
     varint_len((tag as u64) << 3) + varint_len(len as u64) + len
 }
 
-/// Appends an integer field, or nothing for 0, as proto3 wants it. An `int64` goes in as `as u64`.
+/// Appends an integer field, or nothing if the value is 0, as in proto3. Cast an `int64` with
+/// `as u64`.
 pub fn field_varint(tag: u32, value: u64, out: &mut impl BufMut) {
     if value != 0 {
         encoding::encode_key(tag, WireType::Varint, out);
@@ -58,7 +60,8 @@ pub fn take_bytes(buf: &mut Bytes) -> Result<Bytes, DecodeError> {
 
 /// The error for a value that reaches beyond its message.
 fn truncated() -> DecodeError {
-    // prost keeps its constructors to itself; reading a byte of nothing yields the error that is meant.
+    // prost's error constructors are not for outside use, so get an error by decoding an empty
+    // buffer.
     encoding::decode_varint(&mut &[][..]).expect_err("a varint of no bytes")
 }
 
@@ -69,7 +72,7 @@ pub struct HeaderTemplate {
 }
 
 impl HeaderTemplate {
-    /// For this member of this cluster.
+    /// Encodes the cluster ID and member ID once, for use in every response header.
     pub fn new(cluster_id: u64, member_id: u64) -> HeaderTemplate {
         let mut fixed = BytesMut::new();
         field_varint(1, cluster_id, &mut fixed);

@@ -1,15 +1,16 @@
-//! `src/generated` is what `proto/` says: protox parses it, prost-build writes the messages, and the rest is made of
-//! the descriptors. Checked in, so that a build of etch compiles neither of the two. Not here: what the messages do.
+//! Checks that `src/generated` matches `proto/`. protox parses the proto files, prost-build
+//! generates the messages, and the other files derive from the descriptors. The output is checked
+//! in, so that a build of etch compiles neither protox nor prost-build.
 //!
-//! Service stubs are not made: a crate that wants them takes `pb::FILE_DESCRIPTOR_SET`. Beside the messages there
-//! is a table of their fields, which `decode` and `canonical` use.
+//! No service stubs are generated; a crate that needs them can use `pb::FILE_DESCRIPTOR_SET`. The
+//! output also has a table of all message fields, which `decode` and `canonical` use.
 
 use std::{collections::BTreeMap, env, error::Error, fmt::Write, fs, path::Path};
 
 use prost::Message;
 use prost_types::{DescriptorProto, FileDescriptorSet};
 
-/// The roots; what they import is found in the same directory.
+/// The top-level proto files. Their imports are in the same directory.
 const PROTOS: &[&str] = &[
     "rpc.proto",
     "raft_internal.proto",
@@ -23,10 +24,11 @@ const PROTOS: &[&str] = &[
     "ledger.proto",
 ];
 
-/// Files by name.
+/// The content of each generated file, by file name.
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// The fields of each message, by its full name: number, type as descriptors count it, label, the message's name.
+/// The fields of each message, by the message's full name. A field is its number, its descriptor
+/// type code, its label, and the name of its message or enum type.
 type Fields = BTreeMap<String, Vec<(i32, i32, &'static str, String)>>;
 
 /// With `ETCH_GENERATE` set, as `cargo xtask generate` does, the files are written instead of compared.
@@ -81,7 +83,8 @@ fn generate(protos: &Path) -> Result<Files, Box<dyn Error>> {
 
 fn messages(descriptors: FileDescriptorSet, out: &Path) -> Result<(), Box<dyn Error>> {
     let mut config = prost_build::Config::new();
-    // Records of the raft log. The client exports their package, but they are no part of its API.
+    // Hide the messages of the raft log from the docs. The client re-exports their package, but
+    // they are not part of the client's API.
     for name in [
         "DowngradeVersionTestRequest",
         "EmptyResponse",
@@ -96,13 +99,14 @@ fn messages(descriptors: FileDescriptorSet, out: &Path) -> Result<(), Box<dyn Er
         config.type_attribute(format!(".etcdserverpb.{name}"), "#[doc(hidden)]");
     }
     config
-        // Decoding a value out of a request shares the request's buffer.
+        // Use `Bytes` for bytes fields, so that a decoded value shares the request's buffer.
         .bytes(["."])
         // Maps in key order: encoding must not depend on a hash seed.
         .btree_map(["."])
         // The table of fields is looked up by a message's name.
         .enable_type_names()
-        // Their `Debug` is written by hand, in `secret.rs`: passwords and tokens are in no log.
+        // `secret.rs` implements `Debug` for these messages, to keep passwords and tokens out of
+        // logs.
         .skip_debug([
             ".authpb.User",
             ".etcdserverpb.AuthenticateRequest",
@@ -135,7 +139,7 @@ fn gather(within: &str, message: &DescriptorProto, fields: &mut Fields) {
     fields.insert(name, of_message.collect());
 }
 
-/// The table as Rust, in the order of the names.
+/// Renders the field table as Rust source, ordered by message name.
 fn schema(fields: &Fields) -> Result<String, Box<dyn Error>> {
     let at: BTreeMap<&str, usize> =
         fields.keys().enumerate().map(|(at, name)| (name.as_str(), at)).collect();
