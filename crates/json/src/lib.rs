@@ -1,5 +1,5 @@
-//! The API as JSON, the way grpc-gateway has it: routes, messages to and from the wire by their descriptors,
-//! errors, the OpenAPI document, and the frames of WebSocket. Not here: sockets, HTTP, and what calls do.
+//! The JSON form of the API, compatible with grpc-gateway: routes, conversion between JSON and
+//! protobuf, error bodies, the OpenAPI document, and WebSocket frames. This crate does no I/O.
 
 #![forbid(unsafe_code)]
 

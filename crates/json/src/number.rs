@@ -1,6 +1,7 @@
-//! Numbers of JSON as whole numbers: `1.0` and `1e1` are whole, `1.5` is not. Not here: where they stand.
+//! Parses JSON numbers as integers. `1.0` and `1e1` are accepted, and `1.5` is not.
 
-/// How far a number reaches, if there is one and a delimiter behind it.
+/// Returns the length of the JSON number at the start of `input`. A delimiter or the end of the
+/// input must follow the number.
 pub(crate) fn scan(input: &[u8]) -> Option<usize> {
     let parts = Parts::of(input)?;
     match input.get(parts.len) {
@@ -54,7 +55,7 @@ impl<'a> Parts<'a> {
         Some(Self { negative, whole, fraction, exponent, len: at })
     }
 
-    /// The number's digits, if it is whole.
+    /// Returns the decimal digits of the absolute value, or `None` if the number is not an integer.
     fn digits(&self) -> Option<String> {
         let kept = self.fraction.iter().rposition(|c| *c != b'0').map_or(0, |at| at + 1);
         let fraction = &self.fraction[..kept];
@@ -65,7 +66,8 @@ impl<'a> Parts<'a> {
         let exponent: i32 = if exponent.is_empty() { 0 } else { exponent.parse().ok()? };
         let mut digits = self.whole.to_vec();
         if let Ok(shift) = usize::try_from(exponent) {
-            // More digits than these are in no number that a field can hold.
+            // Refuse a remaining fraction, and more than the 20 digits that a 64-bit integer can
+            // have.
             if fraction.len() > shift || digits.len() + shift > 20 {
                 return None;
             }
@@ -83,14 +85,14 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// The number as a signed one.
+/// Parses a JSON number as an `i64`.
 pub(crate) fn signed(raw: &[u8]) -> Option<i64> {
     let parts = Parts::of(raw)?;
     let digits = parts.digits()?;
     if parts.negative { format!("-{digits}").parse().ok() } else { digits.parse().ok() }
 }
 
-/// The number as one without a sign.
+/// Parses a JSON number as a `u64`.
 pub(crate) fn unsigned(raw: &[u8]) -> Option<u64> {
     let parts = Parts::of(raw)?;
     let digits = parts.digits()?;

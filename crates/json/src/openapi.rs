@@ -1,12 +1,12 @@
-//! The OpenAPI document: every route with its messages, from the same table and the same descriptors that
-//! serve them. Not here: serving it.
+//! Generates the OpenAPI document from the same route table and protobuf descriptors that the
+//! gateway uses.
 
 use serde_json::{Map, Value, json};
 
 use crate::routes::{Endpoint, Gateway};
 use crate::schema::{Field, Kind, Schema};
 
-/// The document, as JSON.
+/// Returns the gateway's OpenAPI document as JSON.
 pub fn document(gateway: &Gateway, version: &str) -> String {
     let schema = &gateway.schema;
     let paths: Map<String, Value> = gateway
@@ -75,7 +75,7 @@ fn path(schema: &Schema, endpoint: &Endpoint) -> Value {
     }})
 }
 
-/// A name for each operation: some methods have two paths.
+/// Returns a unique `operationId`. The second route of a lease method gets the suffix `2`.
 fn operation(endpoint: &Endpoint, service: &str) -> String {
     let second = endpoint.path.starts_with("/v3/kv/lease/");
     format!("{service}_{}{}", endpoint.method.name(), if second { "2" } else { "" })
@@ -89,7 +89,7 @@ fn status() -> Value {
     }})
 }
 
-/// The message and those within it.
+/// Adds the message at index `at`, and all message types that its fields use, to `used`.
 fn gather(schema: &Schema, at: usize, used: &mut Vec<usize>) {
     if used.contains(&at) {
         return;

@@ -1,5 +1,6 @@
-//! JSON to the wire: the fields of a message by either of their names, in any order; what is not known is
-//! passed over, what is wrong is refused in the words of Go's protobuf library. Not here: tokens (`token`).
+//! Converts JSON to encoded protobuf. Fields may be in any order, under their proto name or their
+//! camel case name. Unknown fields are skipped. Errors have the same messages as in Go's protobuf
+//! library.
 
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
@@ -10,11 +11,12 @@ use crate::number;
 use crate::schema::{Field, Kind, MessageType, Schema};
 use crate::token::{Kind as Tok, Token, Tokens, fault};
 
-/// Messages within messages, at the most. Go's library goes down to 10,000; the decoder of our own calls stops
-/// before this, and so does the stack.
+/// The maximum nesting depth of messages. Go's library allows 10,000 levels, but this reader
+/// recurses and must not overflow the stack.
 const MAX_DEPTH: usize = 200;
 
-/// The message that this value says, encoded.
+/// Converts a JSON value to encoded protobuf. `message` is the index of the message type in
+/// `schema`.
 pub fn to_wire(schema: &Schema, message: usize, value: &[u8]) -> Result<Vec<u8>, String> {
     let mut reader = Reader { schema, tokens: Tokens::new(value), depth: 0 };
     let encoded = reader.message(message)?;
@@ -31,7 +33,7 @@ struct Reader<'a> {
 /// A field that was read: its number and its encoding, tags included.
 type Encoded = (u32, Vec<u8>);
 
-/// A scalar that was read; none is what an enum does not know.
+/// A parsed scalar value. `Unknown` stands for an unknown enum name, which is ignored.
 enum Scalar {
     Varint(u64),
     Bytes(Vec<u8>),
@@ -69,7 +71,8 @@ impl Reader<'_> {
         Ok(fields.into_iter().flat_map(|(_, encoded)| encoded).collect())
     }
 
-    /// The field behind a name, if it has to be written.
+    /// Reads and encodes the value of the field `name`. Returns `None` for an unknown field or a
+    /// `null` value.
     fn field(
         &mut self,
         kind: &MessageType,
@@ -183,7 +186,7 @@ impl Reader<'_> {
     }
 }
 
-/// The digits of a number, which may stand in quotes.
+/// Returns the text of a number, which may be a JSON number or a quoted string.
 fn digits<'a>(token: &'a Token<'_>) -> Option<&'a [u8]> {
     match &token.kind {
         Tok::Number => Some(token.raw),
@@ -203,8 +206,8 @@ fn unsigned(token: &Token<'_>) -> Option<u64> {
     number::unsigned(digits(token)?)
 }
 
-/// Either alphabet, with padding or without; as in Go, line breaks do not count, and the bits that are left
-/// over in the last letter may be anything.
+/// Decodes standard or URL-safe base64, with or without padding. As in Go, line breaks and the
+/// unused bits of the last character are ignored.
 fn base64(text: &str) -> Option<Vec<u8>> {
     const LAX: GeneralPurposeConfig =
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);

@@ -1,4 +1,4 @@
-//! Which path is which method. Not here: the table of the routes (`etch_api::methods`), what the methods do.
+//! Maps the JSON gateway's HTTP paths to gRPC methods. The paths are listed in `etch_api::methods`.
 
 use std::collections::HashMap;
 
@@ -6,34 +6,34 @@ use etch_api::Method;
 
 use crate::schema::Schema;
 
-/// The routes and the messages that go over them.
+/// The JSON gateway's routes, and the schema of their messages.
 pub struct Gateway {
-    /// The messages.
+    /// The protobuf schema of all messages.
     pub schema: Schema,
-    /// In the order of the table.
+    /// All routes, in the order of `Method::ALL`.
     endpoints: Vec<Endpoint>,
     by_path: HashMap<&'static str, usize>,
 }
 
-/// What a path names.
+/// One route of the JSON gateway: an HTTP path and its gRPC method.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// `/v3/kv/range`.
+    /// The HTTP path, such as `/v3/kv/range`.
     pub path: &'static str,
-    /// The method.
+    /// The gRPC method that the route calls.
     pub method: Method,
-    /// The request's message, by its place in the schema.
+    /// The index of the request's message type in the schema.
     pub input: usize,
-    /// The answer's.
+    /// The index of the response's message type in the schema.
     pub output: usize,
-    /// Whether many requests may come.
+    /// Whether the client sends a stream of requests.
     pub client_streams: bool,
-    /// Whether many answers may come.
+    /// Whether the server sends a stream of responses.
     pub server_streams: bool,
 }
 
 impl Gateway {
-    /// All routes of the API.
+    /// Builds a gateway with all routes of the API.
     pub fn new() -> Gateway {
         let schema = Schema::of_the_api();
         let routes = Method::ALL.iter().flat_map(|m| m.routes().iter().map(|path| (*m, *path)));
@@ -43,7 +43,7 @@ impl Gateway {
         Gateway { schema, endpoints, by_path }
     }
 
-    /// What this path names.
+    /// Looks up the route for an HTTP path.
     pub fn endpoint(&self, path: &str) -> Option<&Endpoint> {
         self.by_path.get(path).map(|at| &self.endpoints[*at])
     }
@@ -60,7 +60,8 @@ impl Default for Gateway {
     }
 }
 
-/// A method that is not in the descriptors is a fault of the table, which its tests find.
+/// Builds a route from a method's protobuf descriptor. Panics if there is no descriptor, which the
+/// tests of the method table rule out.
 fn endpoint(schema: &Schema, method: Method, path: &'static str) -> Endpoint {
     let mut methods = schema.methods.iter();
     let described = methods

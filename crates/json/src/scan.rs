@@ -1,36 +1,37 @@
-//! Finds the values in a stream of JSON, one after another, as they come in; what is broken is refused in the
-//! words of Go's decoder, which looks at the whole of a value before anybody sees it. Not here: what is in a
-//! value (`token`, `read`).
+//! Splits a byte stream into top-level JSON values as the bytes arrive. Like Go's JSON decoder, the
+//! scanner checks the syntax of a whole value before returning it, and it has the same error
+//! messages.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::text::quoted_byte;
 
-/// Deeper than this Go's decoder does not go.
+/// The maximum nesting depth, the same as in Go's JSON decoder.
 const MAX_DEPTH: usize = 10_000;
 
-/// The values of a stream.
+/// Splits incoming bytes into complete JSON values.
 #[derive(Default)]
 pub struct Values {
     buffer: BytesMut,
-    /// Bytes of the buffer that have been looked at.
+    /// The number of bytes of `buffer` that have been scanned.
     looked: usize,
     scanner: Scanner,
     failed: Option<String>,
 }
 
 impl Values {
-    /// Adds what has come in.
+    /// Appends received bytes to the buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Bytes that are held of a value that is not whole.
+    /// Returns the number of buffered bytes that have not been returned as a value yet.
     pub fn held(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The next value, if it is whole. Once an error has come, it stays.
+    /// Returns the next JSON value, or `None` if more input is needed. After a syntax error, every
+    /// call returns that error.
     pub fn take_next(&mut self) -> Result<Option<Bytes>, String> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -42,7 +43,7 @@ impl Values {
         while let Some(c) = self.buffer.get(self.looked).copied() {
             match self.scanner.step(c) {
                 Ok(Step::Goes) => self.looked += 1,
-                // The end of a number is seen at the byte behind it.
+                // A number's end is detected only at the next byte, which is not part of the value.
                 Ok(Step::EndedBefore) => return Ok(Some(self.take())),
                 Ok(Step::EndsHere) => {
                     self.looked += 1;
@@ -57,7 +58,7 @@ impl Values {
         Ok(None)
     }
 
-    /// The last value, now that the stream has ended.
+    /// Returns the next remaining value after the input has ended. An incomplete value is an error.
     pub fn end(&mut self) -> Result<Option<Bytes>, String> {
         if let Some(value) = self.take_next()? {
             return Ok(Some(value));
@@ -81,9 +82,9 @@ fn is_space(c: u8) -> bool {
     matches!(c, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// What a byte did.
+/// The result of scanning one byte.
 enum Step {
-    /// The value goes on.
+    /// The top-level value is not complete yet.
     Goes,
     /// The value ends with this byte.
     EndsHere,
@@ -91,7 +92,8 @@ enum Step {
     EndedBefore,
 }
 
-/// What the scanner is in.
+/// The scanner's position in an enclosing container: an object key, an object value or an array
+/// element.
 #[derive(Clone, Copy)]
 enum Within {
     Key,
@@ -102,14 +104,14 @@ enum Within {
 #[derive(Clone, Copy)]
 enum State {
     Begin,
-    /// A value, or the end of an empty array.
+    /// Expects a value, or the end of an empty array.
     BeginOrEmpty,
     Key,
     KeyOrEmpty,
     AfterValue,
     Text,
     Escape,
-    /// Hexadecimal digits that are still to come.
+    /// Inside a `\u` escape, with the number of hexadecimal digits that remain.
     Unicode(u8),
     Minus,
     Zero,
@@ -119,7 +121,7 @@ enum State {
     E,
     ESign,
     Exponent,
-    /// A word, and how much of it has been seen.
+    /// Inside `true`, `false` or `null`, with the number of bytes matched so far.
     Word(&'static str, usize),
 }
 
@@ -201,13 +203,13 @@ impl Scanner {
         self.go(state)
     }
 
-    /// An object or an array ends.
+    /// Handles the closing bracket of an object or an array.
     fn close(&mut self) -> Result<Step, String> {
         self.within.pop();
         self.closed()
     }
 
-    /// A value ends with the byte that was just seen.
+    /// Handles a value that ends with the current byte.
     fn closed(&mut self) -> Result<Step, String> {
         if self.within.is_empty() {
             return Ok(Step::EndsHere);
@@ -259,7 +261,7 @@ impl Scanner {
             (State::E, b'+' | b'-') => self.go(State::ESign),
             (State::E | State::ESign | State::Exponent, b'0'..=b'9') => self.go(State::Exponent),
             (State::E | State::ESign, c) => wrong(c, "in exponent of numeric literal"),
-            // The number is over, and this byte is behind it.
+            // The number has ended, so scan this byte as the first byte after a value.
             (_, c) => {
                 self.state = State::AfterValue;
                 self.after_value(c)

@@ -1,5 +1,5 @@
-//! What the descriptors say of messages: fields by either of their names and by number, enums. Not here: the
-//! messages' content.
+//! An index of the API's protobuf descriptors: messages, enums and methods, with field lookup by
+//! proto name, JSON name and number.
 
 use std::collections::HashMap;
 
@@ -14,11 +14,10 @@ pub struct Schema {
     pub(crate) methods: Vec<MethodType>,
 }
 
-/// A message.
 pub(crate) struct MessageType {
-    /// `etcdserverpb.RangeRequest`.
+    /// The full name, such as `etcdserverpb.RangeRequest`.
     pub name: String,
-    /// In the order in which they are declared, in which they are written.
+    /// The fields in declaration order, which is also their order in JSON output.
     pub fields: Vec<Field>,
     by_name: HashMap<String, usize>,
     by_number: HashMap<u32, usize>,
@@ -28,18 +27,18 @@ pub(crate) struct MessageType {
 
 /// A field of a message.
 pub(crate) struct Field {
-    /// As the descriptor has it, and as it is written.
+    /// The name in the proto file, which is also the name in JSON output.
     pub name: String,
-    /// In camel case.
+    /// The camel case name, which is also accepted in JSON input.
     pub json_name: String,
     pub number: u32,
     pub kind: Kind,
     pub is_list: bool,
-    /// Which of the message's oneofs it belongs to.
+    /// The index of the field's oneof in `MessageType::oneofs`, if the field is part of a oneof.
     pub oneof: Option<usize>,
 }
 
-/// What a field holds.
+/// The protobuf type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Bool,
@@ -49,14 +48,14 @@ pub(crate) enum Kind {
     Uint64,
     Text,
     Blob,
-    /// By its place in [`Schema::enums`].
+    /// An enum, with its index in [`Schema::enums`].
     Enum(usize),
-    /// By its place in [`Schema::messages`].
+    /// A message, with its index in [`Schema::messages`].
     Message(usize),
 }
 
 impl Kind {
-    /// Its name in errors.
+    /// Returns the type's name for error messages.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Bool => "bool",
@@ -72,7 +71,6 @@ impl Kind {
     }
 }
 
-/// An enum.
 pub(crate) struct EnumType {
     pub name: String,
     pub values: Vec<(String, i32)>,
@@ -80,10 +78,11 @@ pub(crate) struct EnumType {
 
 /// A method of a service.
 pub(crate) struct MethodType {
-    /// `etcdserverpb.KV`.
+    /// The full name of the service, such as `etcdserverpb.KV`.
     pub service: String,
     pub name: String,
-    /// By their places in [`Schema::messages`].
+    /// `input` and `output` are the indexes of the request and response types in
+    /// [`Schema::messages`].
     pub input: usize,
     pub output: usize,
     pub client_streams: bool,
@@ -91,12 +90,12 @@ pub(crate) struct MethodType {
 }
 
 impl MessageType {
-    /// The field with this name, in either spelling.
+    /// Returns the index of the field with this proto name or camel case name.
     pub fn named(&self, name: &str) -> Option<usize> {
         self.by_name.get(name).copied()
     }
 
-    /// The field with this number.
+    /// Returns the index of the field with this number.
     pub fn numbered(&self, number: u32) -> Option<usize> {
         self.by_number.get(&number).copied()
     }
@@ -113,7 +112,8 @@ impl EnumType {
 }
 
 impl Schema {
-    /// What the API's own descriptors say. They are part of the program: that they can be read is tested.
+    /// Builds the schema from the descriptors that are compiled into the program. A test ensures
+    /// that they can be decoded.
     pub(crate) fn of_the_api() -> Schema {
         let set = FileDescriptorSet::decode(etch_api::pb::FILE_DESCRIPTOR_SET)
             .unwrap_or_else(|error| panic!("the program's own descriptors are broken: {error}"));
@@ -143,7 +143,7 @@ impl Schema {
         }
     }
 
-    /// The message with this full name, for those that choose one.
+    /// Returns the index of the message type with this full name.
     pub fn place(&self, name: &str) -> Option<usize> {
         self.messages.iter().position(|message| message.name == name)
     }
@@ -243,7 +243,7 @@ fn methods(set: &FileDescriptorSet, names: &Names) -> Vec<MethodType> {
     out
 }
 
-/// `sort_order` as `sortOrder`: an underscore goes, and the letter behind it becomes large.
+/// Converts snake case to camel case: `sort_order` becomes `sortOrder`.
 fn camel(name: &str) -> String {
     let mut out = String::with_capacity(name.len());
     let mut after = false;

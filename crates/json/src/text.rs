@@ -1,6 +1,7 @@
-//! Strings in responses, and bytes in error messages. Not here: reading them.
+//! Quotes strings for JSON responses, and single bytes for error messages.
 
-/// Appends a string with its quotes. `<`, `>` and `&` are escaped where Go's own encoder wrote it.
+/// Appends a quoted JSON string. With `html`, also escapes `<`, `>` and `&`, as Go's
+/// `encoding/json` does.
 pub(crate) fn quote(text: &str, html: bool, out: &mut Vec<u8>) {
     etch_gotext::json_string(text, html, |piece| out.extend_from_slice(piece.as_bytes()));
 }

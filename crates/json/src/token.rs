@@ -1,20 +1,21 @@
-//! The tokens of one JSON value, and the errors of Go's protobuf library, with lines and columns. Not here:
-//! what the tokens are put into (`read`).
+//! A tokenizer for one JSON value. Errors have the same messages, lines and columns as in Go's
+//! protobuf library.
 
 use std::borrow::Cow;
 
 use crate::number;
 
-/// Errors begin so. The library writes either a blank or a hard blank there, by chance but for good in each
-/// program that is built with it; etcd 3.7.1 as it is built from its tag has the hard one.
+/// The prefix of error messages. Go's protobuf library ends the prefix with a space or a no-break
+/// space, chosen pseudo-randomly for each binary. etcd 3.7.1, built from its tag, uses the no-break
+/// space.
 const HEAD: &str = "proto:\u{a0}";
 
-/// An error of the library.
+/// Formats an error message with the `proto:` prefix of Go's protobuf library.
 pub(crate) fn fault(text: impl std::fmt::Display) -> String {
     format!("{HEAD}{text}")
 }
 
-/// What a token is.
+/// The type of a JSON token, with the decoded value for strings, names and booleans.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Kind {
     End,
@@ -40,7 +41,7 @@ impl Kind {
     }
 }
 
-/// A token and where it stands.
+/// A JSON token, with its source text and byte offset.
 #[derive(Clone, Debug)]
 pub(crate) struct Token<'a> {
     pub kind: Kind,
@@ -49,7 +50,7 @@ pub(crate) struct Token<'a> {
 }
 
 impl Token<'_> {
-    /// As it was written.
+    /// Returns the token's source text.
     pub fn text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(self.raw)
     }
@@ -60,7 +61,7 @@ pub(crate) struct Tokens<'a> {
     whole: &'a [u8],
     at: usize,
     last: Option<Kind>,
-    /// True for each object that is open, false for each array.
+    /// The stack of open containers: true for an object, and false for an array.
     open: Vec<bool>,
     peeked: Option<Token<'a>>,
 }
@@ -70,13 +71,13 @@ impl<'a> Tokens<'a> {
         Self { whole, at: 0, last: None, open: Vec::new(), peeked: None }
     }
 
-    /// An error at a token.
+    /// Formats an error message with the token's line and column.
     pub fn fault(&self, token: &Token<'_>, text: impl std::fmt::Display) -> String {
         let (line, column) = self.position(token.at);
         fault(format_args!("(line {line}:{column}): {text}"))
     }
 
-    /// The error of a token that may not stand where it does.
+    /// Formats the syntax error for an unexpected token.
     pub fn unexpected(&self, token: &Token<'_>) -> String {
         self.syntax(token.at, format_args!("unexpected token {}", token.text()))
     }
@@ -115,7 +116,7 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// Passes over the next value, whatever it is.
+    /// Skips the next value, including nested objects and arrays.
     pub fn skip(&mut self) -> Result<(), String> {
         let mut depth = 0_usize;
         loop {
@@ -131,7 +132,8 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// Whether a token may stand here; a string before a colon is a name.
+    /// Checks that the JSON grammar allows the token at this position. Turns a string that is an
+    /// object key into a `Name` token.
     fn check(&mut self, token: &mut Token<'a>) -> Result<(), String> {
         let value_next = self.is_value_next();
         let last = self.last.as_ref();
@@ -231,7 +233,8 @@ impl<'a> Tokens<'a> {
         self.at += self.whole[self.at..].iter().take_while(blank).count();
     }
 
-    /// The string that begins here, and how far it reaches.
+    /// Decodes the quoted string at the start of `whole`. Also returns the number of bytes
+    /// consumed.
     fn string(&self, whole: &[u8]) -> Result<(String, usize), String> {
         let eof = || fault("unexpected EOF");
         let bad = |what: &[u8]| {
@@ -283,7 +286,8 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// The character of `\u....`, or of two of them, and how far it reaches.
+/// Decodes a `\u` escape or a surrogate pair of such escapes. Also returns the number of bytes
+/// consumed.
 fn unicode(
     rest: &[u8],
     eof: impl Fn() -> String,

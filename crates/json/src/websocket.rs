@@ -1,5 +1,5 @@
-//! The frames of WebSocket (RFC 6455), from the side of the server: requests come in masked, answers leave as
-//! text. Not here: the upgrade's HTTP, and the socket.
+//! The server side of WebSocket framing (RFC 6455): reads masked frames from clients, and writes
+//! responses as text frames.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,18 +14,19 @@ pub fn accept(key: &str) -> String {
     STANDARD.encode(hash.finalize())
 }
 
-/// What a client sent.
+/// A WebSocket message from a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Text or bytes, whole.
+    /// A complete text or binary message.
     Data(Vec<u8>),
-    /// To be answered with a [`pong`] of the same content.
+    /// A ping. The caller must answer with a [`pong`] that has the same payload.
     Ping(Vec<u8>),
-    /// It closes, for this reason: to be answered with a [`close`] of the same.
+    /// A close frame with its status code, if any. The caller must answer with a [`close`] that has
+    /// the same code.
     Close(Option<u16>),
 }
 
-/// Why a connection is given up: the code to close it with.
+/// A WebSocket protocol error, as the status code with which to close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Broken(pub u16);
 
@@ -39,22 +40,22 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 
-/// Puts together what comes in.
+/// Reassembles WebSocket messages from received bytes.
 pub struct Reader {
     buffer: BytesMut,
-    /// Of a message that comes in parts.
+    /// The payload received so far of a fragmented message.
     parts: Option<Vec<u8>>,
-    /// Bytes of a message at the most.
+    /// The maximum size of a message, in bytes.
     max: usize,
 }
 
-/// The head of a frame.
+/// The header of a WebSocket frame.
 struct Head {
     last: bool,
     opcode: u8,
     mask: [u8; 4],
     len: usize,
-    /// Bytes of the head itself.
+    /// The length of the header in bytes, including the mask.
     size: usize,
 }
 
@@ -64,12 +65,12 @@ impl Reader {
         Reader { buffer: BytesMut::new(), parts: None, max }
     }
 
-    /// Adds what has come in.
+    /// Appends received bytes to the buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next message, if it is whole.
+    /// Returns the next complete message, or `None` if more input is needed.
     pub fn take_next(&mut self) -> Result<Option<Message>, Broken> {
         loop {
             let Some(head) = self.head()? else { return Ok(None) };
@@ -103,7 +104,8 @@ impl Reader {
         let [first, second, ..] = self.buffer[..] else { return Ok(None) };
         let (last, opcode) = (first & 0x80 != 0, first & 0x0f);
         let is_control = opcode >= CLOSE;
-        // No extension was agreed upon, and clients mask what they send.
+        // The reserved bits must be zero because no extension was negotiated, and client frames
+        // must be masked.
         if first & 0x70 != 0 || second & 0x80 == 0 {
             return Err(PROTOCOL);
         }
@@ -153,7 +155,7 @@ fn frame(opcode: u8, content: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(content);
 }
 
-/// Appends a message of text.
+/// Appends a text frame.
 pub fn text(content: &[u8], out: &mut Vec<u8>) {
     frame(TEXT, content, out);
 }
@@ -163,7 +165,7 @@ pub fn pong(content: &[u8], out: &mut Vec<u8>) {
     frame(PONG, content, out);
 }
 
-/// Appends the end, with a code if there is one.
+/// Appends a close frame, with a status code if one is given.
 pub fn close(code: Option<u16>, out: &mut Vec<u8>) {
     frame(CLOSE, code.map(u16::to_be_bytes).as_ref().map_or(&[], |code| &code[..]), out);
 }

@@ -1,5 +1,5 @@
-//! The wire to JSON: fields in the order in which they are declared, what is empty left out; and the answers
-//! around messages: errors, the lines of a stream. Not here: when they are sent.
+//! Converts encoded protobuf to JSON, with fields in declaration order and default values omitted.
+//! Also formats error bodies and the lines of streaming responses.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,21 +8,22 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use crate::schema::{Field, Kind, Schema};
 use crate::text::quote;
 
-/// Whether there is a blank behind each comma. Go's protobuf library writes one or none, by chance but for good
-/// in each program that is built with it; etcd 3.7.1 as it is built from its tag has one. Lines of a stream go
-/// through another encoder, which takes blanks out.
+/// Whether JSON output has a space after each comma. Go's protobuf library chooses pseudo-randomly
+/// for each binary, and etcd 3.7.1, built from its tag, writes the space. etcd passes streaming
+/// responses through a second encoder, which removes the spaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spaces {
-    /// An answer by itself.
+    /// A space after each comma, as in unary responses.
     Behind,
-    /// In a line of a stream.
+    /// No spaces, as in the lines of streaming responses.
     None,
 }
 
-/// Messages within messages, at the most: none of our own answers comes near.
+/// The maximum nesting depth of messages. Ordinary responses stay far below this limit.
 const MAX_DEPTH: usize = 200;
 
-/// The message as JSON. An error says that it is none, which would be a fault of ours.
+/// Converts encoded protobuf to JSON. `message` is the index of the message type in `schema`. Fails
+/// if `wire` is malformed, which would be a bug in the server, or is nested too deeply.
 pub fn to_json(
     schema: &Schema,
     message: usize,
@@ -34,7 +35,7 @@ pub fn to_json(
     Ok(writer.out)
 }
 
-/// A line of a stream: `{"result":...}` and its end.
+/// Formats one message of a streaming response as `{"result":...}` and a newline.
 pub fn result_line(schema: &Schema, message: usize, wire: &[u8]) -> Result<Vec<u8>, String> {
     let mut writer =
         Writer { schema, out: b"{\"result\":".to_vec(), spaces: Spaces::None, depth: 0 };
@@ -51,7 +52,7 @@ pub fn error_line(code: u32, message: &str) -> Vec<u8> {
     out
 }
 
-/// The answer of a call that failed.
+/// Returns the JSON response body for a failed call.
 pub fn error(code: u32, message: &str) -> Vec<u8> {
     let mut out = Vec::new();
     status(code, message, Spaces::Behind, &mut out);
@@ -95,7 +96,7 @@ pub fn http_status(code: u32) -> u16 {
     }
 }
 
-/// A value on the wire.
+/// The raw value of a protobuf field.
 #[derive(Clone)]
 enum Value<'a> {
     Varint(u64),
@@ -151,7 +152,7 @@ impl Writer<'_> {
         self.out.push(b'[');
         let mut first = true;
         for value in values {
-            // Numbers of a list may come packed together.
+            // A repeated numeric field may be packed into one length-delimited value.
             let mut packed = match (value, field.kind) {
                 (Value::Bytes(packed), Kind::Text | Kind::Blob | Kind::Message(_)) => {
                     self.separate(&mut first);
@@ -181,7 +182,8 @@ impl Writer<'_> {
         }
     }
 
-    /// The last of several counts; of a message, all of them together.
+    /// Writes a field that is not repeated. If the field occurs several times, the last scalar wins
+    /// and messages are merged, as protobuf specifies.
     fn single(&mut self, field: &Field, values: &[Value<'_>]) -> Result<(), String> {
         if let (Kind::Message(inner), true) = (field.kind, values.len() > 1) {
             let parts = values.iter().filter_map(|value| match value {
@@ -234,7 +236,8 @@ impl Writer<'_> {
     }
 }
 
-/// What is empty is left out, but for messages and for what a oneof has chosen.
+/// Returns whether a field appears in the JSON output. Zero and empty scalars are omitted, except
+/// in a oneof or a repeated field.
 fn is_shown(field: &Field, values: &[Value<'_>]) -> bool {
     let Some(last) = values.last() else { return false };
     if field.is_list || field.oneof.is_some() || matches!(field.kind, Kind::Message(_)) {
