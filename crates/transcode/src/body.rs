@@ -1,5 +1,4 @@
-//! Bodies: that of a request as it comes in, and that of an answer as the stream behind it gives lines. Not
-//! here: what is in them.
+//! HTTP bodies of the JSON gateway: incoming requests, large responses, and streaming responses.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,28 +14,29 @@ use tokio::sync::mpsc;
 
 use crate::Common;
 
-/// Bytes of a large answer that go out at a time.
+/// The size of the chunks in which a large response is sent, in bytes.
 const PIECE: usize = 64 << 10;
 
 /// The body of a request, as it comes in.
 pub struct RequestBody {
     body: PlainBody,
-    /// The client ends it without waiting for an answer.
+    /// Whether the client ends the body without waiting for a response. True for HTTP, and false
+    /// for WebSocket.
     ends: bool,
 }
 
 impl RequestBody {
-    /// From a connection.
+    /// Wraps the body of an HTTP request.
     pub fn new(body: PlainBody) -> Self {
         Self { body, ends: true }
     }
 
-    /// From elsewhere in the process.
+    /// Creates a body that reads from a channel, for requests that arrive over WebSocket.
     pub fn from_channel(receiver: mpsc::Receiver<Bytes>) -> Self {
         Self { body: Box::pin(Channel(receiver)), ends: false }
     }
 
-    /// The next bytes; none at the end, and where the client has gone.
+    /// Returns the next chunk, or `None` if the body has ended or the client has disconnected.
     pub async fn next(&mut self) -> Option<Bytes> {
         loop {
             let frame = self.body.frame().await?.ok()?;
@@ -46,13 +46,13 @@ impl RequestBody {
         }
     }
 
-    /// Drops what is left, up to the end.
+    /// Reads and discards the rest of an HTTP body. Does nothing for a WebSocket.
     pub async fn drain(&mut self) {
         while self.ends && self.next().await.is_some() {}
     }
 }
 
-/// A body of what comes out of a channel.
+/// An HTTP body that yields the chunks received from a channel.
 pub(super) struct Channel(pub(super) mpsc::Receiver<Bytes>);
 
 impl Body for Channel {
@@ -67,7 +67,8 @@ impl Body for Channel {
     }
 }
 
-/// A large answer. It goes out in pieces, so that what its source holds is held until the client has taken nearly all.
+/// The body of a large response. It is sent in chunks, so that the memory reservation of `_source`
+/// lasts until the client has read nearly the whole response.
 pub struct Large {
     pub(super) text: Bytes,
     pub(super) _source: Box<dyn PayloadSource>,
@@ -94,17 +95,18 @@ impl Body for Large {
     }
 }
 
-/// The lines of a stream, one for each message; they end with the stream, or when the server cuts it.
+/// The body of a streaming response, with one JSON line for each message. The body ends when the
+/// gRPC stream ends or the server shuts down.
 pub struct Lines {
     pub(super) common: Arc<Common>,
     pub(super) endpoint: Endpoint,
-    /// The line that was read to know how the stream begins.
+    /// The first line, which was read in advance to determine the HTTP status.
     pub(super) first: Option<Bytes>,
     pub(super) stream: Option<LocalStream>,
     pub(super) cut: Pin<Box<dyn Future<Output = ()>>>,
 }
 
-/// The line of a message.
+/// Converts one protobuf message of a streaming response to a JSON line.
 pub fn line(common: &Common, endpoint: &Endpoint, message: &[u8]) -> Result<Bytes, Status> {
     let line = result_line(&common.gateway.schema, endpoint.output, message);
     line.map(Bytes::from).map_err(|why| Status::new(etch_rpc::Code::Internal, why))

@@ -1,5 +1,5 @@
-//! A call that came as JSON: its values to the wire, the answer back, and streams in either direction. Not
-//! here: HTTP's side of it.
+//! Runs unary and streaming calls of the JSON gateway: converts the requests to protobuf, calls the
+//! gRPC handler, and converts the responses to JSON.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -18,14 +18,17 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use crate::body::{Large, Lines, RequestBody, line};
 use crate::{Common, GRPC_CONTENT, JsonHandler, http_status, json, refused, whole};
 
-/// Requests of a stream that may wait for it.
+/// The maximum number of queued requests that a stream's handler has not read yet.
 const WAITING: usize = 16;
-/// Messages above this are converted on another thread, so that other calls of this one need not wait.
+/// Responses larger than this many bytes are converted to JSON on a blocking thread, so that they
+/// do not delay other calls on the connection's thread.
 const LARGE: usize = 64 << 10;
-/// Concurrent conversions in the whole process. A conversion continues even if its client has gone.
+/// The maximum number of concurrent JSON conversions of large responses in the whole process. A
+/// conversion continues even if its client has disconnected.
 const AT_A_TIME: usize = 4;
 static CONVERTING: Semaphore = Semaphore::const_new(AT_A_TIME);
-/// A source that is not asked for more within a second takes its client for one that has stopped.
+/// How often to poll a response's `PayloadSource` during conversion. A source that is not polled
+/// for a second assumes that its client has stalled.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest ratio of a message's length in compact JSON to that in protobuf.
 const INFLATION: usize = 2;
@@ -35,7 +38,7 @@ fn too_large(len: usize, max: usize) -> Status {
     Status::new(Code::ResourceExhausted, text)
 }
 
-/// The values of a request's body.
+/// Reads the JSON values of a request body, and converts each value to protobuf.
 struct Requests {
     body: RequestBody,
     values: Values,
@@ -50,7 +53,7 @@ impl Requests {
         Self { body, values: Values::default(), ended: false, limit: max * INFLATION, max }
     }
 
-    /// The next request on the wire; none at the end.
+    /// Returns the next request as encoded protobuf, or `None` at the end of the body.
     async fn next(
         &mut self,
         common: &Common,
@@ -82,7 +85,7 @@ impl Requests {
 }
 
 impl<H: Handler> JsonHandler<H> {
-    /// Makes the call.
+    /// Calls the route's gRPC method with the JSON request body, and returns the HTTP response.
     pub(super) async fn serve(
         &self,
         endpoint: &Endpoint,
@@ -101,15 +104,16 @@ impl<H: Handler> JsonHandler<H> {
             return self.lines(endpoint, number, stream).await;
         }
         let message = match requests.next(&self.common, endpoint).await {
-            // No body at all is an empty message.
+            // An empty body counts as an empty request message.
             Ok(message) => message.unwrap_or_default(),
             Err(status) => return refused(&status),
         };
-        // A connection is closed behind an answer that comes before the end of its request, as the last chunk may.
+        // The body's final chunk may still be on its way. Read it first, because the connection is
+        // closed if the response is sent before the request has ended.
         requests.body.drain().await;
         if endpoint.server_streams {
             let (sender, receiver) = mpsc::channel(1);
-            // There is room for it.
+            // The send cannot fail, because the new channel has room for one message.
             let _ = sender.try_send(message);
             drop(sender);
             let stream = self.open(number, info, receiver);
@@ -179,7 +183,8 @@ impl<H: Handler> JsonHandler<H> {
         })
     }
 
-    /// The requests of a stream, as they come in. What is broken ends the client's side, as in etcd.
+    /// Spawns a task that forwards a stream's requests to the returned channel. As in etcd, an
+    /// invalid request closes the request side of the stream.
     fn feed(&self, mut requests: Requests, endpoint: Endpoint) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let common = Arc::clone(&self.common);
@@ -199,7 +204,8 @@ impl<H: Handler> JsonHandler<H> {
         receiver
     }
 
-    /// Completes when a call has to end because the process stops: one that only waits at once, as over gRPC.
+    /// Completes when a call must end because the process is shutting down. Streams that only wait
+    /// for events, such as watches, end at once, and other calls get the grace period.
     fn cut(&self, number: u16) -> impl Future<Output = ()> + use<H> {
         let stopped = stopped(&self.stop);
         let only_waits = self.handler.only_waits(number);
@@ -210,7 +216,8 @@ impl<H: Handler> JsonHandler<H> {
         }
     }
 
-    /// The answer of a stream: its status is that of how it begins.
+    /// Builds the HTTP response for a stream. The stream's first message or error determines the
+    /// HTTP status.
     async fn lines(
         &self,
         endpoint: &Endpoint,
@@ -251,7 +258,7 @@ fn converted(common: &Common, output: usize, message: &[u8]) -> Result<Vec<u8>, 
     to_json(&common.gateway.schema, output, message, Spaces::Behind)
 }
 
-/// The same on another thread.
+/// Converts a response to JSON on a blocking thread.
 async fn converted_elsewhere(
     common: Arc<Common>,
     output: usize,
@@ -266,8 +273,9 @@ async fn converted_elsewhere(
     text.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// Waits for something that is made of a whole message, and asks the message's source for more meanwhile, though it has
-/// no more: else it would give back the memory that it holds for what is being made.
+/// Awaits the conversion `making`, and meanwhile polls the response's exhausted `source`
+/// periodically. Without the polls, the source would release its memory reservation while the
+/// conversion still uses the memory.
 async fn while_asking<T>(
     source: &mut Option<Box<dyn PayloadSource>>,
     making: impl Future<Output = T>,
@@ -285,7 +293,8 @@ async fn while_asking<T>(
 pub(crate) fn stopped(stop: &watch::Receiver<bool>) -> impl Future<Output = ()> + use<> {
     let mut stop = stop.clone();
     async move {
-        // The sender goes only when all has stopped.
+        // The sender is dropped only after shutdown, so an error also means that the process has
+        // stopped.
         let _ = stop.wait_for(|stopped| *stopped).await;
     }
 }
@@ -294,7 +303,8 @@ fn late() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
-/// An answer that the call itself gave.
+/// Adds the `Grpc-Metadata-Content-Type` header, which marks a response that came from the gRPC
+/// handler.
 fn said(mut response: Response<PlainBody>) -> Response<PlainBody> {
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(GRPC_CONTENT, grpc);
@@ -379,7 +389,8 @@ mod tests {
         for (kvs, is_at_once) in [(2, true), (LARGE, false)] {
             let ((json, _stop), mut head) = (gateway(kvs), range());
             let mut answer = pin!(json.respond(&mut head, whole("{}")));
-            // Otherwise the other thread may be done before the poll returns.
+            // Take all conversion permits. Otherwise the blocking thread could finish before the
+            // first poll returns.
             let others = CONVERTING.acquire_many(AT_A_TIME as u32).await.expect("open");
             let first = poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await;
             drop(others);
@@ -395,7 +406,8 @@ mod tests {
 
     #[test]
     fn few_large_answers_are_converted_at_a_time() {
-        // With one thread for it, what was begun before the marker has ended with it.
+        // With one blocking thread, a conversion that started before the empty marker task has
+        // finished when the marker finishes.
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(async {
@@ -412,7 +424,7 @@ mod tests {
         });
     }
 
-    /// Has no more, and counts how often it was asked.
+    /// An exhausted `PayloadSource` that counts how often it is polled.
     struct Asked(Rc<Cell<u32>>);
 
     impl PayloadSource for Asked {

@@ -1,6 +1,7 @@
-//! Time limits of an HTTP/1.1 connection, as Go's server has them. The limit for a request's headers counts from their
-//! first byte, so that a connection can be idle between two requests. When the server has closed its side, the client
-//! has half a second to close the other. Not here: the limit for headers.
+//! Timeouts of an HTTP/1.1 connection, matching Go's server. The timeout for a request's headers
+//! starts at their first byte, so a connection can be idle between requests. The caller configures
+//! the length of that timeout. After the server has closed its side, the client has 500 ms to close
+//! the connection.
 
 use std::future::Future;
 use std::io;
@@ -13,24 +14,26 @@ use std::time::{Duration, Instant};
 use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How long a client may take to close its side.
+/// How long the server waits for the client to close the connection, after closing its own side.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// A connection, and the timer for its server: what has come in of a request starts it.
+/// Wraps a connection, and returns a timer for hyper's header timeout that starts only when the
+/// first byte of a request arrives.
 pub fn timed<IO>(io: IO) -> (Heard<IO>, HeadTimer) {
     let heard = Arc::new(AtomicBool::new(false));
     (Heard { io, heard: Arc::clone(&heard), lingers: None }, HeadTimer { heard })
 }
 
-/// A connection that notes whether something has come in, and that is closed by its client first.
+/// A connection wrapper that records whether bytes of a request have arrived. On shutdown during a
+/// request, it waits briefly for the client to close the connection.
 pub struct Heard<IO> {
     io: IO,
     heard: Arc<AtomicBool>,
-    /// Runs from when our side is closed.
+    /// The `LINGER` timer, which starts when the server closes its side of the connection.
     lingers: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
-/// Gives timers that begin with the next byte.
+/// A hyper timer whose sleeps start only when the connection receives its next byte.
 pub struct HeadTimer {
     heard: Arc<AtomicBool>,
 }
@@ -62,7 +65,7 @@ impl Future for HeadSleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // The server asks again whenever it has read something.
+        // No waker is needed, because hyper polls this timer again after each read.
         if self.sleep.is_none() && !self.heard.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
@@ -87,8 +90,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Heard<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Heard<IO> {
-    /// Drops what still comes in until the client closes its side, or its time is over. A socket that is closed at once
-    /// would take back the answer to a request that was refused before all of it was there.
+    /// Discards incoming bytes until the client closes its side or `LINGER` has elapsed. Closing a
+    /// socket with unread data resets the connection, and the client could then lose the response
+    /// to a request that was refused early.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let lingers = self.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         loop {
@@ -134,7 +138,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Heard<IO> {
         if self.lingers.is_none() {
             ready!(Pin::new(&mut self.io).poll_shutdown(cx))?;
             if !self.heard.load(Ordering::Relaxed) {
-                // It rests between two requests: a server that stops need not wait for it.
+                // The connection is idle between requests, so a stopping server need not wait for
+                // the client.
                 return Poll::Ready(Ok(()));
             }
         }

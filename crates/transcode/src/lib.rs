@@ -1,9 +1,9 @@
-//! Calls that come as JSON, over HTTP or WebSocket, put into the same entry points as those of gRPC: which
-//! requests are meant, what of their HTTP becomes a call, and what an answer looks like.
+//! The JSON gateway: translates JSON requests over HTTP or WebSocket into calls of the same
+//! handlers that serve gRPC, and translates the responses back.
 //!
-//! Here: one [`JsonHandler`] a connection, over whatever answers calls (an [`etch_rpc::Handler`]): a member, or a proxy
-//! before a cluster; and the times of HTTP/1.1 that both need (`http1`). Not here: JSON itself and the routes
-//! (`etch_json`), sockets, who may ask at all.
+//! Each connection has one [`JsonHandler`], which wraps the [`etch_rpc::Handler`] of a member or a
+//! proxy. The module `http1` has the HTTP/1.1 timeouts that both need. JSON conversion and the
+//! routes are in `etch_json`. Accepting connections and access control are up to the caller.
 
 #![forbid(unsafe_code)]
 
@@ -33,15 +33,15 @@ use body::RequestBody;
 
 pub use http1::{HeadTimer, Heard, timed};
 
-/// Where the routes are.
+/// The path prefix of all gateway routes.
 pub const PREFIX: &str = "/v3/";
-/// Where their description is.
+/// The path of the OpenAPI document.
 const DOCUMENT: &str = "/openapi.json";
-/// What a call says of itself that came as JSON.
+/// The metadata key that carries the `Accept` header, and marks a call as coming from the gateway.
 const GATEWAY_ACCEPT: HeaderName = HeaderName::from_static("grpcgateway-accept");
 const GRPC_CONTENT: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// Says whose pages may read an answer.
+/// Adds the CORS headers that allow web pages from `origin` to read the response.
 pub fn allow_origin(origin: HeaderValue, headers: &mut HeaderMap) {
     let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
     let allowed = HeaderValue::from_static("accept, content-type, authorization");
@@ -50,24 +50,24 @@ pub fn allow_origin(origin: HeaderValue, headers: &mut HeaderMap) {
     headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
 }
 
-/// What all gates of a process share.
+/// The routes and settings that all `JsonHandler`s of a process share.
 pub struct Common {
     /// The routes and their messages.
     pub gateway: Gateway,
-    /// The version that the description of the routes names.
+    /// The version that the OpenAPI document reports.
     pub version: &'static str,
-    /// Bytes of a request, as it would be over gRPC.
+    /// The maximum size of a request in bytes, after its conversion to protobuf.
     pub max_message: usize,
-    /// How long calls may go on once the process stops.
+    /// How long running calls may continue after shutdown begins.
     pub grace: Duration,
 }
 
-/// One connection's way into the calls.
+/// Serves the JSON gateway requests of one connection.
 pub struct JsonHandler<H> {
     common: Arc<Common>,
-    /// Who answers.
+    /// The gRPC handler that executes the calls.
     handler: Rc<H>,
-    /// Who is at the other end.
+    /// The addresses and TLS identity of the connection's client.
     peer: Rc<Peer>,
     /// Turns true when the process stops.
     stop: watch::Receiver<bool>,
@@ -84,7 +84,7 @@ impl<H> Clone for JsonHandler<H> {
     }
 }
 
-/// An answer of these bytes.
+/// Creates a response body from a single buffer.
 fn whole(body: impl Into<Bytes>) -> PlainBody {
     Box::pin(Full::new(body.into()).map_err(Into::into))
 }
@@ -102,7 +102,7 @@ fn http_status(code: Code) -> StatusCode {
     StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-/// The answer of a call that failed before there was anything to say.
+/// Builds the HTTP error response for a call that has failed before sending any message.
 fn refused(status: &Status) -> Response<PlainBody> {
     let body = etch_json::error(status.code as u32, &status.message);
     let mut response = json(http_status(status.code), body);
@@ -114,7 +114,8 @@ fn refused(status: &Status) -> Response<PlainBody> {
     response
 }
 
-/// The answer to a path that is not properly escaped. Go's server looks for no handler then.
+/// Returns a 400 response if the path has an invalid percent-escape. Go's server also refuses such
+/// a path before routing.
 pub fn refuse_path(head: &Parts) -> Option<Response<PlainBody>> {
     let is_escape = |rest: &str| {
         rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
@@ -129,8 +130,8 @@ pub fn refuse_path(head: &Parts) -> Option<Response<PlainBody>> {
     Some(response)
 }
 
-/// Gives a request for the routes their prefix as it is written today, without escapes. Go's `ServeMux` unescapes
-/// each part of a path by itself, so an escaped slash does not end the prefix.
+/// Rewrites the old `/v3beta` prefix, or a percent-encoded prefix, to `/v3`. Go's `ServeMux`
+/// unescapes each path segment separately, so an escaped slash does not end the prefix.
 pub fn modernize(head: &mut Parts) {
     let path = head.uri.path().strip_prefix('/').unwrap_or_default();
     let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
@@ -144,14 +145,14 @@ pub fn modernize(head: &mut Parts) {
     }
 }
 
-/// Whether a request is for a handler.
+/// Returns whether the request's path is under `/v3/` or is that of the OpenAPI document.
 pub fn is_for_gateway(head: &Parts) -> bool {
     let path = head.uri.path();
     path.starts_with(PREFIX) || path == DOCUMENT
 }
 
 impl<H: Handler> JsonHandler<H> {
-    /// For a connection with this peer.
+    /// Creates the handler for one connection from `peer`.
     pub fn new(
         common: Arc<Common>,
         handler: Rc<H>,
@@ -161,7 +162,7 @@ impl<H: Handler> JsonHandler<H> {
         Self { common, handler, peer, stop }
     }
 
-    /// The answer to a request that is for a handler.
+    /// Answers a request for which [`is_for_gateway`] is true.
     pub async fn respond(&self, head: &mut Parts, body: PlainBody) -> Response<PlainBody> {
         if head.uri.path() == DOCUMENT {
             let text = etch_json::document(&self.common.gateway, self.common.version);
@@ -173,7 +174,7 @@ impl<H: Handler> JsonHandler<H> {
         }
     }
 
-    /// A request whose path is under the prefix.
+    /// Routes a request under `/v3/` to its gRPC method, with the request's timeout and metadata.
     async fn call(&self, head: &Parts, body: RequestBody) -> Response<PlainBody> {
         let Some(endpoint) = self.common.gateway.endpoint(&unescaped(head.uri.path())) else {
             return refused(&Status::new(Code::NotFound, "Not Found"));
@@ -183,7 +184,7 @@ impl<H: Handler> JsonHandler<H> {
         }
         let given = head.headers.get("grpc-timeout").filter(|given| !given.is_empty());
         let deadline = match given.map(timeout) {
-            // Go's gateway takes no time for no limit.
+            // Go's gateway treats a timeout of zero as no timeout.
             None | Some(Some(Duration::ZERO)) => None,
             Some(Some(timeout)) => Instant::now().checked_add(timeout),
             Some(None) => {
@@ -192,7 +193,8 @@ impl<H: Handler> JsonHandler<H> {
                 return refused(&Status::new(Code::InvalidArgument, text));
             }
         };
-        // The name in a certificate proves a user in gRPC alone.
+        // A client certificate's common name authenticates a user only over gRPC, so the gateway
+        // passes the name on for information only.
         let peer = Peer {
             remote: self.peer.remote,
             local: self.peer.local,
@@ -208,7 +210,7 @@ impl<H: Handler> JsonHandler<H> {
     }
 }
 
-/// The same with another path.
+/// Returns `uri` with its path replaced and its query kept.
 fn moved(uri: &Uri, path: &str) -> Uri {
     let target = match uri.query() {
         Some(query) => format!("{path}?{query}"),
@@ -217,7 +219,7 @@ fn moved(uri: &Uri, path: &str) -> Uri {
     target.parse().unwrap_or_else(|_| uri.clone())
 }
 
-/// What of a request's headers a call gets to see.
+/// Builds a call's gRPC metadata from the `Grpc-Metadata-*`, `Authorization` and `Accept` headers.
 fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     const GIVEN: &str = "grpc-metadata-";
     let mut out = HeaderMap::new();
@@ -242,7 +244,8 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     Ok(out)
 }
 
-/// The name of a header of metadata as Go writes it.
+/// Returns the HTTP header name of a metadata key in Go's capitalization, such as
+/// `Grpc-Metadata-X-Bin`.
 fn titled(name: &HeaderName) -> String {
     let parts = name.as_str().split('-').map(|part| {
         let (first, rest) = part.split_at(part.len().min(1));
@@ -251,7 +254,8 @@ fn titled(name: &HeaderName) -> String {
     format!("Grpc-Metadata{}", parts.collect::<String>())
 }
 
-/// A path without escapes. One that is not properly escaped leads nowhere.
+/// Decodes the percent-escapes of a path. A path with an invalid escape is returned unchanged, and
+/// so matches no route.
 pub fn unescaped(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
@@ -267,7 +271,7 @@ pub fn unescaped(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&out).into_owned())
 }
 
-/// gRPC's time limits: a number and a letter for its unit.
+/// Parses a `grpc-timeout` header: a number followed by a unit letter.
 fn timeout(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

@@ -1,5 +1,5 @@
-//! WebSocket: each message is a request of the stream, each line of the answer a message. Not here: frames
-//! (`etch_json::websocket`), and what a call does (`call`).
+//! The JSON gateway over WebSocket. Each incoming message is one request of the call, and each line
+//! of the response is sent as one message.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,14 +28,15 @@ use crate::body::RequestBody;
 use crate::call::stopped;
 use crate::{JsonHandler, whole};
 
-/// Bytes of one message of a client.
+/// The maximum size of a WebSocket message from a client, in bytes.
 const MAX_MESSAGE: usize = 4 << 20;
-/// Requests that may wait for the call; more are not read meanwhile.
+/// The maximum number of requests queued for the call. The socket is not read while the queue is
+/// full.
 const WAITING: usize = 16;
-/// A client that takes nothing for so long is gone.
+/// The connection is closed if a write to the client takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether a request would like to go on as WebSocket.
+/// Returns whether a request asks for an upgrade to WebSocket.
 pub fn is_asked_for(head: &Parts) -> bool {
     let has = |name: HeaderName, token: &str| {
         let values = head.headers.get_all(name).into_iter().filter_map(|v| v.to_str().ok());
@@ -56,7 +57,8 @@ fn wrong(status: StatusCode) -> Response<PlainBody> {
     response
 }
 
-/// The token of such a request, which browsers cannot put where others have it.
+/// Returns the auth token of a WebSocket request. Browsers cannot set `Authorization` on such a
+/// request, so a `token` cookie and `Sec-WebSocket-Protocol` are accepted too.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookies = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
     let mut pairs = cookies.flat_map(|value| value.split(';')).map(str::trim);
@@ -71,7 +73,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 impl<H: Handler> JsonHandler<H> {
-    /// Agrees to go on as WebSocket, and does in a task of its own.
+    /// Answers the WebSocket handshake, and spawns a task that serves the upgraded connection.
     pub(super) fn socket(&self, head: &mut Parts) -> Response<PlainBody> {
         if head.method != Method::GET {
             return wrong(StatusCode::METHOD_NOT_ALLOWED);
@@ -104,7 +106,7 @@ impl<H: Handler> JsonHandler<H> {
         }
         let handler = self.clone();
         tokio::task::spawn_local(async move {
-            // A failed connection affects only its client.
+            // Ignore connection errors, which affect only this client.
             let Ok(upgraded) = upgrade.await else { return };
             let stopped = stopped(&handler.stop);
             tokio::select! {
@@ -115,7 +117,7 @@ impl<H: Handler> JsonHandler<H> {
         response
     }
 
-    /// Both directions of a connection, until either ends.
+    /// Relays messages between the WebSocket and the call, until either ends.
     async fn talk(&self, upgraded: Upgraded, head: Parts) -> io::Result<()> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let serving = self.call(&head, RequestBody::from_channel(receiver));
@@ -139,7 +141,7 @@ impl<H: Handler> JsonHandler<H> {
     }
 }
 
-/// The next bytes of the answer, once there is one.
+/// Returns the next chunk of the response body. Never completes if there is no response yet.
 async fn next_frame(answer: &mut Option<PlainBody>) -> Option<Bytes> {
     let Some(body) = answer else { return std::future::pending().await };
     loop {
@@ -150,21 +152,21 @@ async fn next_frame(answer: &mut Option<PlainBody>) -> Option<Bytes> {
     }
 }
 
-/// A connection as WebSocket.
+/// The state of one WebSocket connection.
 struct Talk<IO> {
     read: ReadHalf<IO>,
     write: WriteHalf<IO>,
     frames: Reader,
     buffer: BytesMut,
-    /// Requests that the call has no room for.
+    /// Received requests that have not been passed to the call's channel yet.
     waiting: VecDeque<Bytes>,
-    /// The client's side of the call.
+    /// The channel that passes requests to the call.
     sender: mpsc::Sender<Bytes>,
-    /// Of the answer, what is not a whole line.
+    /// The incomplete last line of the response.
     line: BytesMut,
     /// Frames that are to be written.
     out: Vec<u8>,
-    /// Nothing comes after what is to be written.
+    /// Whether the connection closes once `out` has been written.
     ended: bool,
 }
 
@@ -184,7 +186,8 @@ impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
         }
     }
 
-    /// Takes what the client says, or hands on what it said before. May be dropped at any await without loss.
+    /// Passes one waiting request to the call or, if none is waiting, reads from the socket.
+    /// Cancel-safe.
     async fn listen(&mut self) -> io::Result<()> {
         if !self.waiting.is_empty() {
             match self.sender.reserve().await {
@@ -193,7 +196,8 @@ impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
                         permit.send(request);
                     }
                 }
-                // A call that takes no more requests may still answer, and its client may go.
+                // The call accepts no more requests, but may still respond. Discard the requests
+                // and keep reading, to notice when the client disconnects.
                 Err(_) => self.waiting.clear(),
             }
             return Ok(());
@@ -218,9 +222,9 @@ impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
         Ok(())
     }
 
-    /// Each whole line as a message.
+    /// Buffers response bytes, and queues each complete line as a WebSocket text message.
     fn say(&mut self, data: &[u8]) {
-        // A long line comes in many pieces: each is searched once.
+        // A long line arrives in many chunks, so search only the new bytes for a newline.
         let mut searched = self.line.len();
         self.line.extend_from_slice(data);
         while let Some(at) = self.line[searched..].iter().position(|c| *c == b'\n') {
@@ -231,7 +235,7 @@ impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
         }
     }
 
-    /// Says what is left, and goodbye.
+    /// Queues the incomplete last line, if any, and then a close frame.
     fn end(&mut self) {
         if !self.line.is_empty() {
             websocket::text(&self.line.split(), &mut self.out);
@@ -281,7 +285,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel(1);
         let mut talk = Talk::new(io, sender);
         drop(receiver);
-        // `{}`, masked with zeros.
+        // A text frame with the payload `{}` and a mask of zeros.
         client.write_all(&[0x81, 0x82, 0, 0, 0, 0, b'{', b'}']).await.expect("room");
         drop(client);
         let gone = async {
