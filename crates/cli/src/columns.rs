@@ -1,11 +1,10 @@
-//! Plain columns for people: headings, numbers to the right, names to the left and last. Not here: the drawn tables
-//! that etcd's tools have (`table`).
+//! Plain text columns without borders. For the bordered tables of etcd's tools, see `table`.
 
 use std::fmt::Write as _;
 
 use etch_gotext as go;
 
-/// Lines of cells below their headings. All columns but the last are numbers.
+/// Formats rows under their headings. All columns but the last are right-aligned, for numbers.
 pub fn columns(headings: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
@@ -24,7 +23,7 @@ pub fn columns(headings: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
-/// Lines of cells below their headings, all to the left.
+/// Formats rows under their headings, with all columns left-aligned.
 pub fn left_aligned(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
     rows.insert(0, headings.iter().map(|&heading| heading.to_owned()).collect());
     let width =
@@ -39,21 +38,23 @@ pub fn left_aligned(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
     rows.iter().map(line).collect()
 }
 
-/// Bytes as text that a terminal can show: what is no visible character is escaped as in Go.
+/// Converts bytes to text that is safe for a terminal, with Go's escapes for unprintable
+/// characters.
 pub fn visible(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
     quoted[1..quoted.len() - 1].replace("\\\"", "\"")
 }
 
-/// Characters of a name in a table at the most.
+/// The maximum length of a name in a table, in characters.
 const LONGEST: usize = 100;
 
-/// A name that fits a table: a long one without its middle.
+/// Shortens a name to at most 100 characters for a table, by replacing its middle with `…`.
 pub fn short(name: &str) -> String {
     shorten(name, LONGEST)
 }
 
-/// A name in at most `width` characters. Its end stays, since names that begin alike differ there.
+/// Shortens a name to at most `width` characters by replacing its middle with `…`. The end is kept,
+/// because names with a common prefix differ there.
 pub fn shorten(name: &str, width: usize) -> String {
     let (count, end) = (name.chars().count(), width * 3 / 10);
     if count <= width {

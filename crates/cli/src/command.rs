@@ -1,18 +1,18 @@
-//! What a program's commands are, and what one call of it holds. Not here: how arguments are read (`parse`),
-//! shown (`help`) or completed (`complete`).
+//! The definitions of programs and commands, and the parsed flags and arguments of one invocation.
 
 use crate::flag::{Flag, Value};
 use std::borrow::Cow;
 use std::io::{IsTerminal as _, stderr};
 
-/// How a command failed: what it says, and the exit status.
+/// The error of a failed command: its message and exit status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The exit status.
     pub code: u8,
-    /// What is printed behind `Error: `; nothing is printed where it is empty.
+    /// The message that is printed after `Error: `. If it is empty, no error line is printed.
     pub text: String,
-    /// The last line, behind `Cause: `, if more is known than etcd's text says.
+    /// An explanation beyond etcd's error message, printed on the last line after `Cause: `. May be
+    /// empty.
     pub cause: String,
 }
 
@@ -22,75 +22,78 @@ impl Failure {
         Self { code, text: text.into(), cause: String::new() }
     }
 
-    /// One that has been told already: the exit status alone.
+    /// Creates a failure with only an exit status, for an error that was already reported.
     pub fn silent(code: u8) -> Self {
         Self::new(code, "")
     }
 
-    /// With its cause, and what to do about it.
+    /// Adds an explanation of the failure's cause and remedy.
     pub fn because(self, cause: impl Into<String>) -> Self {
         Self { cause: cause.into(), ..self }
     }
 }
 
-/// How many arguments a command takes. Most of etcd's commands take any number and check themselves, with
-/// texts of their own.
+/// The number of positional arguments that a command accepts. Most of etcd's commands accept any
+/// number, and validate the arguments themselves with their own error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Args {
-    /// Any; but a word behind the program's own name must be a command.
+    /// Any number of arguments. The first argument of the root command must still name a
+    /// subcommand.
     Any,
-    /// None at all.
+    /// No arguments.
     None,
-    /// As many as this.
+    /// Exactly this many arguments.
     Exactly(usize),
-    /// As many as this, each one of the command's `valid_args`.
+    /// Exactly this many arguments, each of which must be in the command's `valid_args`.
     ExactlyValid(usize),
 }
 
-/// What a command does.
+/// The function that executes a command.
 pub type Run = fn(&Matches) -> Result<(), Failure>;
 
 /// A heading in the list of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Group(pub &'static str);
 
-/// One command, with those below it.
+/// A command and its subcommands.
 #[derive(Clone, Debug)]
 pub struct Command {
-    /// Its name and how it is called, such as `get [options] <key> [range_end]`.
+    /// The usage line, which begins with the command's name: `get [options] <key> [range_end]`.
     pub usage: &'static str,
-    /// One line about it, for the list of commands.
+    /// A one-line description for the list of commands.
     pub short: &'static str,
-    /// All about it; where it is empty `short` stands for it.
+    /// The full description for the command's help. If it is empty, `short` is used.
     pub long: Cow<'static, str>,
-    /// What it does beyond etcd's command. Under etcd's name the help is etcd's, without this.
+    /// Help text on the features that etch adds to etcd's command. It is omitted when the program
+    /// runs under the name of etcd's tool.
     pub extension: &'static str,
-    /// Examples, as they are to be shown.
+    /// Usage examples, which the help prints verbatim.
     pub example: &'static str,
-    /// Other names.
+    /// Alternative names of the command.
     pub aliases: &'static [&'static str],
-    /// The heading that it is listed under.
+    /// The heading under which the help lists the command.
     pub group: Option<Group>,
-    /// Whether lists leave it out.
+    /// Whether help and completion omit the command.
     pub hidden: bool,
-    /// Whether etcd's tool has no such command. It is not found by a part of its name, which may be short for
-    /// another one there.
+    /// Whether the command exists only in etch. Such a command cannot be abbreviated, because the
+    /// abbreviation may mean another command in etcd's tool.
     pub own: bool,
-    /// What to use instead, where it is on its way out.
+    /// The deprecation notice, which says what to use instead. Empty if the command is not
+    /// deprecated.
     pub deprecated: &'static str,
-    /// Flags of this command alone.
+    /// Flags that subcommands do not inherit.
     pub flags: Vec<Flag>,
-    /// Flags of this command and of all below it.
+    /// Flags that apply to this command and all its subcommands.
     pub persistent: Vec<Flag>,
-    /// How many arguments it takes.
+    /// The number of positional arguments that the command accepts.
     pub args: Args,
     /// Whether its usage line ends without `[flags]`.
     pub hides_flags: bool,
     /// The arguments that completion offers.
     pub valid_args: &'static [&'static str],
-    /// What it does; without this it shows its help.
+    /// The function that executes the command. If `None`, the command prints its help.
     pub run: Option<Run>,
-    /// The commands below it.
+    /// The subcommands.
     pub children: Vec<Command>,
 }
 
@@ -100,7 +103,7 @@ impl Command {
         Self { run: Some(run), ..Self::parent(usage, short, Vec::new()) }
     }
 
-    /// A command that only has others below it.
+    /// Creates a command that only groups subcommands.
     pub fn parent(usage: &'static str, short: &'static str, children: Vec<Command>) -> Self {
         Self {
             usage,
@@ -123,74 +126,75 @@ impl Command {
         }
     }
 
-    /// With flags of its own.
+    /// Sets the flags that apply only to this command.
     pub fn flags(mut self, flags: Vec<Flag>) -> Self {
         self.flags = flags;
         self
     }
 
-    /// With flags that hold below it, too.
+    /// Sets the flags that subcommands inherit.
     pub fn persistent(mut self, flags: Vec<Flag>) -> Self {
         self.persistent = flags;
         self
     }
 
-    /// With all that is to be said about it.
+    /// Sets the full description for the command's help.
     pub fn long(mut self, long: &'static str) -> Self {
         self.long = long.into();
         self
     }
 
-    /// With help on what it does beyond etcd's command.
+    /// Sets the help text on the features that etch adds to etcd's command.
     pub fn extension(mut self, extension: &'static str) -> Self {
         self.extension = extension;
         self
     }
 
-    /// With examples.
+    /// Sets the examples for the command's help.
     pub fn example(mut self, example: &'static str) -> Self {
         self.example = example;
         self
     }
 
-    /// Listed under a heading.
+    /// Sets the heading under which the help lists the command.
     pub fn group(mut self, group: Group) -> Self {
         self.group = Some(group);
         self
     }
 
-    /// One that etcd's tool does not have.
+    /// Marks the command as existing only in etch, and not in etcd's tool.
     pub fn own(mut self) -> Self {
         self.own = true;
         self
     }
 
-    /// With a rule for its arguments.
+    /// Sets the number of positional arguments that the command accepts.
     pub fn args(mut self, args: Args) -> Self {
         self.args = args;
         self
     }
 
-    /// The first word of its usage.
+    /// Returns the command's name: the first word of its usage line.
     pub fn name(&self) -> &'static str {
         self.usage.split(' ').next().unwrap_or_default()
     }
 
-    /// Whether lists show it.
+    /// Returns whether help and completion list the command.
     pub(crate) fn is_listed(&self) -> bool {
         !self.hidden && self.deprecated.is_empty()
     }
 
-    /// Whether this word names it.
+    /// Returns whether `word` is the command's name or one of its aliases.
     pub(crate) fn is_called(&self, word: &str) -> bool {
         self.name() == word || self.aliases.contains(&word)
     }
 }
 
-/// A program: its root command, and in what its manner differs from others'.
+/// A command line program: its root command, and options for its help and error output.
 #[derive(Clone, Debug)]
 pub struct Program {
-    /// How it was called: what stands before each command in its texts, such as `etcdctl` or `etch ctl`.
+    /// The name by which the program was invoked, such as `etcdctl` or `etch ctl`. Help and error
+    /// messages put this name before each command.
     pub name: &'static str,
     /// The root command, whose usage is not shown.
     pub root: Command,
@@ -198,13 +202,13 @@ pub struct Program {
     pub groups: Vec<Group>,
     /// The heading that `help` and `completion` are listed under.
     pub help_group: Option<Group>,
-    /// Whether help begins with what the command is about; otherwise it is the usage alone.
+    /// Whether help prints the command's description before the usage.
     pub help_has_long: bool,
     /// A line at the end of each help.
     pub help_footer: &'static str,
     /// Whether `-h` is left out of the root's own flags.
     pub hide_root_help: bool,
-    /// Whether a wrong call's error is printed once more at the end.
+    /// Whether a usage error is printed a second time at the end, as `etcdutl` does.
     pub repeats_errors: bool,
 }
 
@@ -223,33 +227,36 @@ impl Program {
         }
     }
 
-    /// Whether standard error may have more lines than etcd's tool writes. Under etcd's name that needs a terminal, since
-    /// scripts that were written for etcd may parse the last line.
+    /// Returns whether to print hints on standard error that etcd's tool does not print. When the
+    /// program runs under the name of etcd's tool, hints appear only on a terminal, because scripts
+    /// written for etcd may parse the last line.
     pub fn explains(&self) -> bool {
         !self.name.starts_with("etcd") || stderr().is_terminal()
     }
 }
 
-/// What one call holds: the command's flags with their values, and its arguments.
+/// A parsed command line: the command's flags with their values, and its positional arguments.
 #[derive(Clone, Debug)]
 pub struct Matches {
-    /// The program's name and the commands' down to this one, as help writes them.
+    /// The full command path, such as `etcdctl lease grant`.
     pub path: String,
     /// The flags that the command knows, with their values.
     pub flags: Vec<Flag>,
-    /// The words that are no flags.
+    /// The positional arguments.
     pub args: Vec<String>,
-    /// Where in `args` a `--` stood: the number of words before it.
+    /// The number of positional arguments before `--`, if the command line has a `--`.
     pub dash: Option<usize>,
     /// The program, for commands that show all flags or write completion.
     pub program: std::rc::Rc<Program>,
 }
 
 impl Matches {
-    /// Reads words that came later, such as a line of input, as if they stood behind a command with these flags.
+    /// Parses more words, such as a line of interactive input, as the arguments of a command with
+    /// these flags.
     ///
     /// # Errors
-    /// What is wrong with them.
+    ///
+    /// Returns a message if a flag is unknown, or has a missing or invalid value.
     pub fn again(&self, flags: Vec<Flag>, words: &[String]) -> Result<Self, String> {
         let parsed = crate::parse::parse(flags, words).map_err(|wrong| wrong.why)?;
         let (flags, args, dash) = (parsed.flags, parsed.args, parsed.dash);
@@ -260,7 +267,8 @@ impl Matches {
     /// The flag with this name.
     ///
     /// # Panics
-    /// If the command has no such flag: the command is written wrong.
+    ///
+    /// Panics if the command does not define the flag, which is a programming error.
     pub fn flag(&self, name: &str) -> &Flag {
         let found = self.flags.iter().find(|f| f.name == name);
         found.unwrap_or_else(|| panic!("no flag --{name} here"))
@@ -274,13 +282,14 @@ impl Matches {
     /// Gives a flag its value from elsewhere, such as the environment.
     ///
     /// # Errors
-    /// The flag's own word about a value that it does not take.
+    ///
+    /// Returns the parse error if `value` is invalid for the flag's type.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let found = self.flags.iter_mut().find(|f| f.name == name);
         found.map_or(Ok(()), |flag| flag.set(value))
     }
 
-    /// A flag's text.
+    /// Returns the value of a string flag.
     pub fn text(&self, name: &str) -> &str {
         match &self.flag(name).value {
             Value::Text(text) => text,
@@ -288,7 +297,7 @@ impl Matches {
         }
     }
 
-    /// Whether a switch is on.
+    /// Returns the value of a boolean flag.
     pub fn is_on(&self, name: &str) -> bool {
         match self.flag(name).value {
             Value::Switch(on) => on,
@@ -296,7 +305,7 @@ impl Matches {
         }
     }
 
-    /// A flag's number.
+    /// Returns the value of a signed integer flag.
     pub fn number(&self, name: &str) -> i64 {
         match self.flag(name).value {
             Value::Int(number) => number,
@@ -304,7 +313,7 @@ impl Matches {
         }
     }
 
-    /// A flag's number that is never negative.
+    /// Returns the value of an unsigned integer flag.
     pub fn unsigned(&self, name: &str) -> u64 {
         match self.flag(name).value {
             Value::Uint(number) => number,
@@ -313,7 +322,7 @@ impl Matches {
         }
     }
 
-    /// A flag's span of time, in nanoseconds; it may be negative.
+    /// Returns the value of a duration flag in nanoseconds, which may be negative.
     pub fn duration_ns(&self, name: &str) -> i64 {
         match self.flag(name).value {
             Value::Duration(ns) => ns,
@@ -321,7 +330,7 @@ impl Matches {
         }
     }
 
-    /// A flag's list.
+    /// Returns the items of a list flag.
     pub fn list(&self, name: &str) -> &[String] {
         match &self.flag(name).value {
             Value::List(list) => list,

@@ -1,5 +1,5 @@
-//! Completion: what may stand at the end of a command line, asked for by the shells' scripts through a hidden
-//! command, and these scripts. Not here: how a command line is read (`parse`).
+//! Shell completion: the scripts for each shell, and the hidden `__complete` command that the
+//! scripts call to get candidates.
 
 use crate::command::{Args, Command, Program};
 use crate::flag::Flag;
@@ -7,18 +7,18 @@ use crate::help;
 use crate::parse::{self, Found, find};
 use crate::run::{Streams, say};
 
-/// Shells may offer files.
+/// The completion directive that lets the shell fall back to file names.
 const DEFAULT: u8 = 0;
-/// Shells must not offer files.
+/// The completion directive that stops the shell from offering file names.
 const NO_FILES: u8 = 4;
 
-/// A question of a shell's script.
+/// A completion request from a shell script.
 pub(crate) struct Asked<'w> {
     words: &'w [String],
     described: bool,
 }
 
-/// Whether this call is a question of a shell's script.
+/// Returns the completion request if the first word is `__complete` or `__completeNoDesc`.
 pub(crate) fn asked(words: &[String]) -> Option<Asked<'_>> {
     let (first, words) = words.split_first()?;
     match first.as_str() {
@@ -28,7 +28,7 @@ pub(crate) fn asked(words: &[String]) -> Option<Asked<'_>> {
     }
 }
 
-/// Writes one line for each offer, then what the shell is to do with them.
+/// Prints one line for each completion candidate, and then the directive for the shell.
 pub(crate) fn answer(program: &Program, asked: Asked<'_>, streams: &mut Streams<'_>) -> u8 {
     let Some((last, before)) = asked.words.split_last() else {
         return no_words(program, streams);
@@ -58,20 +58,20 @@ pub(crate) fn answer(program: &Program, asked: Asked<'_>, streams: &mut Streams<
     0
 }
 
-/// The question without a word of a command line.
+/// Prints the usage error for a `__complete` call without arguments.
 fn no_words(program: &Program, streams: &mut Streams<'_>) -> u8 {
     let why = "Error: requires at least 1 arg(s), only received 0\n";
     let mut command = Command::new("__complete [command-line]", "", |_| Ok(()));
     command.aliases = &["__completeNoDesc"];
     let found = Found { path: vec![&program.root, &command], rest: Vec::new() };
     let again = if program.repeats_errors { why } else { "" };
-    // Flags of its own are not spoken of.
+    // The usage line of `__complete` has no `[flags]` suffix.
     let usage = help::usage(program, &found, true).replacen("] [flags]", "]", 1);
     say(streams.err, &format!("{why}{usage}\n{again}"));
     1
 }
 
-/// The word right behind the program's name, where it is no command.
+/// Returns the first positional argument if it names no subcommand of the root command.
 fn unknown<'f>(found: &'f Found<'_>) -> Option<&'f String> {
     if found.path.len() > 1 {
         return None;
@@ -113,7 +113,7 @@ fn offers(program: &Program, found: &Found<'_>, last: &str) -> (Offers, u8) {
     (valid.map(|arg| ((*arg).to_owned(), String::new())).collect(), NO_FILES)
 }
 
-/// The flag whose value the last word is.
+/// Returns the flag whose value is being completed, if any.
 fn flag_before<'f>(found: &Found<'_>, last: &str, flags: &'f [Flag]) -> Option<&'f Flag> {
     if let Some((name, _)) = last.strip_prefix("--").and_then(|rest| rest.split_once('=')) {
         return flags.iter().find(|f| f.name == name);
@@ -158,7 +158,7 @@ pub fn command() -> Command {
     command.args(Args::ExactlyValid(1))
 }
 
-/// The script that makes a shell complete the program's command lines; nothing for another shell.
+/// Returns the program's completion script for `shell`, or `None` if the shell is not supported.
 pub fn script(program: &str, shell: &str) -> Option<String> {
     let text = match shell {
         "bash" => include_str!("scripts/bash"),

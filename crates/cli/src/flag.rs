@@ -1,57 +1,58 @@
-//! One flag: its name, its kind and value, how it takes a new one, and its line in the help. Not here: how a
-//! command line is cut into flags (`parse`).
+//! Command line flags: their definitions, the parsing of their values, and their lines in the help.
 
 use etch_gotext as go;
 
-/// A flag's kind together with its value.
+/// The typed value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// On or off.
+    /// A boolean.
     Switch(bool),
-    /// Any text.
+    /// A string.
     Text(String),
-    /// A number.
+    /// A signed 64-bit integer.
     Int(i64),
-    /// A number that is never negative.
+    /// An unsigned 64-bit integer.
     Uint(u64),
-    /// The same in 32 bits.
+    /// An unsigned 32-bit integer.
     Uint32(u32),
     /// A span of time in nanoseconds.
     Duration(i64),
-    /// Texts, separated by commas or given one by one.
+    /// A list of strings, given with commas or by repeating the flag.
     List(Vec<String>),
 }
 
 /// One flag of a command.
 #[derive(Clone, Debug)]
 pub struct Flag {
-    /// Its name, without dashes.
+    /// The long name, without dashes.
     pub name: &'static str,
-    /// Its letter, if it has one.
+    /// The one-letter shorthand, if any.
     pub short: Option<char>,
-    /// What it does. A word in backquotes names its value.
+    /// The description in the help. A word in backquotes becomes the placeholder for the flag's
+    /// value.
     pub help: &'static str,
-    /// What it holds now; at first its default.
+    /// The current value, which starts as the default.
     pub value: Value,
-    /// What it held at first, as the help shows it: empty for a value that goes without saying.
+    /// The default value as the help shows it. Empty if the help omits the default, as for `false`.
     pub default: String,
-    /// Whether help leaves it out.
+    /// Whether the help omits the flag.
     pub hidden: bool,
-    /// Whether etcd's command has no such flag.
+    /// Whether the flag exists only in etch, and not in etcd's command.
     pub own: bool,
-    /// Whether a call without it is refused.
+    /// Whether the command fails if the flag is not given.
     pub required: bool,
-    /// What to use instead, where it is on its way out.
+    /// The deprecation notice, which says what to use instead. Empty if the flag is not deprecated.
     pub deprecated: &'static str,
     /// The values that completion offers.
     pub values: &'static [&'static str],
-    /// Whether it is a size in bytes that may have a unit, or a duration that may have days.
+    /// Whether an integer flag accepts a size unit such as `MiB`, or a duration flag accepts days.
     pub has_units: bool,
-    /// Whether a list takes each value as one item, also an empty one or one with commas.
+    /// Whether a list flag takes each value as one item, even if the value is empty or has commas.
     pub is_verbatim: bool,
-    /// Its value if it is given without one, which then needs `=`; empty if it always takes one.
+    /// The value that `--flag` alone stands for. If this is set, any other value must be written as
+    /// `--flag=value`. Empty if the flag always needs a value.
     pub bare: &'static str,
-    /// Whether it was given.
+    /// Whether the flag was set explicitly, on the command line or through `Matches::set`.
     pub given: bool,
 }
 
@@ -76,104 +77,105 @@ impl Flag {
         }
     }
 
-    /// A switch that is off by default.
+    /// Creates a boolean flag that is false by default.
     pub fn switch(name: &'static str, help: &'static str) -> Self {
         Self::switch_with(name, false, help)
     }
 
-    /// A switch with a default of its own.
+    /// Creates a boolean flag with the given default.
     pub fn switch_with(name: &'static str, default: bool, help: &'static str) -> Self {
         Self::new(name, Value::Switch(default), help).bare("true")
     }
 
-    /// A text.
+    /// Creates a string flag.
     pub fn text(name: &'static str, default: &str, help: &'static str) -> Self {
         Self::new(name, Value::Text(default.to_owned()), help)
     }
 
-    /// A number.
+    /// Creates a signed 64-bit integer flag.
     pub fn int(name: &'static str, default: i64, help: &'static str) -> Self {
         Self::new(name, Value::Int(default), help)
     }
 
-    /// A number that is never negative.
+    /// Creates an unsigned 64-bit integer flag.
     pub fn uint(name: &'static str, default: u64, help: &'static str) -> Self {
         Self::new(name, Value::Uint(default), help)
     }
 
-    /// A number that is never negative and has 32 bits.
+    /// Creates an unsigned 32-bit integer flag.
     pub fn uint32(name: &'static str, default: u32, help: &'static str) -> Self {
         Self::new(name, Value::Uint32(default), help)
     }
 
-    /// A span of time, its default in nanoseconds.
+    /// Creates a duration flag, with its default in nanoseconds.
     pub fn duration(name: &'static str, default_ns: i64, help: &'static str) -> Self {
         Self::new(name, Value::Duration(default_ns), help)
     }
 
-    /// A list.
+    /// Creates a flag that takes a comma-separated list of strings.
     pub fn list(name: &'static str, default: &[&str], help: &'static str) -> Self {
         let list = default.iter().map(|item| (*item).to_owned()).collect();
         Self::new(name, Value::List(list), help)
     }
 
-    /// A text that may be given several times.
+    /// Creates a string flag that may be repeated. Values are not split at commas.
     pub fn texts(name: &'static str, help: &'static str) -> Self {
         Self { is_verbatim: true, ..Self::list(name, &[], help) }
     }
 
-    /// With a letter.
+    /// Sets the flag's one-letter shorthand.
     pub fn short(mut self, letter: char) -> Self {
         self.short = Some(letter);
         self
     }
 
-    /// Left out of help.
+    /// Hides the flag from the help.
     pub fn hidden(mut self) -> Self {
         self.hidden = true;
         self
     }
 
-    /// One that etcd's command does not have.
+    /// Marks the flag as existing only in etch, and not in etcd's command.
     pub fn own(mut self) -> Self {
         self.own = true;
         self
     }
 
-    /// That must be given.
+    /// Makes the flag mandatory.
     pub fn required(mut self) -> Self {
         self.required = true;
         self
     }
 
-    /// With values for completion.
+    /// Sets the values that shell completion offers.
     pub fn values(mut self, values: &'static [&'static str]) -> Self {
         self.values = values;
         self
     }
 
-    /// For an `int` or `uint` that is a size in bytes: it also takes a unit, as in `512M` or `1GiB`. For a `duration`: it
-    /// also takes days.
+    /// Lets an `int` or `uint` flag accept a size with a unit, such as `512M` or `1GiB`, and lets a
+    /// `duration` flag accept days.
     pub fn with_units(mut self) -> Self {
         self.has_units = true;
         self
     }
 
-    /// It may be given without a value, and then has this one.
+    /// Allows the flag without a value, in which case the flag is set to `value`.
     pub fn bare(mut self, value: &'static str) -> Self {
         self.bare = value;
         self
     }
 
-    /// Whether it stands for itself, without a value behind it.
+    /// Returns whether the flag may appear without a value, and so does not consume the next word.
     pub(crate) fn is_switch(&self) -> bool {
         !self.bare.is_empty()
     }
 
-    /// Takes a new value.
+    /// Parses `text` as the flag's value, and marks the flag as given.
     ///
     /// # Errors
-    /// Go's text, if the flag's kind cannot be read from it.
+    ///
+    /// Returns Go's error message if `text` is invalid for the flag's type.
     pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
         match &mut self.value {
             Value::Switch(on) => *on = go::parse_bool(text)?,
@@ -200,7 +202,7 @@ impl Flag {
         Ok(())
     }
 
-    /// What its value is called in help, and its description without the backquotes.
+    /// Returns the help's placeholder for the flag's value, and the description without backquotes.
     fn described(&self) -> (String, String) {
         let mut parts = self.help.splitn(3, '`');
         if let (Some(before), Some(name), Some(after)) = (parts.next(), parts.next(), parts.next())
@@ -219,7 +221,7 @@ impl Flag {
         (kind.to_owned(), self.help.to_owned())
     }
 
-    /// Its columns in help: the name's, and the description's.
+    /// Returns the two columns of the flag's help line: the names, and the description.
     pub(crate) fn columns(&self) -> (String, String) {
         let (kind, help) = self.described();
         let mut left = match self.short {
@@ -240,7 +242,8 @@ impl Flag {
     }
 }
 
-/// A default as help shows it; nothing for what goes without saying.
+/// Formats a default value for the help. Returns an empty string for a default that the help omits,
+/// such as `false`.
 fn shown(value: &Value) -> String {
     match value {
         Value::Switch(false) | Value::Int(0) | Value::Uint(0) | Value::Duration(0) => String::new(),
@@ -256,12 +259,13 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// The lines of help for flags, by name, in two columns, for commands that list them.
+/// Formats the help lines of `flags` in two columns, sorted by name, for commands that print their
+/// own list of flags.
 pub fn flag_usages(flags: &[Flag]) -> String {
     usages(flags.iter())
 }
 
-/// The lines of help for these flags, by name, in two columns.
+/// Formats the help lines of the flags that are not hidden in two columns, sorted by name.
 pub(crate) fn usages<'f>(flags: impl Iterator<Item = &'f Flag>) -> String {
     let mut flags: Vec<&Flag> = flags.filter(|f| !f.hidden).collect();
     flags.sort_by_key(|f| f.name);

@@ -1,12 +1,12 @@
-//! A command's help and usage, as texts. Not here: when they are shown (`run`), the lines of flags (`flag`).
+//! Formats the help and usage texts of a command.
 
 use crate::command::{Command, Group, Program};
 use crate::parse::Found;
 
-/// The least width of the column of commands' names.
+/// The minimum width of the name column in a list of commands.
 const NAME_WIDTH: usize = 11;
 
-/// What `--help` shows.
+/// Returns the text that `--help` prints.
 pub(crate) fn help(program: &Program, found: &Found<'_>) -> String {
     let command = found.command();
     let mut out = String::new();
@@ -23,7 +23,7 @@ pub(crate) fn help(program: &Program, found: &Found<'_>) -> String {
     out
 }
 
-/// How a command is called, what is below it, and its flags.
+/// Returns a command's usage text: its usage line, aliases, examples, subcommands and flags.
 pub(crate) fn usage(program: &Program, found: &Found<'_>, with_help: bool) -> String {
     let command = found.command();
     let path = path(program, found);
@@ -61,7 +61,7 @@ pub(crate) fn usage(program: &Program, found: &Found<'_>, with_help: bool) -> St
     out
 }
 
-/// The program's name and the commands' down to this one.
+/// The full command path, such as `etcdctl lease grant`.
 pub(crate) fn path(program: &Program, found: &Found<'_>) -> String {
     let names = found.path[1..].iter().map(|c| c.name());
     [program.name].into_iter().chain(names).collect::<Vec<_>>().join(" ")

@@ -1,10 +1,10 @@
-//! A command line in the manner that etcd's tools have it, so that scripts find the flags, the texts and the
-//! exit codes that they were written for: a tree of commands, flags as Go's tools take them, help, completion
-//! for shells, tables.
+//! A command line framework that behaves like that of etcd's tools, so that existing scripts get
+//! the flags, messages and exit codes that they expect. It has subcommands, Go-style flags, help,
+//! shell completion and tables.
 //!
-//! Not here: any command (`ctl`, `utl`), etcd's messages, files, sockets. Why not a crate such as clap: scripts
-//! match the texts, and `-w json`, `--write-out=json`, a command cut short to what is still unique, and help
-//! without its own formatting are not what those offer.
+//! The commands themselves are in the crates `ctl` and `utl`. A crate such as clap would not do,
+//! because scripts depend on the exact help and error texts, on flag forms such as `-w json` and
+//! `--write-out=json`, and on unique abbreviations of commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,15 +1,15 @@
-//! A manual page, generated from a program's tree of commands by a hidden command that packaging calls. Not
-//! here: help texts (`help`), which are exactly etcd's.
+//! A manual page, generated from a program's tree of commands by a hidden command that packaging
+//! calls.
 
 use std::fmt::Write as _;
 
 use crate::command::{Command, Program};
 use crate::flag::Flag;
 
-/// The hidden command that prints the page.
+/// The hidden command that prints the manual page.
 pub(crate) const COMMAND: &str = "__man";
 
-/// The page, in the language of man(7).
+/// Returns the program's manual page in man(7) format.
 pub(crate) fn page(program: &Program) -> String {
     let root = &program.root;
     let name = program.name.replace(' ', "\\-");
@@ -26,7 +26,7 @@ pub(crate) fn page(program: &Program) -> String {
     out
 }
 
-/// Every command that does something, in the order of their names.
+/// Appends a section for each runnable command below `parent`, sorted by name.
 fn commands(parent: &Command, path: &str, out: &mut String) {
     let mut children: Vec<&Command> = parent.children.iter().filter(|c| c.is_listed()).collect();
     children.sort_by_key(|c| c.name());
@@ -50,7 +50,7 @@ fn section(command: &Command, path: &str, out: &mut String) {
     flags.filter(|flag| !flag.hidden).for_each(|flag| option(flag, out));
 }
 
-/// Lines as they are.
+/// Appends text as a preformatted block, which keeps its line breaks.
 fn paragraphs(lines: &str, out: &mut String) {
     let _ = writeln!(out, ".nf\n{}\n.fi", text(lines));
 }
@@ -64,7 +64,7 @@ fn one_line(command: &Command) -> String {
     text(command.short.trim_end_matches('.'))
 }
 
-/// A text without what man(7) would take for an order.
+/// Escapes the characters that man(7) would interpret as markup.
 fn text(given: &str) -> String {
     let safe = |line: &str| {
         let line = line.replace('\\', "\\e").replace('-', "\\-");

@@ -1,4 +1,5 @@
-//! What commands print. Not here: help and errors, which go to the streams that `run` is given.
+//! Writes the output of commands to standard output. Help and errors go to the `Streams` that are
+//! passed to `run` instead.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -6,13 +7,15 @@ use std::path::Path;
 use crate::command::Failure;
 use etch_gotext as go;
 
-/// The output was closed: the status that a shell reports after SIGPIPE.
+/// The exit status when standard output is closed: the status that a shell reports after SIGPIPE.
 const PIPE_CLOSED: u8 = 141;
 
 /// Writes to standard output.
 ///
 /// # Errors
-/// A reader that has gone ends the command without a word; anything else is told.
+///
+/// A broken pipe gives a silent failure with status 141. Any other write error gives a failure with
+/// a message.
 pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
@@ -21,10 +24,11 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     })
 }
 
-/// The same for a text, with the end of its line.
+/// Writes `text` and a newline to standard output.
 ///
 /// # Errors
-/// As those of [`print`].
+///
+/// The same as for [`print`].
 pub fn print_line(text: &str) -> Result<(), Failure> {
     print(format!("{text}\n").as_bytes())
 }

@@ -1,15 +1,14 @@
-//! How a command line is read: which command it names, and which flags and arguments it gives. Not here: what
-//! is done with it (`run`).
+//! Parses a command line into its command, flags and positional arguments.
 
 use crate::command::Command;
 use crate::flag::{Flag, usages};
 use crate::suggest;
 
-/// A command with all that leads to it.
+/// The command that a command line selects, with its parent commands and the remaining words.
 pub(crate) struct Found<'p> {
-    /// From the root down to the command.
+    /// The commands from the root down to the selected command.
     pub path: Vec<&'p Command>,
-    /// The words that are left: its flags and arguments.
+    /// The words other than command names: the flags and positional arguments.
     pub rest: Vec<String>,
 }
 
@@ -22,11 +21,11 @@ pub(crate) struct Parsed {
     pub warnings: Vec<String>,
 }
 
-/// Why a command line is wrong.
+/// A usage error in a command line.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Wrong {
     pub why: String,
-    /// The flag that may have been meant by an unknown one.
+    /// The known flag to suggest in place of an unknown flag.
     pub meant: Option<&'static str>,
 }
 
@@ -41,12 +40,13 @@ impl<'p> Found<'p> {
         self.path.last().expect("the root at the least")
     }
 
-    /// How many of [`flags`](Self::flags) are the command's own; they come first.
+    /// Returns how many of [`flags`](Self::flags) the command defines itself. These flags come
+    /// before the inherited flags.
     pub fn own_flags(&self) -> usize {
         own_flags(self.command()).len()
     }
 
-    /// The flags that hold here: the command's own, and those of all above it.
+    /// Returns the command's own flags, followed by the persistent flags of its parent commands.
     pub fn flags(&self) -> Vec<Flag> {
         let command = self.command();
         let mut flags = own_flags(command);
@@ -57,7 +57,8 @@ impl<'p> Found<'p> {
         flags
     }
 
-    /// The lines of help for the flags of this command, and for those of the commands above it.
+    /// Returns the help lines for the command's own flags, and the help lines for its inherited
+    /// flags.
     pub fn usages(&self, with_help: bool) -> (String, String) {
         let own = own_flags(self.command());
         let own = own.iter().filter(|f| with_help || f.name != "help");
@@ -78,7 +79,8 @@ fn own_flags(command: &Command) -> Vec<Flag> {
     flags
 }
 
-/// `help for NAME`; leaked once for each command that is looked at, a handful in a call.
+/// Returns `help for NAME`. The string is leaked to make it `'static`, which happens only a few
+/// times in one invocation.
 fn help_of(name: &str) -> &'static str {
     Box::leak(format!("help for {name}").into_boxed_str())
 }
@@ -87,7 +89,7 @@ fn has(flags: &[Flag], name: &str) -> bool {
     flags.iter().any(|f| f.name == name)
 }
 
-/// The command that these words name. A word cut short will do where it is unique.
+/// Finds the command that `words` select. A command's name may be abbreviated to a unique prefix.
 pub(crate) fn find<'p>(root: &'p Command, words: &[String]) -> Found<'p> {
     let mut found = Found { path: vec![root], rest: words.to_vec() };
     loop {
@@ -100,7 +102,7 @@ pub(crate) fn find<'p>(root: &'p Command, words: &[String]) -> Found<'p> {
     }
 }
 
-/// Where the words stand that are neither flags nor their values, up to a `--`.
+/// Returns the indexes of the words before `--` that are neither flags nor flag values.
 pub(crate) fn without_flags(words: &[String], flags: &[Flag]) -> Vec<usize> {
     let mut plain = Vec::new();
     let mut at = 0;
@@ -110,7 +112,7 @@ pub(crate) fn without_flags(words: &[String], flags: &[Flag]) -> Vec<usize> {
             break;
         }
         if takes_next(word, flags) {
-            // The last word is not taken as a flag's value: it may be the word that is missing.
+            // At most the flag's value follows, so no positional argument is left.
             if at + 2 >= words.len() {
                 break;
             }
@@ -123,7 +125,7 @@ pub(crate) fn without_flags(words: &[String], flags: &[Flag]) -> Vec<usize> {
     plain
 }
 
-/// Whether the word behind this one is its value.
+/// Returns whether `word` is a flag that takes the next word as its value.
 pub(crate) fn takes_next(word: &str, flags: &[Flag]) -> bool {
     if word.contains('=') {
         return false;
@@ -140,8 +142,9 @@ pub(crate) fn takes_next(word: &str, flags: &[Flag]) -> bool {
     }
 }
 
-/// A long flag behind a single dash, as Go's own flag package takes it: the flag's place, and its value where
-/// one stands behind a `=`. Letters come first: only where the first is none does the name count.
+/// Matches a long flag written with a single dash, as Go's `flag` package allows. Returns the
+/// flag's index, and the value after `=` if there is one. Shorthands take precedence: a word that
+/// begins with a shorthand letter does not match.
 fn single_dash<'w>(word: &'w str, flags: &[Flag]) -> Option<(usize, Option<&'w str>)> {
     let letter = word.chars().next()?;
     if flags.iter().any(|f| f.short == Some(letter)) {
@@ -154,7 +157,8 @@ fn single_dash<'w>(word: &'w str, flags: &[Flag]) -> Option<(usize, Option<&'w s
     Some((flags.iter().position(|f| f.name == name)?, value))
 }
 
-/// The command below this one that a word names, or the only one that it begins.
+/// Returns the subcommand that has `word` as its name or alias, or else the only subcommand that
+/// `word` abbreviates.
 pub(crate) fn child<'p>(command: &'p Command, word: &str) -> Option<&'p Command> {
     if let Some(found) = command.children.iter().find(|c| c.is_called(word)) {
         return Some(found);
@@ -166,7 +170,7 @@ pub(crate) fn child<'p>(command: &'p Command, word: &str) -> Option<&'p Command>
     near.next().filter(|_| near.next().is_none())
 }
 
-/// What is said of a word that names no command.
+/// Builds the error for an unknown command, with suggestions of similar commands.
 pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wrong {
     let mut text =
         format!("unknown command {} for {}", etch_gotext::quote(word), etch_gotext::quote(path));
@@ -183,7 +187,7 @@ pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wron
     Wrong::new(text)
 }
 
-/// Reads a command's words.
+/// Parses `words` into flag values and positional arguments.
 pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, Wrong> {
     let (mut args, mut dash, mut warnings) = (Vec::new(), None, Vec::new());
     let mut words = words.iter();
@@ -232,7 +236,8 @@ fn long_flag(
     set(flag, value, warnings)
 }
 
-/// One letter or several: `-w json`, `-wjson`, `-w=json`; or a long flag behind a single dash.
+/// Parses a word with a single dash: one or more shorthands (`-w json`, `-wjson`, `-w=json`), or a
+/// long flag.
 fn short_flags(
     word: &str,
     flags: &mut [Flag],

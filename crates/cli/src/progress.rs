@@ -1,33 +1,33 @@
-//! A line on a terminal that says how far a long job has come. Where standard error is no terminal nothing
-//! is shown unless the job asks for it. Not here: what the job is.
+//! A progress line for long jobs. If standard error is not a terminal, nothing is printed unless
+//! the job calls `Progress::or_lines`.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
 
 use etch_gotext as go;
 
-/// How often the line is drawn anew.
+/// The minimum time between redraws of the progress line.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time between two lines without a terminal.
+/// The time between progress lines when standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far a job has come, in bytes or in other things.
+/// A progress indicator that counts bytes or items.
 pub struct Progress {
     what: &'static str,
-    /// What is counted, if not bytes.
+    /// The name of the counted items, such as `keys`. `None` means bytes.
     things: Option<&'static str>,
     total: Option<u64>,
     done: u64,
     started: Instant,
     drawn: Option<Instant>,
     shown: bool,
-    /// When the last line was printed, for a job that prints lines.
+    /// When the last progress line was logged. `None` unless `or_lines` has enabled logging.
     logged: Option<Instant>,
 }
 
 impl Progress {
-    /// A job of `total` bytes, if that is known.
+    /// Creates an indicator that counts bytes, with the total if it is known.
     pub fn new(what: &'static str, total: Option<u64>) -> Self {
         let shown = stderr().is_terminal();
         Self {
@@ -42,18 +42,18 @@ impl Progress {
         }
     }
 
-    /// A job of `total` things, if that is known.
+    /// Creates an indicator that counts items called `things`, with the total if it is known.
     pub fn counting(what: &'static str, things: &'static str, total: Option<u64>) -> Self {
         Self { things: Some(things), ..Self::new(what, total) }
     }
 
-    /// Without a terminal, it prints a line now and then.
+    /// Prints a progress line every 10 s if standard error is not a terminal.
     pub fn or_lines(mut self) -> Self {
         self.logged = (!self.shown).then_some(self.started);
         self
     }
 
-    /// So much more is done.
+    /// Adds `more` to the completed amount, and updates the display if an update is due.
     pub fn add(&mut self, more: u64) {
         self.done += more;
         let is_due = self.drawn.is_none_or(|last| last.elapsed() >= REDRAW_INTERVAL);
@@ -91,7 +91,7 @@ impl Progress {
 }
 
 impl Drop for Progress {
-    /// The line gives way to what is printed next.
+    /// Erases the progress line, so that later output starts on an empty line.
     fn drop(&mut self) {
         if self.drawn.is_some() {
             let _ = write!(stderr(), "\r\x1b[K");

@@ -1,5 +1,5 @@
-//! One call of a program from its words to its exit status: the order in which a call is looked at, and what
-//! goes to which stream. Not here: reading words (`parse`), texts of help (`help`).
+//! Runs one invocation of a program: finds the command, validates its arguments, executes it,
+//! prints help or errors, and returns the exit status.
 
 use std::io::Write;
 use std::rc::Rc;
@@ -9,15 +9,17 @@ use crate::parse::{self, Found, Wrong, find};
 use crate::{complete, help, man};
 use etch_gotext::quote;
 
-/// Where a call's own texts go. Commands write to the process's streams themselves.
+/// The output streams for help and error messages. Commands write their own output directly to the
+/// process's streams.
 pub struct Streams<'s> {
-    /// Help that was asked for.
+    /// Receives requested help, completion candidates and the manual page.
     pub out: &'s mut dyn Write,
-    /// Errors, and the usage behind them.
+    /// Receives error messages, and the usage text that follows them.
     pub err: &'s mut dyn Write,
 }
 
-/// Runs the command that these words name and gives back the exit status. Words do not hold the program's name.
+/// Runs the command that `words` select, and returns the exit status. `words` excludes the
+/// program's name.
 pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 {
     let program = Rc::new(with_help_command(program));
     if let Some(words) = complete::asked(words) {
@@ -54,7 +56,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
 }
 
-/// Ignores write errors: the reader is gone.
+/// Writes and flushes `text`. Write errors are ignored, because they mean that the reader is gone.
 pub(crate) fn say(stream: &mut dyn Write, text: &str) {
     let _ = stream.write_all(text.as_bytes());
     let _ = stream.flush();
@@ -73,8 +75,8 @@ fn with_help_command(mut program: Program) -> Program {
     program
 }
 
-/// A word right behind the program's name is a command or nothing, and so is one behind a group that etcd lacks. etcd's
-/// groups print their help and succeed.
+/// Refuses an unknown subcommand of the root command, or of a command group that exists only in
+/// etch. The groups that etcd has print their help and succeed instead, as in etcd.
 fn check_name(found: &Found<'_>, path: &str) -> Result<(), Wrong> {
     let command = found.command();
     let is_strict = found.path.len() == 1 || command.own && command.run.is_none();
@@ -124,7 +126,8 @@ fn call(
             if !text.is_empty() {
                 say(streams.err, &format!("Error: {text}\n"));
             }
-            // No script that was written for etcd runs a command that etcd lacks.
+            // A command that exists only in etch always prints the cause, because no script written
+            // for etcd parses its output.
             let is_own = found.path.iter().any(|command| command.own);
             if !cause.is_empty() && (is_own || program.explains()) {
                 say(streams.err, &format!("Cause: {cause}\n"));

@@ -1,17 +1,17 @@
-//! Whether a command answers SIGINT and SIGTERM itself. Not here: the answer, and what these signals do otherwise (the
-//! program sets that up).
+//! A flag that tells the program's signal handlers whether the running command handles SIGINT and
+//! SIGTERM itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether these signals end the process at once. Signal handlers read it.
+/// Whether SIGINT and SIGTERM end the process at once. The signal handlers read this flag.
 pub static END_THE_PROCESS: AtomicBool = AtomicBool::new(true);
 
-/// From now on the caller answers them.
+/// Declares that the caller handles SIGINT and SIGTERM from now on.
 pub fn answered() {
     END_THE_PROCESS.store(false, Ordering::SeqCst);
 }
 
-/// From now on they end the process again.
+/// Makes SIGINT and SIGTERM end the process at once again.
 pub fn unanswered() {
     END_THE_PROCESS.store(true, Ordering::SeqCst);
 }

@@ -1,15 +1,16 @@
-//! What a wrong word may have meant. Not here: where it stood.
+//! Suggestions for misspelled commands and flags.
 
-/// Edits between two words that are still near.
+/// The maximum edit distance between a word and a suggestion.
 const NEAR: usize = 2;
 
-/// Whether `name` may be what `word` was meant to be: few edits away, or the beginning of it is the same.
+/// Returns whether `name` is a plausible correction of `word`: it is at most `NEAR` edits away, or
+/// begins with `word`. Case is ignored.
 pub fn is_near(word: &str, name: &str) -> bool {
     let (word, name) = (word.to_lowercase(), name.to_lowercase());
     distance(&word, &name) <= NEAR || name.starts_with(&word)
 }
 
-/// The name that `word` most likely was meant to be.
+/// Returns the most likely correction of `word` among `names`, if any name is similar enough.
 pub fn nearest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     names.into_iter().filter(|name| is_near(word, name)).min_by_key(|name| distance(word, name))
 }

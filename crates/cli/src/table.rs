@@ -1,5 +1,5 @@
-//! A table in a terminal, drawn as etcd's tools draw theirs: headings in capitals and centred, cells to the
-//! right. Not here: what stands in it.
+//! Draws tables with borders as etcd's tools do: headings are centred and in capitals, and cells
+//! are right-aligned.
 
 /// The table with these headings and rows. A row may be shorter than the headings.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
@@ -27,7 +27,7 @@ pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
-/// How many columns of a terminal a text takes; every character that etcd's tables show takes one.
+/// Returns the display width of `text`. Every character in etcd's tables is one column wide.
 fn columns(text: &str) -> usize {
     text.chars().count()
 }

@@ -1,5 +1,5 @@
-//! Whole calls: what a program answers, on which stream, and with which exit status. The texts are those that
-//! etcdctl and etcdutl 3.7.1 answer to the like.
+//! Tests of whole invocations: their standard output, standard error and exit status. The expected
+//! texts follow those of etcdctl and etcdutl 3.7.1.
 
 use crate::{Args, Command, Failure, Flag, Group, Program, Streams, run};
 
