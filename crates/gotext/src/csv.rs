@@ -1,10 +1,11 @@
-//! One line of CSV, the format of flags that take lists. Not here: writing it.
+//! One line of CSV, the format of flags that take lists.
 
-/// The fields of a line of CSV, as `encoding/csv` reads it: a field in quotes may have commas, and a quote that is
-/// written twice.
+/// Splits a line of CSV into fields, as Go's `encoding/csv` does. A quoted field may contain
+/// commas, and `""` for a quote.
 ///
 /// # Errors
-/// Go's text.
+///
+/// Returns an error message in Go's format if a quote is misplaced or missing.
 pub fn csv(text: &str) -> Result<Vec<String>, String> {
     let wrong = |rest: &str, why: &str| {
         let column = text.len() - rest.len() + 1;

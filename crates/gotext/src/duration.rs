@@ -1,4 +1,4 @@
-//! Durations such as `1m30s`, as Go's `time` package reads and prints them. Not here: dates.
+//! Durations such as `1m30s`, as Go's `time` package reads and prints them.
 
 use std::time::Duration;
 
@@ -7,18 +7,21 @@ use crate::quote;
 /// The magnitude of the smallest `i64`.
 const LIMIT: u64 = 1 << 63;
 
-/// `time.ParseDuration`, in nanoseconds.
+/// Parses a duration as Go's `time.ParseDuration` does, and returns nanoseconds.
 ///
 /// # Errors
-/// Go's text.
+///
+/// Returns Go's error message if the duration is malformed or out of range.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     parse(text, false)
 }
 
-/// [`parse_duration`] with the further unit `d`, of 24 hours, for the settings that etcd does not have.
+/// Like [`parse_duration`], but also accepts the unit `d` (24 hours). For settings that exist only
+/// in etch.
 ///
 /// # Errors
-/// Go's text.
+///
+/// Returns Go's error message if the duration is malformed or out of range.
 pub fn parse_duration_with_days(text: &str) -> Result<i64, String> {
     parse(text, true)
 }
@@ -76,7 +79,8 @@ fn push_digit(number: u64, digit: u8) -> Option<u64> {
     number.checked_mul(10)?.checked_add((digit - b'0').into()).filter(|next| *next <= LIMIT)
 }
 
-/// `0.digits` of a unit, in nanoseconds. Go uses floating point for this part alone, and so rounds as this does.
+/// Returns the fraction `0.digits` of `unit`, in nanoseconds. Like Go, uses floating point only for
+/// the fraction, so that the rounding is the same.
 fn fraction_of(unit: u64, digits: &str) -> u128 {
     let (mut number, mut scale) = (0, 1.0);
     for digit in digits.bytes() {
@@ -86,7 +90,7 @@ fn fraction_of(unit: u64, digits: &str) -> u128 {
     (number as f64 * (unit as f64 / scale)) as u128
 }
 
-/// `time.Duration.String`: `1.5s`, `300ms`, `10m0s`, `0s`.
+/// Formats a duration as Go's `time.Duration.String` does: `1.5s`, `300ms`, `10m0s`, `0s`.
 pub fn duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     match nanos {
@@ -105,13 +109,13 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// [`duration`] of nanoseconds, which may be negative.
+/// Like [`duration`], but takes nanoseconds, which may be negative.
 pub fn duration_ns(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     format!("{sign}{}", duration(Duration::from_nanos(nanos.unsigned_abs())))
 }
 
-/// `n` with its last `places` digits behind a point, without trailing zeros.
+/// Formats `n` with a decimal point before its last `places` digits, without trailing zeros.
 fn decimal(n: u128, places: u32) -> String {
     let unit = 10u128.pow(places);
     let text = format!("{}.{:0width$}", n / unit, n % unit, width = places as usize);

@@ -1,7 +1,5 @@
 //! Text as Go's libraries read and print it, with their error messages: durations, numbers, sizes, quoted strings, CSV.
 //! Scripts match these texts in etcd's flags, logs and output.
-//!
-//! Not here: which flag or field has which format, and dates, which the `time` crate handles.
 
 #![forbid(unsafe_code)]
 

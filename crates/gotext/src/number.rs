@@ -1,10 +1,10 @@
-//! Numbers and booleans, as Go's `strconv` reads and prints them. Not here: the further forms of YAML (`etch_yaml`).
+//! Numbers and booleans, as Go's `strconv` reads and prints them.
 
 use std::fmt;
 
 use crate::quote;
 
-/// Why a value was refused. It is displayed as `strconv` words it.
+/// An error from parsing a number or a boolean. Displays as the message of Go's `strconv`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseError {
     function: &'static str,
@@ -20,7 +20,7 @@ impl ParseError {
         ParseError { function, text: text.to_owned(), why }
     }
 
-    /// The shorter text of Go's `flag` package.
+    /// Returns the shorter message that Go's `flag` package prints for this error.
     pub fn flag_text(self) -> String {
         if self.why == RANGE { RANGE } else { "parse error" }.to_owned()
     }
@@ -40,7 +40,7 @@ impl From<ParseError> for String {
     }
 }
 
-/// `strconv.ParseBool`.
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -49,7 +49,7 @@ pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
     }
 }
 
-/// `strconv.ParseInt`; see [`parse_uint`] for the base.
+/// Parses an integer as Go's `strconv.ParseInt` does. See [`parse_uint`] for `base`.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, ParseError> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
     magnitude(text.strip_prefix(['-', '+']).unwrap_or(text), base)
@@ -57,8 +57,8 @@ pub fn parse_int(text: &str, base: u32) -> Result<i64, ParseError> {
         .map_err(|why| ParseError::new("ParseInt", text, why))
 }
 
-/// `strconv.ParseUint`. With base 0 a prefix chooses the base (`0x`, `0o`, `0b`, `0`), and a `_` may be between two
-/// digits or after the prefix.
+/// Parses an integer as Go's `strconv.ParseUint` does. With base 0 a prefix chooses the base (`0x`,
+/// `0o`, `0b`, `0`), and a `_` may be between two digits or after the prefix.
 pub fn parse_uint(text: &str, base: u32) -> Result<u64, ParseError> {
     magnitude(text, base).map_err(|why| ParseError::new("ParseUint", text, why))
 }

@@ -1,16 +1,17 @@
-//! Errors of system calls as Go prints them. Not here: what the caller does about them.
+//! Errors of system calls as Go prints them.
 
 use std::io;
 use std::path::Path;
 
-/// The system's message, with a lower-case first letter and without its number. Other errors are unchanged.
+/// Formats an OS error as Go does: with a lower-case first letter and without the `(os error N)`
+/// suffix. Other errors keep their first letter.
 pub fn os_error_text(error: &io::Error) -> String {
     let text = without_number(error);
     if error.raw_os_error().is_some() { lower_first(text) } else { text }
 }
 
-/// An error of the file system, such as `open x: no such file or directory`. The first letter is also lowered if the
-/// error wraps the system's.
+/// Formats a file system error as Go does, such as `open x: no such file or directory`. The message
+/// gets a lower-case first letter even if `error` only wraps an OS error.
 pub fn io_error(call: &str, path: &Path, error: &io::Error) -> String {
     format!("{call} {}: {}", path.display(), lower_first(without_number(error)))
 }

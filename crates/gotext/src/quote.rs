@@ -1,10 +1,10 @@
-//! Strings in quotes, as Go's `%q` and its JSON encoders print them. Not here: reading them.
+//! Strings in quotes, as Go's `%q` and its JSON encoders print them.
 
 use std::fmt::Write as _;
 
 use crate::printable::is_printable;
 
-/// `%q`: text in double quotes, with Go's escapes.
+/// Quotes text as Go's `%q` does: in double quotes, with Go's escapes.
 pub fn quote(text: impl AsRef<[u8]>) -> String {
     let mut out = String::from('"');
     for chunk in text.as_ref().utf8_chunks() {
@@ -41,7 +41,7 @@ fn quote_char(c: char, out: &mut String) {
     }
 }
 
-/// `%q` of a list of strings: `["a" "b"]`.
+/// Formats a list of strings as Go's `%q` does: `["a" "b"]`.
 pub fn quote_list(list: &[String]) -> String {
     format!("[{}]", list.iter().map(quote).collect::<Vec<_>>().join(" "))
 }

@@ -1,11 +1,10 @@
-//! Sizes with units: rounded as etcd's logs and tools print them, and parsed for settings. Not here: numbers without a
-//! unit (`number`).
+//! Sizes with units: rounded as etcd's logs and tools print them, and parsed for settings.
 
 use crate::parse_uint;
 
 const UNITS: &[&str] = &["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
-/// A number of bytes in powers of 1000, with at least two digits: `16 kB`, `1.5 MB`.
+/// Formats a number of bytes in powers of 1000, with at least two digits: `16 kB`, `1.5 MB`.
 pub fn size(count: u64) -> String {
     if count < 10 {
         return format!("{count} B");
@@ -19,9 +18,9 @@ pub fn size(count: u64) -> String {
     }
 }
 
-/// The bytes of a size with a unit, such as `512M`, `1.5GiB` or `8 GB`; `None` for any other text, also for a plain
-/// number. As in Kubernetes, `K`, `M`, `G` and `T` are powers of 1000, and `Ki` to `Ti` powers of 1024. A `B` may follow,
-/// and case does not matter.
+/// Parses a size with a unit, such as `512M`, `1.5GiB` or `8 GB`, into bytes. Returns `None` for
+/// any other text, including a plain number. As in Kubernetes, `K`, `M`, `G` and `T` are powers of
+/// 1000, and `Ki` to `Ti` powers of 1024. A `B` may follow, and case does not matter.
 pub fn parse_size(text: &str) -> Option<u64> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let factor: u64 = match text[number.len()..].to_ascii_lowercase().as_str() {
@@ -45,7 +44,8 @@ pub fn parse_size(text: &str) -> Option<u64> {
     (1.0..u64::MAX as f64).contains(&bytes).then_some(bytes as u64)
 }
 
-/// Parses a setting that is a size: as a plain number with `plain`, or else with a unit. The error is that of `plain`.
+/// Parses a setting that is a size: as a plain number with `plain`, or else with a unit. If both
+/// fail, returns the error from `plain`.
 pub fn parse_bytes<T: TryFrom<u64>, E>(
     text: &str,
     plain: impl FnOnce(&str, u32) -> Result<T, E>,
