@@ -1,6 +1,6 @@
-//! A configuration file's text as a tree whose parts know their line. It is read as etcd's YAML library does it: of
-//! a key that is there twice the last one counts, of several documents the first. Below: `scalar`, numbers and truth
-//! values. Not here: which keys there are.
+//! Parses a YAML configuration file into a tree whose nodes have line numbers. As in etcd's YAML
+//! library, the last of duplicate keys wins, and only the first document is read. The module
+//! `scalar` parses numbers and booleans.
 
 #![forbid(unsafe_code)]
 
@@ -12,59 +12,63 @@ use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError};
 
-/// The most levels of a tree, with aliases expanded. Code that walks or drops a tree recurses this deep.
+/// The maximum depth of a tree, with aliases expanded. Code that walks or drops a tree recurses
+/// this deep.
 const MAX_DEPTH: usize = 1000;
 /// Aliases may expand to this many bytes in all, and [`ALIAS_FACTOR`] more for each byte of the text. So the time that it
 /// takes to merge keys, or to walk the tree, is linear in the length of the text.
 const ALIAS_BYTES: usize = 16 << 20;
 const ALIAS_FACTOR: usize = 16;
-/// What a node counts in the size of a tree, in addition to its text.
+/// The number of bytes that each node counts towards the alias expansion limit, in addition to its
+/// text.
 const NODE_BYTES: usize = 16;
 
-/// A part of the file.
+/// A YAML value with its line number.
 #[derive(Debug)]
 pub struct Node {
-    /// The line that it begins on, from 1.
+    /// The line on which the node begins, counted from 1.
     pub line: usize,
-    /// What is there.
+    /// The node's content.
     pub value: Value,
 }
 
-/// What a part of the file is.
+/// The content of a YAML node.
 #[derive(Debug)]
 pub enum Value {
-    /// Nothing: a key without a value, `~` or `null`.
+    /// A null value: a key without a value, `~` or `null`.
     Null,
-    /// A text, number or truth value as it is written, without quotes.
+    /// A string, number or boolean as text, without quotes.
     Scalar(String),
     /// A list.
     List(Vec<Rc<Node>>),
-    /// Keys with their values, in the order of the file. No key is there twice, in upper case or lower.
+    /// A mapping, in file order. Keys are unique, ignoring case.
     Keys(Vec<(Key, Rc<Node>)>),
 }
 
-/// A key.
+/// A key of a YAML mapping.
 #[derive(Clone, Debug)]
 pub struct Key {
-    /// As it is written.
+    /// The key's text, in its original case.
     pub text: String,
-    /// Its line.
+    /// The key's line number, counted from 1.
     pub line: usize,
-    /// The line in which the group has the same key again, with a value that is ignored. Keys from `<<` do not count.
+    /// The line of a duplicate of this key in the same mapping, whose value is ignored. Keys merged
+    /// with `<<` do not count as duplicates.
     pub duplicate: Option<usize>,
     is_merged: bool,
 }
 
-/// A text that is no YAML.
+/// An error in the syntax or encoding of a YAML file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Invalid {
-    /// Where it ceases to be.
+    /// The line of the error, counted from 1.
     pub line: usize,
-    /// What is wrong there.
+    /// The error message.
     pub why: String,
 }
 
-/// The characters of a file: UTF-8, or UTF-16 as some editors save it, with a byte-order mark or without.
+/// Decodes a file from UTF-8, or from the UTF-16 that some editors save. A byte order mark is
+/// optional.
 pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
     let invalid = |before: &[u8], why: &str| Invalid {
         line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
@@ -73,7 +77,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
     let wide = match bytes {
         [0xff, 0xfe, rest @ ..] => Some((rest, u16::from_le_bytes as fn([u8; 2]) -> u16)),
         [0xfe, 0xff, rest @ ..] => Some((rest, u16::from_be_bytes as fn([u8; 2]) -> u16)),
-        // No text in UTF-8 has a zero.
+        // YAML in UTF-8 has no zero bytes, so a zero byte indicates UTF-16 without a byte order
+        // mark.
         [_, 0, ..] => Some((bytes, u16::from_le_bytes as fn([u8; 2]) -> u16)),
         [0, _, ..] => Some((bytes, u16::from_be_bytes as fn([u8; 2]) -> u16)),
         _ => None,
@@ -139,7 +144,7 @@ impl Extent {
     }
 }
 
-/// A list or keys that have begun and not ended.
+/// A sequence or mapping that is still being parsed.
 struct Open {
     anchor: usize,
     node: Node,
@@ -149,7 +154,7 @@ struct Open {
     positions: Positions,
 }
 
-/// The position of each key in its group, by the key in lower case.
+/// The index of each key in its mapping, by the key in lower case.
 type Positions = HashMap<String, usize>;
 
 struct Builder {
@@ -160,7 +165,7 @@ struct Builder {
 }
 
 impl Builder {
-    /// Takes the next event; gives the whole document once it is complete.
+    /// Processes one parser event. Returns the root node once the document is complete.
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<Option<Rc<Node>>, Invalid> {
         let (anchor, node, extent) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -207,7 +212,7 @@ impl Builder {
         self.open.push(Open { anchor, node, extent, key: None, positions });
     }
 
-    /// The node that an alias stands for.
+    /// Returns the node that an alias refers to, and charges the node's size to the alias budget.
     fn expand(&mut self, anchor: usize, line: usize) -> Result<(Rc<Node>, Extent), Invalid> {
         let invalid = |why: &str| Invalid { line, why: why.to_owned() };
         let (node, extent) = self
@@ -254,8 +259,8 @@ impl Builder {
     }
 }
 
-/// Sets a key, whatever it was before. Of two that differ in upper and lower case alone, etcd takes the one that is
-/// later in the order of bytes.
+/// Inserts or replaces a key in a mapping. If two keys differ only in case, the key that sorts
+/// later in byte order wins, as in etcd.
 fn put(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, key: Key, node: Rc<Node>) {
     let at = *positions.entry(key.text.to_ascii_lowercase()).or_insert(keys.len());
     let Some(entry) = keys.get_mut(at) else { return keys.push((key, node)) };
@@ -265,7 +270,8 @@ fn put(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, key: Key, nod
     }
 }
 
-/// Sets the keys of `<<: *anchor`; of a list, the first one counts.
+/// Merges the keys of `<<: *anchor` into a mapping. In a list of aliases, earlier aliases take
+/// precedence.
 fn merge(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, from: &Node) {
     match &from.value {
         Value::Keys(more) => {
@@ -282,7 +288,7 @@ fn merge(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, from: &Node
 mod tests {
     use super::*;
 
-    /// A tree in one line.
+    /// Formats a tree on one line.
     fn show(node: &Node) -> String {
         match &node.value {
             Value::Null => "-".to_owned(),
@@ -338,8 +344,9 @@ mod tests {
         }
     }
 
-    /// Lines with the anchors `a0`, `a1` ..., of which each but the first has `link` as its value. `@` in `link` is the
-    /// anchor before, `#` the line's number.
+    /// Builds a document whose lines define the anchors `a0`, `a1` and so on. Each line after the
+    /// first has `link` as its value, with `@` replaced by an alias of the previous anchor and `#`
+    /// by the line's index.
     fn chain(lines: usize, link: &str) -> String {
         let line = |n: usize| {
             let value = link.replace('@', &format!("*a{}", n - 1)).replace('#', &n.to_string());

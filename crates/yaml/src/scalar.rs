@@ -1,9 +1,9 @@
-//! Integers, sizes and booleans as configuration files may write them, in more forms than flags. Not here: which
-//! setting has which type.
+//! Integers, sizes and booleans as configuration files may write them, in more forms than flags.
 
 use etch_gotext::{parse_bool, parse_int, parse_size, parse_uint};
 
-/// A whole number as a configuration file has it: as YAML 1.1 reads it, or as a fraction that is none.
+/// Parses an integer in YAML 1.1 syntax, or a float without a fractional part, such as `2.0` or
+/// `1e9`.
 pub fn integer(text: &str) -> Option<i128> {
     const LARGEST: f64 = 1e18;
     let digits = text.replace('_', "");
@@ -20,7 +20,7 @@ pub fn size(text: &str) -> Option<i128> {
     integer(text).or_else(|| parse_size(text).map(i128::from))
 }
 
-/// A truth value as a configuration file has it: as YAML 1.1 or a flag reads it.
+/// Parses a boolean in YAML 1.1 syntax (`yes`, `off`) or in the syntax of a flag (`true`, `0`).
 pub fn boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "y" | "yes" | "on" => Some(true),
