@@ -1,4 +1,4 @@
-//! The difference between two values. Not here: the text of a value (`view`).
+//! The difference between two values.
 
 use std::time::Duration;
 
@@ -7,15 +7,17 @@ use similar::TextDiff;
 use crate::view::{Shown, fields};
 use crate::{Node, View};
 
-/// After this time the rest counts as replaced as a whole, which is longer but still right.
+/// The time limit for computing a diff. After the limit, the remaining lines are shown as replaced,
+/// which gives a longer but still correct diff.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 impl View {
-    /// The changed lines in the unified format, with three lines around each; empty only if the values are equal. `None`
-    /// is a key that does not exist.
+    /// Returns a unified diff of two values, with three lines of context. The diff is empty only if
+    /// the values are equal. `None` means that the key does not exist.
     pub fn diff(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         let is_secret = |value| crate::is_secret(key, value, crate::decode(value).as_ref());
-        // The other may be the same Secret, damaged beyond recognition.
+        // If only one value is recognised as a Kubernetes Secret, show neither: the other value may
+        // be a corrupted copy of the same Secret.
         if !self.shows_secrets
             && old.zip(new).is_some_and(|(old, new)| is_secret(old) != is_secret(new))
         {

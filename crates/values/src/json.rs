@@ -1,11 +1,12 @@
-//! Pieces of JSON output. Not here: reading JSON (`node`, `export`).
+//! Functions for writing JSON output.
 
 use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// `"NAME":"text"` for UTF-8 that `is_text` accepts, and otherwise `"NAME_base64":"..."`.
+/// Formats a JSON field: `"NAME":"text"` for UTF-8 that `is_text` accepts, and otherwise
+/// `"NAME_base64":"..."`.
 pub fn bytes_field(name: &str, bytes: &[u8], is_text: fn(&str) -> bool) -> String {
     match str::from_utf8(bytes) {
         Ok(text) if is_text(text) => format!(r#""{name}":{}"#, serde_json::Value::from(text)),
@@ -13,7 +14,8 @@ pub fn bytes_field(name: &str, bytes: &[u8], is_text: fn(&str) -> bool) -> Strin
     }
 }
 
-/// Escapes further characters in JSON. They must be ones that occur only within strings.
+/// Replaces the characters that `needs_escape` selects with `\u` escapes. Those characters must
+/// occur only inside the strings of `json`.
 pub fn escape(json: &str, needs_escape: impl Fn(char) -> bool) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {

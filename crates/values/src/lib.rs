@@ -1,8 +1,8 @@
-//! Values as people read them, for the console and `etchctl`: the objects that Kubernetes stores as protobuf, JSON or
-//! CBOR, the difference between two values, and the export format. Not here: reading keys.
+//! Human-readable forms of stored values, for the console and `etchctl`: Kubernetes objects decoded
+//! from protobuf, JSON or CBOR, diffs between two values, and the export format.
 //!
-//! A value is hostile until it is decoded: its size, depth and number of parts are limited, and whatever exceeds that or
-//! is damaged is not an object.
+//! Values are untrusted input, so their size, depth and number of nodes are limited. A value that
+//! exceeds a limit or is corrupt is not decoded as an object.
 
 #![forbid(unsafe_code)]
 
@@ -22,31 +22,32 @@ pub use view::View;
 /// The largest value that is decoded.
 const BYTES_MAX: usize = 8 << 20;
 const PROTOBUF: &[u8] = b"k8s\0";
-/// The beginning of a Secret in protobuf.
+/// The first bytes of a Kubernetes Secret in protobuf.
 const PROTOBUF_SECRET: &[u8] = b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Secret";
-/// CBOR's tag "self-described".
+/// The "self-described CBOR" tag, with which a Kubernetes object in CBOR begins.
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// A value that Kubernetes has stored.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decoded {
-    /// An object.
+    /// A decoded Kubernetes object.
     Object(Object),
-    /// One that the API server has encrypted, with this provider.
+    /// An object that the API server has encrypted, with the name of the encryption provider.
     Encrypted(String),
 }
 
 /// An object of Kubernetes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Object {
-    /// `protobuf`, `JSON` or `CBOR`.
+    /// The encoding in which the object was stored: `protobuf`, `JSON` or `CBOR`.
     pub encoding: &'static str,
-    /// Its fields, as the API server names them. A field that is not known here is named `#` and its number.
+    /// The object's fields, under their JSON names in the Kubernetes API. An unknown protobuf field
+    /// is named after its number, such as `#7`.
     pub fields: Node,
 }
 
-/// Decodes a value; `None` if it is none of Kubernetes', or is damaged.
+/// Decodes a stored value. Returns `None` if the value is not a Kubernetes object, or is corrupt.
 pub fn decode(value: &[u8]) -> Option<Decoded> {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         let provider = rest.iter().take(32).take_while(|byte| byte.is_ascii_alphanumeric());
@@ -67,29 +68,34 @@ pub fn decode(value: &[u8]) -> Option<Decoded> {
 }
 
 impl Object {
-    /// The text at a path of names; empty if there is none, or if it has control characters.
+    /// Returns the string at a path of field names. Returns an empty string if the field is missing
+    /// or has control characters.
     pub fn text(&self, path: &[&str]) -> &str {
         match path.iter().try_fold(&self.fields, |node, name| node.get(name)) {
-            // A damaged length can extend it over the other fields.
+            // A corrupt protobuf length can extend a string over later, possibly secret fields,
+            // whose tags then appear as control characters.
             Some(Node::Text(text)) if !text.contains(char::is_control) => text,
             _ => "",
         }
     }
 
-    /// Such as `Pod`.
+    /// Returns the object's `kind`, such as `Pod`.
     pub fn kind(&self) -> &str {
         self.text(&["kind"])
     }
 }
 
-/// Whether a value is hidden until it is asked for: a Secret, also a damaged one.
+/// Returns whether a value is a Kubernetes Secret, or looks like a corrupt Secret. Such values are
+/// hidden by default.
 pub fn is_secret(key: &[u8], value: &[u8], decoded: Option<&Decoded>) -> bool {
     let parts = || key.split(|byte| *byte == b'/');
-    // The API server's prefix may have any number of parts.
+    // The API server's key prefix may have any number of segments, so look for `secrets` at any
+    // depth.
     let has_folder = parts().rev().skip(1).any(|part| part == b"secrets");
     match decoded {
         Some(Decoded::Object(object)) => {
-            // Its kind may be damaged. A custom resource of this name has a group.
+            // The `kind` field may be corrupt, so also recognise a Secret by its key. A custom
+            // resource named `secrets` differs by having a group in its `apiVersion`.
             let is_in_its_place = parts().nth_back(2) == Some(b"secrets")
                 && !object.text(&["apiVersion"]).contains('/');
             let is_unknown_kind = object.fields.get("#1").is_some();

@@ -1,5 +1,4 @@
-//! A tree like JSON's whose maps keep their order, and reading one from JSON or CBOR. Not here: protobuf (`protobuf`),
-//! writing YAML (`yaml`).
+//! A JSON-like tree whose maps keep their order, and its parsers for JSON and CBOR.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +10,8 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Number;
 
-/// The limits of a tree. They bound its text too, in which each line is indented by its depth.
+/// The maximum depth and node count of a tree. The limits also bound the size of the YAML output,
+/// in which each line is indented by its depth.
 pub(crate) const DEPTH_MAX: usize = 64;
 pub(crate) const NODES_MAX: usize = 200_000;
 
@@ -24,7 +24,7 @@ pub enum Node {
     Bool(bool),
     /// A number.
     Number(Number),
-    /// A string. Bytes are one in base64.
+    /// A string. Binary data is represented as a base64 string.
     Text(String),
     /// An array.
     List(Vec<Node>),
@@ -42,7 +42,8 @@ impl Node {
         Self::of_cbor(value).filter(|_| bytes.is_empty())
     }
 
-    /// Kubernetes writes strings as byte strings, and tags those that are bytes.
+    /// Converts a CBOR value. Kubernetes encodes text as CBOR byte strings, and marks binary data
+    /// with a tag.
     fn of_cbor(value: Cbor) -> Option<Self> {
         Some(match value {
             Cbor::Null => Self::Null,
@@ -75,7 +76,7 @@ impl Node {
         entries.iter().find(|(known, _)| known == name).map(|(_, value)| value)
     }
 
-    /// The entries of a map, for many lookups.
+    /// Indexes a map's entries by name, for repeated lookups.
     pub(crate) fn by_name(&self) -> BTreeMap<&str, &Self> {
         let Self::Map(entries) = self else { return BTreeMap::new() };
         entries.iter().map(|(name, value)| (name.as_str(), value)).collect()

@@ -1,4 +1,5 @@
-//! Decodes Kubernetes' protobuf into the tree that its API server answers in JSON. Not here: the fields (`schema`).
+//! Decodes a Kubernetes object from protobuf into the tree that the API server would return as
+//! JSON.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use time::OffsetDateTime;
 use crate::node::{DEPTH_MAX, NODES_MAX};
 use crate::{Node, schema};
 
-/// One field as it is encoded.
+/// The raw value of a protobuf field, by wire type.
 #[derive(Clone, Copy)]
 enum Wire<'a> {
     Varint(u64),
@@ -21,7 +22,8 @@ enum Wire<'a> {
 struct Fields<'a>(BTreeMap<u32, Vec<Wire<'a>>>);
 
 impl<'a> Fields<'a> {
-    /// The last value of a field, or the empty one.
+    /// Returns the last value of a length-delimited field, or an empty slice if the field is
+    /// absent.
     fn bytes(&self, number: u32) -> &'a [u8] {
         match self.0.get(&number).and_then(|values| values.last()) {
             Some(Wire::Bytes(bytes)) => bytes,
@@ -42,10 +44,11 @@ impl<'a> Fields<'a> {
 }
 
 struct Decoder {
-    /// The fields that may still be read.
+    /// The number of fields that may still be decoded, which bounds the work for a hostile value.
     budget: usize,
-    /// Refuses valid protobuf that Kubernetes never writes. In a Secret, it comes from a damaged length that has moved a
-    /// hidden value into a field or a name that is shown.
+    /// Whether to refuse valid protobuf that Kubernetes never writes, such as fields out of order.
+    /// Set for Secrets, where such input means that a corrupt length may have moved secret data
+    /// into a field or name that is displayed.
     is_strict: bool,
 }
 
@@ -158,7 +161,8 @@ impl Decoder {
         })
     }
 
-    /// A message that is no object in JSON.
+    /// Decodes a message type whose JSON form is not an object of its fields, such as a time or a
+    /// quantity.
     fn special(&mut self, kind: &str, fields: &Fields<'_>, depth: usize) -> Option<Node> {
         Some(match kind {
             "time" | "microtime" | "json" if fields.0.is_empty() => Node::Null,
@@ -186,7 +190,8 @@ impl Decoder {
         })
     }
 
-    /// A field without a type: text, or else a message, or else bytes.
+    /// Decodes a field that is not in the schema. A length-delimited value is tried as text, then
+    /// as a message, and is otherwise shown as base64.
     fn unknown(&mut self, value: Wire<'_>, depth: usize) -> Node {
         match value {
             Wire::Varint(number) => Node::Number(number.cast_signed().into()),
@@ -199,7 +204,8 @@ impl Decoder {
     }
 }
 
-/// Whether Go's JSON leaves the value out. It keeps structures, unless they say that they are zero.
+/// Returns whether a value is zero or empty, so that Go omits it from JSON in a field that the
+/// schema marks `omitzero`.
 fn is_zero(node: &Node, kind: &str) -> bool {
     match node {
         Node::Null | Node::Bool(false) => true,

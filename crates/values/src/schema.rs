@@ -1,4 +1,4 @@
-//! The fields of Kubernetes' built-in kinds, from `schema/kubernetes.txt`. Not here: decoding (`protobuf`).
+//! The fields of Kubernetes' built-in kinds, from `schema/kubernetes.txt`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -6,13 +6,15 @@ use std::sync::LazyLock;
 /// A field of a message.
 pub(crate) struct Field {
     pub number: u32,
-    /// Its name in JSON; `-` if its own fields stand in its place.
+    /// The field's JSON name, or `-` for an embedded message whose fields are inlined into the
+    /// parent.
     pub name: &'static str,
-    /// A scalar, a special type or a message, after `[]` for a list or `{}` for a map.
+    /// The field's type: a scalar, a special type such as `time`, or a message name. The prefix
+    /// `[]` marks a list, and `{}` marks a map.
     pub kind: &'static str,
-    /// JSON has `null` where protobuf lacks it.
+    /// Whether the JSON form has `null` if the field is absent from the protobuf message.
     pub is_null_if_absent: bool,
-    /// JSON lacks it if it is zero or empty.
+    /// Whether the JSON form omits the field if its value is zero or empty.
     pub is_omitted_if_zero: bool,
 }
 
@@ -48,12 +50,13 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     schema
 });
 
-/// The fields of a message; none if it is unknown.
+/// Returns the fields of a message type, or an empty slice if the type is unknown.
 pub(crate) fn fields(message: &str) -> &'static [Field] {
     SCHEMA.messages.get(message).map_or(&[], Vec::as_slice)
 }
 
-/// The name of a kind's message; empty if it is unknown.
+/// Returns the protobuf message name for a Kubernetes kind, or an empty string if the kind is
+/// unknown.
 pub(crate) fn message(api_version: &str, kind: &str) -> &'static str {
     let kinds: &HashMap<(&str, &str), &'static str> = &SCHEMA.kinds;
     kinds.get(&(api_version, kind)).copied().unwrap_or_default()

@@ -1,4 +1,5 @@
-//! Decoding made-up values. Not here: objects of a real API server (`TestKubernetesValues` in tests/interop).
+//! Tests with synthetic values. `TestKubernetesValues` in tests/interop covers the objects of a
+//! real API server.
 
 use super::*;
 
@@ -101,7 +102,8 @@ fn no_flipped_bit_reveals_a_secret_below_any_prefix() {
     let entry = |number, name: &[u8], value: &[u8]| {
         field(number, &[field(1, name), field(2, value)].concat())
     };
-    // A flipped bit in a length gives valid protobuf only for some sizes.
+    // Try many sizes of the secret, because a flipped bit in a length gives valid protobuf only for
+    // some sizes.
     let mut values = Vec::from_iter((7..40).map(|size| {
         let secret = format!("{:x<size$}", "hunter2").into_bytes();
         let metadata = [

@@ -1,27 +1,28 @@
-//! A value as text, YAML or JSON, without the parts that are shown only on request. Not here: decoding.
+//! A value as text, YAML or JSON, without the parts that are shown only on request.
 
 use crate::json::{bytes_field, escape};
 use crate::{Decoded, Node, decode, is_secret, schema, yaml};
 
-/// The optional parts of a value that are shown.
+/// Options that select which parts of a value are displayed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct View {
-    /// The data and annotations of a Secret.
+    /// Whether to show the data and annotations of a Kubernetes Secret.
     pub shows_secrets: bool,
-    /// `metadata.managedFields`. JSON always has them.
+    /// Whether to show `metadata.managedFields`. JSON output always includes that field.
     pub shows_managed_fields: bool,
 }
 
-/// What is shown of a value.
+/// The form in which a value is displayed.
 pub(crate) enum Shown {
     Object(Node),
-    /// A remark in its place.
+    /// A placeholder text for a hidden or encrypted value.
     Remark(String),
     Bytes,
 }
 
 impl View {
-    /// Hidden parts that differ from those of `before` are marked.
+    /// Decodes a value, and hides the parts that this view does not show. A hidden part that
+    /// differs from the previous value `before` is marked as changed.
     pub(crate) fn show(self, key: &[u8], value: &[u8], before: Option<&[u8]>) -> Shown {
         let decoded = decode(value);
         let hides = !self.shows_secrets && is_secret(key, value, decoded.as_ref());
@@ -46,12 +47,14 @@ impl View {
         }
     }
 
-    /// Any value as lines that are safe on a terminal: an object as YAML, text as it is, and other bytes quoted.
+    /// Formats any value as lines that are safe on a terminal: an object as YAML, text as it is,
+    /// and other bytes quoted.
     pub fn text(self, key: &[u8], value: &[u8]) -> String {
         self.show(key, value, None).text(value)
     }
 
-    /// A YAML document. A value that is no object becomes a string, which is exact if it is UTF-8.
+    /// Formats a value as a YAML document. A value that is not a Kubernetes object becomes a
+    /// string, which is lossless if the value is UTF-8.
     pub fn yaml(self, key: &[u8], value: &[u8]) -> String {
         let node = match (self.show(key, value, None), str::from_utf8(value)) {
             (Shown::Object(node), _) => node,
@@ -62,8 +65,8 @@ impl View {
         node.to_yaml()
     }
 
-    /// The fields of a JSON object, without its braces: `key`, and each value under its name. Bytes that are not UTF-8
-    /// are in `NAME_base64`.
+    /// Formats the fields of a JSON object, without its braces: `key`, and each value under its
+    /// name. Bytes that are not UTF-8 are in `NAME_base64`.
     pub fn json_fields(self, key: &[u8], values: &[(&str, &[u8])]) -> String {
         let view = Self { shows_managed_fields: true, ..self };
         let mut fields = vec![bytes_field("key", key, |_| true)];
@@ -88,7 +91,7 @@ impl Shown {
     }
 }
 
-/// The fields of a value that is an object.
+/// Returns the decoded fields if the value is an unencrypted Kubernetes object.
 pub(crate) fn fields(value: &[u8]) -> Option<Node> {
     match decode(value)? {
         Decoded::Object(object) => Some(object.fields),
@@ -104,7 +107,8 @@ fn lines(value: &[u8]) -> String {
     value.split(|byte| *byte == b'\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Hides all of a Secret that may have its data. Tools keep copies in annotations, and damage moves it to other fields.
+/// Hides every field of a Secret that may contain secret data. Tools keep copies of the data in
+/// annotations, and corruption can move the data into other fields.
 fn hide(node: &mut Node, before: Option<&Node>, path: &[&str]) {
     match (path, node) {
         (
@@ -132,7 +136,8 @@ fn is_public_metadata(name: &str) -> bool {
         && schema::fields("meta/v1.ObjectMeta").iter().any(|field| field.name == name)
 }
 
-/// An annotation that is read as another field leaves unknown fields in it, or protobuf's tags in its text.
+/// Returns whether a metadata field shows no sign of corruption. An annotation that was decoded as
+/// another field leaves unknown fields, or protobuf tags as control characters in a string.
 fn is_intact(node: &Node) -> bool {
     match node {
         Node::Text(text) => !text.contains(char::is_control),

@@ -1,18 +1,19 @@
-//! Writes a tree as YAML, in the layout of `kubectl`. Not here: reading YAML (`etch_yaml`).
+//! Writes a tree as YAML, in the layout of `kubectl`.
 
 use std::fmt::Write as _;
 
 use crate::Node;
 
 impl Node {
-    /// The tree as YAML. Characters that cannot be seen are escaped.
+    /// Formats the tree as YAML, with invisible characters escaped.
     pub fn to_yaml(&self) -> String {
         let mut out = String::new();
         self.write(0, &mut out);
         out
     }
 
-    /// Writes from where the line is, which is the column `indent`.
+    /// Appends the node as YAML. The first line continues the current line of `out`, and later
+    /// lines are indented by `indent`.
     fn write(&self, indent: usize, out: &mut String) {
         let begin_line = |at: usize, out: &mut String| {
             out.extend(std::iter::repeat_n(' ', if at == 0 { 0 } else { indent }))
@@ -39,7 +40,8 @@ impl Node {
                 }
             }
             Self::Text(text) if is_block(text, indent) => {
-                // In column 0, parsers would end the block, and a line `---` would begin a document.
+                // Always indent a block scalar. In column 0, parsers would end the block, and a
+                // line `---` would begin a new document.
                 let indent = indent.max(2);
                 out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
                 text.lines().for_each(|line| out.push_str(&format!("{:indent$}{line}\n", "")));
@@ -53,7 +55,8 @@ impl Node {
     }
 }
 
-/// Whether a text has several lines that a block gives back unchanged, and without growing much by their indentation.
+/// Returns whether to write `text` as a YAML block scalar. The text must have several lines, parse
+/// back unchanged, and not grow too much from the indentation.
 fn is_block(text: &str, indent: usize) -> bool {
     let lines = text.lines().count();
     lines > 1
@@ -63,7 +66,8 @@ fn is_block(text: &str, indent: usize) -> bool {
         && !text.contains(|c| c != '\n' && is_hidden(c))
 }
 
-/// Controls, and characters that change how others are shown.
+/// Returns whether `c` must be escaped for display: a control character, or an invisible character
+/// that changes how other characters are shown.
 pub(crate) fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')

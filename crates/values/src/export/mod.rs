@@ -1,5 +1,5 @@
-//! The export format of docs/export.md: a line of JSON for the header, for each key, and for their number. Not here:
-//! where the keys come from or go to.
+//! The export format of docs/export.md: JSON lines, with a header, one line for each key, and a
+//! trailer with the number of keys.
 
 mod read;
 #[cfg(test)]
@@ -13,18 +13,18 @@ use crate::json::{bytes_field, escape};
 const FORMAT: &str = "etch-export";
 const VERSION: u64 = 1;
 
-/// A key of a file.
+/// A key and its value, read from an export file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// It is not empty.
+    /// The key, which is never empty.
     pub key: Vec<u8>,
-    /// Its value.
+    /// The key's value.
     pub value: Vec<u8>,
-    /// Whether it had a lease.
+    /// Whether the key had a lease when it was exported.
     pub has_lease: bool,
 }
 
-/// The first line.
+/// Formats the header, which is the first line of an export file.
 pub fn header(prefix: &[u8], revision: i64) -> String {
     let prefix = bytes_field("prefix", prefix, is_text);
     ascii_line(&format!(
@@ -32,14 +32,14 @@ pub fn header(prefix: &[u8], revision: i64) -> String {
     ))
 }
 
-/// The line of a key.
+/// Formats the export line for one key.
 pub fn line(key: &[u8], value: &[u8], lease: i64) -> String {
     let (key, value) = (bytes_field("key", key, is_text), bytes_field("value", value, is_text));
     let lease = if lease == 0 { String::new() } else { format!(r#","lease":"{lease:016x}""#) };
     ascii_line(&format!("{key},{value}{lease}"))
 }
 
-/// The last line, without which a file counts as truncated.
+/// Formats the last line of an export file. A file without this line counts as truncated.
 pub fn trailer(count: u64) -> String {
     ascii_line(&format!(r#""count":{count}"#))
 }
@@ -48,7 +48,8 @@ fn is_text(text: &str) -> bool {
     !text.bytes().any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(&byte))
 }
 
-/// Only ASCII survives the code pages of Windows' editors and pipes.
+/// Formats a JSON object as a line with all non-ASCII characters escaped, because Windows editors
+/// and pipes may corrupt such characters.
 fn ascii_line(fields: &str) -> String {
     format!("{{{}}}\n", escape(fields, |c| !c.is_ascii()))
 }

@@ -1,4 +1,4 @@
-//! Reads an export, or the output of `etcdctl get -w json`, one key at a time. Not here: encodings (`unicode`).
+//! Reads an export, or the output of `etcdctl get -w json`, one key at a time.
 
 use std::fmt;
 use std::io::{BufReader, Read};
@@ -15,10 +15,12 @@ const EXPECTED: &str = "the output of `etchctl export` or of `etcdctl get -w jso
 
 type Fields = Map<String, Value>;
 
-/// Passes on each key. The file is known to be complete only when this has returned.
+/// Reads an export file, and calls `each` for every key. The file is known to be complete only
+/// after this function has returned `Ok`.
 ///
 /// # Errors
-/// The first error of the file or of `each`, with its line.
+///
+/// Returns the first error in the file or from `each`, with its line number.
 pub fn read(
     file: impl Read,
     each: &mut dyn FnMut(Record) -> Result<(), String>,
@@ -42,7 +44,8 @@ fn describe(error: &serde_json::Error) -> String {
         _ if error.is_io() => text,
         0 if error.is_eof() && line == 1 => "the file is empty".into(),
         _ if error.is_eof() => format!("line {line}: the file is truncated"),
-        // The parser has just read a line break.
+        // Column 0 means that the parser has just read a line break, so the error is on the
+        // previous line.
         0 if line > 1 => format!("line {}: {why}", line - 1),
         _ if why == "expected value" && column == 1 => format!("line {line}: expected {EXPECTED}"),
         _ if why == "invalid unicode code point" => {
@@ -57,7 +60,8 @@ enum Place {
     Start,
     /// After the header of an export.
     Export,
-    /// Within the list `kvs` of a response, and after it.
+    /// Inside the `kvs` list of `etcdctl get -w json` output. `AfterKvs` follows when the list
+    /// ends.
     Kvs,
     AfterKvs,
     End,
@@ -203,7 +207,8 @@ impl<'de> Visitor<'de> for &mut Reader<'_> {
     }
 }
 
-/// The keys of a response, which may not fit in memory.
+/// Deserializes the `kvs` list of a range response one key at a time, because the list may not fit
+/// in memory.
 struct Kvs<'r, 'e>(&'r mut Reader<'e>);
 
 impl<'de> DeserializeSeed<'de> for Kvs<'_, '_> {

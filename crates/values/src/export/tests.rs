@@ -1,4 +1,4 @@
-//! Reading files that are truncated, edited or saved in another encoding. Not here: servers (`TestExport` in tests/interop).
+//! Reading files that are truncated, edited or saved in another encoding.
 
 use super::*;
 

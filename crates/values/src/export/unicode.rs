@@ -1,9 +1,11 @@
-//! Text files as Windows saves them: with a byte order mark, or in UTF-16. Not here: validating UTF-8.
+//! Reads text files as Windows saves them: with a byte order mark, or in UTF-16. UTF-8 input is not
+//! validated.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Cursor, Read};
 
-/// A file that begins with an ASCII character, as UTF-8 without a byte order mark.
+/// Returns a reader that yields the file as UTF-8 without a byte order mark. Detecting the encoding
+/// requires that the text begins with an ASCII character.
 pub fn as_utf8<'r>(mut file: impl Read + 'r) -> io::Result<Box<dyn Read + 'r>> {
     let mut start = Vec::new();
     file.by_ref().take(3).read_to_end(&mut start)?;
@@ -50,7 +52,8 @@ impl<R: Read> Read for Utf16<R> {
             let second = if (0xd800..0xdc00).contains(&first) { self.unit()? } else { None };
             match char::decode_utf16([first].into_iter().chain(second)).next() {
                 Some(Ok(c)) => self.decoded.extend(c.encode_utf8(&mut [0; 4]).bytes()),
-                // Invalid in UTF-8 too, so the parser reports it with its line.
+                // Replace invalid UTF-16 with an invalid UTF-8 byte, so that the JSON parser
+                // reports the error with its line number.
                 _ => self.decoded.push_back(0xff),
             }
         }
