@@ -1,31 +1,32 @@
-//! How old bases are at least, without a wall clock. Each manifest has the monotonic time that its member has counted
-//! since the base before. Time in which no member has counted is left out, so objects go late, but never early. Not here:
-//! what is deleted (`prune`).
+//! Lower bounds for the ages of base snapshots, computed without a wall clock.
+//!
+//! Each manifest records the monotonic time that its member measured since the previous base. Time
+//! that no member measured is not counted, so objects may be pruned late, but never early.
 
 use std::collections::BTreeMap;
 
 use crate::{Archive, Base, Error, Timeline};
 
-/// What one member has counted. Times are monotonic.
+/// The ages of base snapshots as measured by one member. All times are monotonic.
 #[derive(Default)]
 pub(crate) struct Ages {
-    /// The newest base of its timeline, and a time at which that existed.
+    /// The newest base of the member's timeline, and a time at which that base already existed.
     newest: Option<(Base, u64)>,
-    /// The same for the last base that this member has begun.
+    /// The last base that this member started to take, and when it started.
     taken: Option<(Base, u64)>,
-    /// The field `previous` of the manifests that were read.
+    /// A cache of the `previous` field of each manifest read so far.
     links: BTreeMap<Base, Option<(Base, u64)>>,
-    /// The databases without a manifest, and since when they are known.
+    /// The bases that have a database but no manifest, and when each was first seen.
     orphans: BTreeMap<Base, u64>,
 }
 
 impl Ages {
-    /// This member takes a base now.
+    /// Records that this member is taking `base` now.
     pub fn take(&mut self, base: Base, now_ms: u64) {
         self.taken = Some((base, now_ms));
     }
 
-    /// A listing that has just ended has this as its newest base.
+    /// Records that `base` is the newest base in a listing of the archive that has just finished.
     pub fn see(&mut self, base: Base, now_ms: u64) {
         if self.newest.is_none_or(|(known, _)| known < base) {
             self.newest = self.taken.filter(|(taken, _)| *taken == base).or(Some((base, now_ms)));
@@ -37,19 +38,21 @@ impl Ages {
         self.newest.map(|(base, at_ms)| (base, now_ms - at_ms))
     }
 
-    /// For how long this database has been known to have no manifest.
+    /// Returns how long the database of `base` has been known to have no manifest.
     pub fn of_orphan(&mut self, base: Base, now_ms: u64) -> u64 {
         now_ms - *self.orphans.entry(base).or_insert(now_ms)
     }
 
-    /// The objects of a base are deleted.
+    /// Drops the cached data about a base whose objects have been deleted.
     pub fn forget(&mut self, base: &Base) {
         self.links.remove(base);
         self.orphans.remove(base);
     }
 
-    /// Goes back from the last of `bases`, whose age is `age_ms`, and returns the position of the first that has the age
-    /// `limit_ms`. `age_ms` is then that of the last one that was visited.
+    /// Returns the position in `bases` of the newest base that is at least `limit_ms` old.
+    ///
+    /// On entry, `age_ms` is the age of the last base in `bases`. The search goes backwards from
+    /// there, and leaves the age of the last base visited in `age_ms`.
     pub fn find(
         &mut self,
         archive: &Archive,

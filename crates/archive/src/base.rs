@@ -1,5 +1,4 @@
-//! The database of a base: writing it from a member's file, and reading it back. Not here: when a base is taken
-//! (`maintainer`), the entries after it (`replay`).
+//! Uploads a member's database as a base snapshot, and downloads it again.
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write as _};
@@ -20,8 +19,11 @@ use crate::{Archive, Base, End, Error, Member, Settings, Step, Timeline, Watcher
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
-/// A SHA-256 over the revision, the keys that exist, the leases, users and roles. Unlike `HashKV`, it does not depend on
-/// compactions. `go_on` is called often with the bytes read, and its error ends the work.
+/// Computes a SHA-256 over the revision, the live keys, the leases, the users and the roles. Unlike
+/// `HashKV`, the digest does not depend on compactions.
+///
+/// `go_on` is called for each item with the number of bytes read, and can abort the computation by
+/// returning an error.
 pub fn state_digest(
     database: &Snapshot,
     go_on: &mut dyn FnMut(u64) -> io::Result<()>,
@@ -41,7 +43,7 @@ pub fn state_digest(
     })?;
     let mut leases = database.cursor(Bucket::Lease)?;
     while let Some((_, row)) = leases.next()? {
-        // Whether the remaining time is stored depends on a member's flags.
+        // The remaining TTL is not hashed, because a member's flags decide whether it is stored.
         let lease = Lease::decode(row)?;
         add(b'l', [b"", b""], &[lease.id, lease.ttl])?;
     }
@@ -57,8 +59,8 @@ pub fn state_digest(
 }
 
 impl Archive {
-    /// Uploads the member's database, which has at least the entries up to `end`. Returns the manifest, which is not
-    /// written yet, and the size of the object.
+    /// Uploads the member's database, which includes at least the entries up to `end`. Returns the
+    /// manifest, which the caller still has to write, and the size of the uploaded object.
     pub(crate) fn upload_base(
         &self,
         member: &dyn Member,
@@ -66,7 +68,8 @@ impl Archive {
         (timeline, end): &(Timeline, End),
         ages: &mut Ages,
     ) -> Result<(Manifest, u64), Error> {
-        // Through a file, since the database grows for as long as a slow store keeps this view of it open.
+        // Copy the database to a temporary file first. Uploading directly to a slow store would
+        // keep the read snapshot open, and the database file grows for as long as it is open.
         let path = settings.work_dir.join("tmp.archive-base");
         let local = |error| {
             if member.is_stopping() { Error::Interrupted } else { Error::local(&path)(error) }
@@ -135,7 +138,8 @@ impl Archive {
         self.read_base(timeline, manifest, &mut write, watcher).map(|()| temporary)
     }
 
-    /// Passes on the pieces of a base's database with their offsets, and checks it against the manifest.
+    /// Downloads the database of a base, and calls `write` with each chunk and its offset. Fails if
+    /// the size or SHA-256 differs from the manifest.
     pub(crate) fn read_base(
         &self,
         timeline: &Timeline,
@@ -149,7 +153,8 @@ impl Archive {
             .download(&name)
             .map_err(Error::store)?
             .ok_or_else(|| Error::missing(&name))?;
-        // The decoders pass on a failure of the store like one of their own.
+        // The decoders report a failed download like corrupt data. Record the store's error
+        // separately, so that it is not mistaken for a damaged object.
         let failure = RefCell::new(None);
         let blame = |error: Error| failure.take().unwrap_or(error);
         let mut content = self
@@ -175,7 +180,7 @@ impl Archive {
     }
 }
 
-/// An object that records the failure of a read.
+/// A reader that saves a read error of the wrapped object in `failure`.
 struct Recording<'a> {
     object: Box<dyn Read + 'a>,
     failure: &'a RefCell<Option<Error>>,

@@ -1,5 +1,5 @@
-//! Lists, reads and writes the small objects of an archive. Not here: the databases of bases (`base`), sequences of
-//! segments (`segments`), the descriptions of timelines (`timelines`).
+//! Lists, reads and writes the small objects of an archive: manifests, segments and the results of
+//! trial restores.
 
 use std::io;
 
@@ -11,26 +11,27 @@ use crate::clock::Jump;
 use crate::format::{self, Fingerprint, Manifest};
 use crate::{Base, Codec, Error, Mark, Segment, Store, Timeline, Trial};
 
-/// Names that are listed at a time: one page of S3.
+/// The number of object names listed per request, which is the page size of S3.
 pub(crate) const PAGE: usize = 1000;
 
-/// An archive: its store and its keys.
+/// A backup archive: an object store and the encryption keys for its objects.
 pub struct Archive {
     pub(crate) store: Box<dyn Store>,
     pub(crate) codec: Codec,
 }
 
-/// The objects in the directory of bases, each kind oldest first.
+/// The objects in a timeline's `base` directory, by kind. Each list is sorted oldest first.
 pub(crate) struct BaseNames {
     /// The bases that have a manifest.
     pub complete: Vec<Base>,
     pub databases: Vec<Base>,
-    /// See [`Timeline::floor`].
+    /// The bases that have a pruning marker. See [`Timeline::floor`].
     pub floors: Vec<Base>,
 }
 
 impl BaseNames {
-    /// The base from which every moment should be there, if anything was pruned.
+    /// Returns the oldest base that pruning has kept, or `None` if there is no pruning marker.
+    /// Every later point in time should be restorable.
     pub fn floor(&self) -> Option<Base> {
         self.floors.last().copied()
     }
@@ -39,7 +40,7 @@ impl BaseNames {
 /// Where a timeline ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
-    /// Its last entry.
+    /// The index, revision and time of the timeline's last entry.
     pub mark: Mark,
     pub(crate) fingerprint: Fingerprint,
     /// The first index of the last segment; 0 if there is none.
@@ -73,7 +74,7 @@ impl End {
 }
 
 impl Archive {
-    /// An archive in this store.
+    /// Creates a handle to the archive in `store`.
     pub fn new(store: Box<dyn Store>, codec: Codec) -> Self {
         Self { store, codec }
     }
@@ -96,10 +97,11 @@ impl Archive {
         })
     }
 
-    /// The trial restores of a timeline, oldest first, without those whose result cannot be read.
+    /// Returns the results of a timeline's trial restores, oldest first. Unreadable results are
+    /// skipped.
     pub fn trials(&self, timeline: &Timeline) -> Result<Vec<Trial>, Error> {
         let names = self.list_all(&timeline.dir("verified"), "")?;
-        // Another user may have stored a result.
+        // A result that another OS user has written may not be readable by this process.
         let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
         let get_one = |name| match self.store.get(std::slice::from_ref(name)) {
             Err(error) if is_denied(&error) => Ok(None),
@@ -121,7 +123,8 @@ impl Archive {
     pub fn end(&self, timeline: &Timeline) -> Result<End, Error> {
         let newest = self.bases(timeline)?.pop();
         let end = self.end_after(timeline, newest);
-        // With a newer base, another member may have pruned the segment that was the last a moment ago.
+        // If a newer base has appeared, another member may just have pruned the segment that was
+        // being read. That is a race, not damage.
         if matches!(end, Err(Error::Damaged(_))) && self.bases(timeline)?.pop() != newest {
             return Err(Error::Store("the bases have changed while the end was read".into()));
         }
@@ -141,7 +144,8 @@ impl Archive {
         }
     }
 
-    /// The number of segments that begin at these indexes, and the first index of the last one.
+    /// Counts the segments whose first index is in `firsts`. Also returns the first index of the
+    /// last such segment.
     pub(crate) fn count_segments(
         &self,
         timeline: &Timeline,
@@ -159,7 +163,8 @@ impl Archive {
         }
     }
 
-    /// The number of segments that have vanished between a base and a later segment, which has this count.
+    /// Counts the segments that are missing between the base `from` and a later segment. `segment`
+    /// is the first index of the later segment, and `count` is the `count` field of its header.
     pub(crate) fn count_missing(
         &self,
         timeline: &Timeline,
@@ -173,7 +178,8 @@ impl Archive {
             }
         };
         let missing = count_after(from.segment, from.count.unwrap_or(count))?;
-        // A member that was behind names an earlier segment than its base needs, which may be pruned.
+        // The manifest of a lagging member names an earlier segment than its base needs, and that
+        // segment may have been pruned. Count again from the oldest remaining segment.
         if missing > 0
             && let [oldest] = self.segments(timeline, 0, 1)?[..]
             && (from.segment + 1..=from.base.index + 1).contains(&oldest)
@@ -240,7 +246,7 @@ impl Archive {
         Ok(manifest)
     }
 
-    /// Writes an object of JSON whose name is unique.
+    /// Writes `value` as a JSON object. `name` must be unique.
     pub(crate) fn put(&self, name: &str, value: &impl Serialize) -> Result<(), Error> {
         let object =
             self.codec.encode_all(&serde_json::to_vec(value).expect("plain data"), &mut Vec::new());
@@ -251,8 +257,9 @@ impl Archive {
         self.store.list(dir, after, usize::MAX).map_err(Error::store)
     }
 
-    /// Checks that there is a key exactly if the timeline is encrypted. Anyone who can write to the store could forge
-    /// objects that are not.
+    /// Checks that a key is configured if and only if the timeline is encrypted. With a key,
+    /// unencrypted timelines are refused, because anyone who can write to the store could forge
+    /// them.
     pub(crate) fn check_key(&self, timeline: &Timeline) -> Result<(), Error> {
         let number = timeline.number;
         match (timeline.is_encrypted, self.codec.is_encrypted()) {

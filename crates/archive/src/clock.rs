@@ -1,43 +1,48 @@
-//! Jumps of the uploaders' wall clocks, and the periods between them. Not here: finding a time in the log (`times`).
+//! Detects jumps of the uploaders' wall clocks, and splits a timeline into the periods between the
+//! jumps.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Mark;
 
-/// A smaller step of a clock is no jump.
+/// A change of the wall clock must exceed this to count as a jump.
 pub(crate) const JUMP_MIN_MS: u64 = 1000;
-/// The marks of two uploaders can differ by this much only because one of them was behind.
+/// The largest difference between two uploaders' timestamps that is attributed to one member
+/// lagging, and not to a clock jump.
 pub(crate) const DELAY_MAX_MS: u64 = 60_000;
-/// The limit of the jumps in a segment's header.
+/// The maximum number of clock jumps in a segment header.
 const JUMPS_MAX: usize = 32;
 
-/// A step of the clock between two marks.
+/// A jump of the wall clock between two consecutive marks (timestamped log positions).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Jump {
-    /// The mark before it.
+    /// The last mark before the jump.
     pub before: Mark,
-    /// The time of the mark after it.
+    /// The wall-clock time of the first mark after the jump.
     pub after_ms: u64,
-    /// How far the clock was set forward; 0 if the earlier marks may only have been late.
+    /// How far the clock was set forward, or back if negative. 0 if the apparent jump may only be
+    /// due to a lagging uploader that timestamped the earlier entries late.
     pub by_ms: i64,
 }
 
-/// A mark of this process.
+/// A mark (a timestamped log position) that this process recorded, with its monotonic time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {
     pub mark: Mark,
-    /// Its monotonic time.
+    /// The monotonic time at which the mark was recorded.
     pub at_ms: u64,
 }
 
 impl Reading {
-    /// The difference between the two clocks, which changes only with a jump.
+    /// Returns the wall-clock time minus the monotonic time. The offset changes only when the wall
+    /// clock jumps.
     pub fn offset_ms(&self) -> i64 {
         self.mark.time_ms.wrapping_sub(self.at_ms) as i64
     }
 }
 
-/// The jumps of a timeline after further marks. `offset_ms` is this process's at the time of `before`.
+/// Returns the `known` clock jumps followed by the jumps detected in `readings`. `before` is the
+/// mark that precedes `readings`, and `offset_ms` is this process's clock offset at that mark.
 pub(crate) fn jumps_after(
     known: &[Jump],
     (mut before, mut offset_ms): (Mark, i64),
@@ -46,7 +51,7 @@ pub(crate) fn jumps_after(
     let mut jumps = known.to_vec();
     for reading in readings {
         let (after_ms, measured) = (reading.mark.time_ms, reading.offset_ms() - offset_ms);
-        // After a restart or a takeover, only a step backwards shows.
+        // Across a restart or a change of uploader, only a backward jump can be detected.
         let by_ms = match before.time_ms.saturating_sub(after_ms) {
             _ if measured.unsigned_abs() > JUMP_MIN_MS => Some(measured),
             back if back > DELAY_MAX_MS => Some(-(back as i64)),
@@ -58,24 +63,26 @@ pub(crate) fn jumps_after(
     jumps.split_off(jumps.len().saturating_sub(JUMPS_MAX))
 }
 
-/// A part of a timeline without a jump.
+/// A part of a timeline during which the wall clock did not jump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Period {
-    /// It has the marks after this index, up to `last`.
+    /// The period covers the log indexes after `after`, up to and including `last`.
     pub after: u64,
     pub last: u64,
-    /// The times that its clock may have shown.
+    /// The times that the wall clock may have shown during the period.
     pub times: std::ops::RangeInclusive<u64>,
-    /// The sums of the jumps before and after it; 0 if they cancel out.
+    /// The sums of the clock jumps before and after the period. A sum is 0 if its jumps cancel out.
     pub earlier_ms: i64,
     pub later_ms: i64,
-    /// The larger step back at its two ends that is not counted in these.
+    /// The largest backward step of the timestamps, at either end of the period, that `earlier_ms`
+    /// and `later_ms` do not include.
     pub skew_ms: u64,
-    /// Whether it may have jumps that the header had no room for.
+    /// Whether the period may contain clock jumps that were dropped from a full segment header.
     pub is_uncertain: bool,
 }
 
-/// The periods between these jumps, from the one that has the index `first`. The last one ends at the time `end_ms`.
+/// Returns the periods between `jumps`, starting with the period that contains the log index
+/// `first`. The last period ends at the time `end_ms`.
 pub(crate) fn periods(jumps: &[Jump], first: u64, end_ms: u64) -> Vec<Period> {
     let pruned = jumps.partition_point(|jump| jump.before.index < first);
     let sum = |jumps: &[Jump]| {
@@ -83,7 +90,8 @@ pub(crate) fn periods(jumps: &[Jump], first: u64, end_ms: u64) -> Vec<Period> {
         if sum.unsigned_abs() > JUMP_MIN_MS { sum } else { 0 }
     };
     let period = |at| {
-        // The jump was at some time between its two marks, when the state did not change.
+        // A jump happened at an unknown time between its two marks. The state did not change in
+        // that interval, so both adjacent periods include the interval.
         let (earlier, later) = jumps.split_at(at);
         let (after, from_ms) =
             earlier.last().map_or((0, 0), |&Jump { before, after_ms, by_ms }| {

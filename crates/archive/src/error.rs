@@ -1,20 +1,20 @@
-//! Why an operation on the archive has failed. Not here: what follows from it.
+//! The error type of archive operations.
 
 use std::path::Path;
 use std::{fmt, io};
 
-/// A failure, with its description.
+/// An error from an archive operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The store is down, slow or full, or refuses the request. A retry may succeed.
     Store(String),
-    /// The key does not fit, or is missing.
+    /// The encryption key is wrong or missing.
     Key(String),
-    /// An object is missing, cut or altered.
+    /// An object is missing, truncated or altered.
     Damaged(String),
-    /// The request cannot be met, such as a moment in a gap.
+    /// The request cannot be fulfilled, for example a restore to a time that was not archived.
     Refused(String),
-    /// A file of this machine cannot be read or written.
+    /// A local file cannot be read or written.
     Local(String),
     /// The caller has asked to stop.
     Interrupted,
@@ -37,7 +37,7 @@ impl Error {
         Self::Damaged(format!("{name} is missing"))
     }
 
-    /// Whether an object cannot be read, however often it is fetched.
+    /// Returns whether the error means that an object is unreadable, so that a retry cannot help.
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Key(_) | Self::Damaged(_))
     }

@@ -1,4 +1,4 @@
-//! A directory as a [`Store`], for `file://` URLs. Not here: the names of objects (`format`).
+//! A [`Store`] backed by a directory, for `file://` URLs.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -9,16 +9,17 @@ use etch_disk::fs::{Disk, File, Open, read_all, sync_dir_above};
 
 use crate::Store;
 
-/// Objects as files. Several processes may use one directory, also over NFS.
+/// Stores each object as a file. Several processes may share the directory, including over NFS.
 pub struct FileStore {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    /// Where an object is written before it gets its name.
+    /// The temporary file to which an object is written before it is renamed into place.
     temporary: PathBuf,
 }
 
 impl FileStore {
-    /// `writer` is a random number, which no other user of the directory has.
+    /// Creates a store in `root`. `writer` is a random number that makes the name of the temporary
+    /// file unique among the users of the directory.
     pub fn new(disk: Arc<dyn Disk>, root: &Path, writer: u64) -> Self {
         Self { disk, root: root.into(), temporary: root.join(format!("tmp-{writer:x}")) }
     }
@@ -32,11 +33,13 @@ impl FileStore {
         file.sync()
     }
 
-    /// Makes the directory of an object, and durably names all directories between it and the root.
+    /// Creates and returns the parent directory of `path`. Syncs the directories above it, up to
+    /// the root, so that it survives a crash.
     fn prepare(&self, path: &Path) -> io::Result<PathBuf> {
         let dir = path.parent().unwrap_or(&self.root);
         if !self.disk.exists(dir) {
-            // The root is not created: a mistyped path, or a volume that is not mounted, would hide the backup.
+            // Fail if the root is missing. Creating it would send the backup to the wrong place if
+            // the path is mistyped or the volume is not mounted.
             self.disk.list(&self.root)?;
             self.disk.create_dir_all(dir)?;
         }
@@ -51,7 +54,8 @@ impl FileStore {
         absent_as_none(self.disk.open(&path, Open::Read)).map_err(at(&path))
     }
 
-    /// `None` if it is no directory, such as a file that the operator has added.
+    /// Lists `dir`. Returns `None` if `dir` is missing or is not a directory, such as a file that
+    /// the operator has added.
     fn entries(&self, dir: &str) -> io::Result<Option<Vec<String>>> {
         match self.disk.list(&self.root.join(dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
@@ -71,7 +75,8 @@ impl FileStore {
             if found.len() >= limit {
                 break;
             }
-            // Below `timelines`, only the names of files have a dot.
+            // `timelines` contains only files. Elsewhere, a dot in the name tells a file from a
+            // directory.
             if entry.contains('.') || dir == "timelines" {
                 found.extend((name.as_str() > after && !entry.starts_with('.')).then_some(name));
             } else if name.as_str() > after || after.starts_with(&name) {
@@ -129,7 +134,7 @@ impl Store for FileStore {
                     .iter()
                     .try_for_each(|path| absent_as_none(self.disk.remove(path)).map(drop))?;
                 self.disk.sync_dir(dir)?;
-                // No object is added to a directory whose last one is deleted.
+                // An emptied directory can be removed, because no object is added to it later.
                 if self.disk.list(dir)?.is_empty() { self.disk.remove_dir_all(dir) } else { Ok(()) }
             };
             absent_as_none(delete()).map_err(at(dir))?;
@@ -163,7 +168,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// A file that is read or written from its beginning.
+/// Implements `Read` and `Write` for a [`File`], starting at offset 0.
 pub(crate) struct Sequential {
     file: Arc<dyn File>,
     offset: u64,

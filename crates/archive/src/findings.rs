@@ -1,4 +1,5 @@
-//! What the trial restores of a timeline have found out about its bases. Not here: finding it out (`trial`).
+//! The accumulated results of a timeline's trial restores: which base snapshots are good, suspect
+//! or damaged.
 
 use std::collections::BTreeSet;
 
@@ -6,60 +7,67 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Base, Trial};
 
-/// The state of a timeline's bases. Each trial takes it from the one before, and stores all of it.
+/// The verification state of a timeline's base snapshots. Each trial restore starts from the
+/// findings of the previous trial, and stores a complete updated copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Findings {
-    /// The newest base that has passed. The next trial begins there.
+    /// The newest base that has passed a trial restore. The next trial starts from this base.
     pub good: Option<Base>,
-    /// Whether a replay from an earlier base has reached it. Otherwise it was only readable.
+    /// Whether `good` matched a log replay from an earlier base. If false, `good` is only known to
+    /// be readable.
     pub is_compared: bool,
-    /// The bases whose state differs from the replay.
+    /// The bases whose state differs from the result of replaying the log.
     pub(crate) suspect: BTreeSet<Base>,
-    /// The members whose last tried base is suspect.
+    /// The IDs of the members whose most recently checked base is suspect.
     pub(crate) suspect_members: BTreeSet<u64>,
     /// The bases that cannot be read.
     pub(crate) damaged: BTreeSet<Base>,
-    /// The newest base that has overruled the replay: a second member has confirmed it, or the operator.
+    /// The newest base that was accepted although it differs from the log replay, because a second
+    /// member or the operator confirmed it.
     pub(crate) accepted: Option<Base>,
     /// The bases whose objects have vanished or were altered. Each trial checks them again.
     pub(crate) lost: BTreeSet<Base>,
-    /// The parts of the retention that cannot be restored. Each trial checks them again.
+    /// The parts of the retention period that cannot be restored. Each trial checks them again.
     pub(crate) holes: Vec<Hole>,
-    /// The same for the timeline's ancestors, while the retention reaches into them.
+    /// Descriptions of the unrestorable parts of ancestor timelines that are still within the
+    /// retention period.
     pub(crate) ancestor_holes: Vec<String>,
 }
 
-/// Moments that cannot be restored.
+/// A span of history that cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hole {
-    /// The first base after them.
+    /// The first base after the unrestorable span.
     pub to: Base,
-    /// Which they are, and the cause.
+    /// A message that names the span and the cause.
     pub why: String,
 }
 
 impl Findings {
-    /// The findings after these trials, which are oldest first.
+    /// Returns the latest findings of `trials`, which must be sorted oldest first.
     pub fn of(trials: &[Trial]) -> Self {
         trials.iter().rev().find_map(|trial| trial.findings.clone()).unwrap_or_else(|| {
-            // After a failure, a release without findings compared the next base only with itself.
+            // Older releases stored no findings. After a failed trial they compared the next base
+            // only with itself, so trust only the trials before the first failure.
             let passed = trials.iter().take_while(|trial| trial.failure.is_none()).last();
             Self { good: passed.map(|trial| trial.base), ..Self::default() }
         })
     }
 
-    /// Which moments of the retention cannot be restored, and why.
+    /// Returns a message for each span of the retention period that cannot be restored.
     pub fn all_holes(&self) -> Vec<&String> {
         self.ancestor_holes.iter().chain(self.holes.iter().map(|hole| &hole.why)).collect()
     }
 
-    /// The newest suspect base, if no later one has passed. Either it or the replay is wrong.
+    /// Returns the newest suspect base, unless a later base has passed a trial restore. Either the
+    /// returned base or the log replay is wrong.
     pub fn disputed(&self) -> Option<Base> {
         self.suspect.last().copied().filter(|base| Some(*base) > self.good)
     }
 
-    /// Whether a base differs from the replay, or is not tried yet and likely to differ.
+    /// Returns whether `base` differs from the log replay, or is not yet checked and likely to
+    /// differ.
     pub fn is_suspect(&self, base: &Base) -> bool {
         let is_likely = self.disputed().is_some() || self.suspect_members.contains(&base.member);
         self.suspect.contains(base) || Some(*base) > self.good && is_likely
@@ -70,7 +78,7 @@ impl Findings {
         !self.is_suspect(base) && !self.damaged.contains(base) && !self.lost.contains(base)
     }
 
-    /// Returns whether the suspicion is new.
+    /// Marks `base` and its member as suspect. Returns false if `base` was already suspect.
     pub(crate) fn add_suspect(&mut self, base: Base) -> bool {
         self.suspect_members.insert(base.member);
         self.suspect.insert(base)
@@ -92,7 +100,8 @@ impl Findings {
         self.pass(base, false);
     }
 
-    /// Forgets the bases that are pruned. A dispute does not end that way.
+    /// Forgets the suspect and damaged bases that have been pruned, and so are not in `bases`. The
+    /// disputed base is kept, because pruning does not resolve its mismatch.
     pub(crate) fn retain(&mut self, bases: &[Base]) {
         let disputed = self.disputed();
         self.suspect.retain(|base| bases.contains(base) || Some(*base) == disputed);

@@ -1,5 +1,4 @@
-//! The names and contents of the objects; docs/development/format.md describes them. Not here: compression and
-//! encryption (`codec`), reading and writing (`catalog`).
+//! The names and contents of the archive's objects. See docs/development/format.md.
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, EntryType};
@@ -13,33 +12,38 @@ use crate::clock::Jump;
 /// The version of the format. A timeline has one version for all of its objects.
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const TIMELINES: &str = "timelines";
-/// The suffix of the object that marks a timeline as deleted. Its number is never used again.
+/// The suffix of the object that marks a timeline as deleted. The timeline's number is never used
+/// again.
 pub(crate) const DELETED: &str = ".deleted";
-/// The indexes for which segments share a directory, so that `file://` never lists a week of them.
+/// The number of log indexes whose segments share a directory. This keeps a `file://` store from
+/// listing a whole week of segments at once.
 const INDEXES_PER_DIRECTORY: u64 = 100_000;
 
-/// All entries up to `index` were committed by this time.
+/// A timestamped log position: all entries up to `index` were committed by `time_ms`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The entry's index.
     pub index: u64,
-    /// The revision after it. It can be lower in the last mark of a full segment.
+    /// The revision after applying the entry. In the last mark of a segment that was cut at its
+    /// size limit, this can be lower than the real revision.
     pub revision: i64,
     /// Milliseconds since 1970, by the uploader's clock.
     pub time_ms: u64,
 }
 
-/// Identifies a history by its last entries. A cluster ID cannot: it survives restores, and equal flags give equal IDs.
+/// Identifies a raft log by a hash of its last entries. The cluster ID is not enough, because it
+/// survives restores, and clusters started with the same flags have the same ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fingerprint {
-    /// The index of the last request, which has a unique ID; 0 if none is known.
+    /// The index of the last entry that holds a request, and therefore a unique request ID. 0 if no
+    /// such entry is known.
     pub from: u64,
-    /// A SHA-256 over the entries from there on.
+    /// A SHA-256 over the entries starting at the index `from`.
     pub sha256: String,
 }
 
 impl Fingerprint {
-    /// The fingerprint after these further entries.
+    /// Returns the fingerprint of the log after `entries` are appended.
     pub fn after(&self, entries: &[Entry]) -> Self {
         let is_request = |e: &Entry| e.r#type() == EntryType::EntryNormal && !e.data().is_empty();
         let (mut next, entries) = match entries.iter().rposition(is_request) {
@@ -66,18 +70,19 @@ pub(crate) fn hex(sum: Sha256) -> String {
 pub enum Reason {
     /// The archive was empty.
     First,
-    /// No member's log reached back to the end of the parent.
+    /// No member's WAL reached back to the end of the parent timeline.
     Gap,
     /// The cluster was restored or recovered.
     Restore,
-    /// The parent or its end has vanished or could not be read, or it is not encrypted.
+    /// The parent timeline or its last segment is missing or unreadable, or the parent is
+    /// unencrypted and a key is now in use.
     Unreadable,
-    /// The other timelines are of other histories.
+    /// The existing timelines belong to other clusters.
     OtherCluster,
 }
 
 impl Reason {
-    /// Its name in logs and lists.
+    /// Returns the name of the reason in logs and in `etch archive list`.
     pub fn name(self) -> &'static str {
         match self {
             Self::First => "first",
@@ -89,30 +94,31 @@ impl Reason {
     }
 }
 
-/// One history without a gap.
+/// A timeline: a stretch of one cluster's history that is archived without a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     pub(crate) format: u32,
-    /// Its number, from 1.
+    /// The timeline's number, starting at 1.
     pub number: u32,
-    /// A random number that its objects repeat.
+    /// A random ID, which the timeline's objects also store to show where they belong.
     pub(crate) id: u64,
     /// The cluster's ID.
     pub cluster: u64,
-    /// The timeline that it follows.
+    /// The number of the timeline that this timeline succeeds.
     pub parent: Option<u32>,
-    /// Whether the parent is known to be of the same cluster, and may be pruned.
+    /// Whether the parent timeline is known to belong to the same cluster, which may then prune it.
     pub(crate) owns_parent: bool,
-    /// After a restore: the parent's last index at that time. With later entries, the parent's cluster has gone on.
+    /// For a timeline started by a restore, the parent's last index at that time. If the parent has
+    /// later entries, the original cluster has kept running.
     pub(crate) parent_end: Option<u64>,
-    /// Why it was begun.
+    /// Why the timeline was started.
     pub reason: Reason,
-    /// Whether its objects are encrypted.
+    /// Whether the timeline's objects are encrypted.
     pub is_encrypted: bool,
-    /// Its first segment begins after this entry.
+    /// The timeline's first segment begins after this log position.
     pub start: Mark,
     pub(crate) fingerprint: Fingerprint,
-    /// The member that has begun it.
+    /// The ID of the member that started the timeline.
     pub(crate) uploader: u64,
 }
 
@@ -141,7 +147,8 @@ impl Timeline {
         self.object("base", format_args!("{}.json", base.stem()))
     }
 
-    /// The object which says that all before this base was deleted on purpose.
+    /// Returns the name of the marker object which records that everything before `base` was
+    /// pruned, and not lost.
     pub(crate) fn floor(&self, base: &Base) -> String {
         format!("{}/{}.oldest", self.dir("base"), base.stem())
     }
@@ -151,22 +158,23 @@ impl Timeline {
     }
 }
 
-/// The last part of a name, up to its first dot.
+/// Returns the last path component of an object name, up to its first dot.
 pub(crate) fn stem(name: &str) -> &str {
     let file = name.rsplit('/').next().unwrap_or(name);
     file.split('.').next().unwrap_or(file)
 }
 
-/// A base, as its name describes it.
+/// Identifies a base: a full snapshot of the database, from which the log is replayed. All fields
+/// are encoded in the names of the base's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Base {
-    /// The index of its last entry.
+    /// The index of the last log entry that the snapshot includes.
     pub index: u64,
-    /// When it was taken.
+    /// When the snapshot was taken, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Its revision.
+    /// The revision of the snapshot.
     pub revision: i64,
-    /// The member that has taken it.
+    /// The ID of the member that took the snapshot.
     pub member: u64,
 }
 
@@ -194,34 +202,38 @@ impl Base {
     }
 }
 
-/// Completes a base. It is written last, once the segments have reached the base.
+/// The metadata of a base snapshot. Writing the manifest completes the base, and happens only once
+/// the log is archived up to the base's index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub timeline: u64,
     pub base: Base,
-    /// The size of the database, and the SHA-256 that follows it.
+    /// The size of the database, and its SHA-256, which is also appended to the uploaded database.
     pub size: u64,
     pub sha256: String,
-    /// See [`state_digest`](crate::state_digest).
+    /// The hash of the logical state. See [`state_digest`](crate::state_digest).
     pub digest: String,
-    /// The first index of the newest segment before the base was taken. Replay needs no older one.
+    /// The first index of the segment that was newest when the base was taken. A replay from this
+    /// base needs no older segment.
     pub segment: u64,
-    /// [`Header::log_bytes`] of that segment.
+    /// [`Header::log_bytes`] of the segment that `segment` names.
     pub log_bytes: u64,
-    /// The settings on which applying an entry depends.
+    /// This field and the next two are the member's settings that affect how entries are applied.
     pub min_lease_ttl: i64,
     pub persist_checkpoints: bool,
     pub max_learners: usize,
-    /// Whether the member had been found equal to another voter.
+    /// Whether the member's data had been compared with another voter's and found equal.
     #[serde(default)]
     pub is_member_compared: bool,
-    /// [`Header::count`] of `segment`. Earlier releases write neither this nor what follows.
+    /// [`Header::count`] of the segment that `segment` names. Older releases omit this field and
+    /// the following fields.
     pub count: Option<u64>,
-    /// The base before, and the milliseconds that have surely passed since, by a monotonic clock.
+    /// The previous base, and a lower bound of the milliseconds between the two bases, measured
+    /// with a monotonic clock.
     pub previous: Option<(Base, u64)>,
     /// The last retention that an operator has set.
     pub retention_ms: Option<u64>,
-    /// A copy, for when the timeline's own object is lost.
+    /// A copy of the timeline's description, in case the original object is lost.
     pub description: Option<Timeline>,
 }
 
@@ -229,46 +241,49 @@ pub(crate) struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trial {
     pub(crate) timeline: u64,
-    /// The number in its name. It is the time, unless that would sort before an earlier trial.
+    /// The number in the result's object name. It equals `time_ms`, unless that would sort before
+    /// an earlier trial.
     #[serde(skip)]
     pub(crate) sequence: u64,
-    /// When it began.
+    /// When the trial began, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The newest base that it covers.
+    /// The newest base that the trial covers.
     pub base: Base,
-    /// Why it has failed.
+    /// Why the trial failed, or `None` if it passed.
     pub failure: Option<String>,
-    /// What is known of the bases after it. Earlier releases do not write this.
+    /// The verification state of the bases after this trial. Older releases omit this field.
     pub findings: Option<Findings>,
 }
 
-/// The first line of a segment.
+/// The header of a log segment, stored as JSON on the segment's first line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub timeline: u64,
     /// The index of the first entry.
     pub first: u64,
-    /// The fingerprints before the first entry and after the last.
+    /// The log's fingerprints before the segment's first entry and after its last entry.
     pub previous: Fingerprint,
     pub fingerprint: Fingerprint,
     /// The member that uploads the next segment.
     pub uploader: u64,
-    /// The size of the data of all entries in the timeline, up to the last one here.
+    /// The total payload size of the timeline's entries, up to the end of this segment.
     pub log_bytes: u64,
-    /// In the order of indexes. The last is at the last entry.
+    /// Timestamps for the segment's entries, sorted by index. The last mark is for the last entry.
     pub marks: Vec<Mark>,
-    /// The segments so far, with this one. Names alone do not show that one is missing. An earlier release resets it.
+    /// The number of segments in the timeline up to and including this one. It reveals missing
+    /// segments, which object names alone do not. An older release resets the count.
     #[serde(default)]
     pub count: u64,
-    /// The entries up to this index may be from a time when the uploader was down or cut off, and have late marks.
+    /// Entries up to this index may have been committed while the uploader was down or partitioned,
+    /// so their timestamps may be too late.
     #[serde(default)]
     pub untimed: u64,
-    /// The last jumps of the clock in the whole timeline, oldest first.
+    /// The most recent wall-clock jumps in the whole timeline, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jumps: Vec<Jump>,
 }
 
-/// Consecutive committed entries.
+/// A run of consecutive committed log entries, stored as one object.
 pub struct Segment {
     pub(crate) header: Header,
     pub(crate) entries: Vec<Entry>,
@@ -285,7 +300,7 @@ impl Segment {
         }
     }
 
-    /// Reads a segment after decompression, and checks that its parts agree.
+    /// Parses a decompressed segment, and checks that its entries match its header.
     pub fn decode(mut bytes: Bytes) -> Result<Self, String> {
         let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
         let header: Header =

@@ -4,7 +4,8 @@
 //! A member runs an [`Uploader`] for segments and a [`Maintainer`] for bases, trial restores and retention. Members
 //! coordinate through the [`Store`] alone. [`Replay`] rebuilds the state of a [`Moment`].
 //!
-//! Not here: clocks, threads, sockets, S3. All calls block.
+//! This crate has no clocks, threads or sockets, and all calls block. The S3 client is in
+//! `etch_archive_store`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,5 +1,7 @@
-//! Takes bases, runs trial restores and prunes, on the member that uploads the segments. The others step in when such
-//! work is long overdue, or a base is disputed. Not here: the work itself (`base`, `trial`, `prune`).
+//! Schedules base snapshots, trial restores and pruning.
+//!
+//! This work normally runs on the member that uploads the segments. Other members step in when the
+//! work is long overdue, or when a base differs from the log replay.
 
 mod listing;
 
@@ -16,45 +18,50 @@ use crate::{
     Workspace,
 };
 
-/// How long work is overdue before a member does it that does not upload segments.
+/// How long maintenance must be overdue before a member other than the uploader takes it over.
 const TAKEOVER_MS: u64 = 1_800_000;
-/// How often the bases and trials are listed again: while some work seems due, and otherwise.
+/// How often the bases and trial results are listed again while work seems due. `RELIST_MS` applies
+/// otherwise.
 const DUE_RELIST_MS: u64 = 10_000;
 pub(crate) const RELIST_MS: u64 = 600_000;
 const PRUNE_INTERVAL_MS: u64 = 3_600_000;
-/// A failed trial is repeated on a new base after this part of the interval.
+/// A failed trial restore is retried on a new base after the verify interval divided by this
+/// number.
 const RETRIES_PER_INTERVAL: u64 = 24;
-/// The backoff after a failure. Each attempt may copy the whole database.
+/// The minimum and maximum backoff after a failure. Each attempt may copy the whole database.
 const BACKOFF_MIN_MS: u64 = 2000;
 const BACKOFF_MAX_MS: u64 = 1_800_000;
 const PAUSE_MS: u64 = 500;
 
-/// The maintainer of one member.
+/// Takes base snapshots, runs trial restores and prunes the archive on behalf of one member.
 pub struct Maintainer {
     archive: Archive,
     settings: Settings,
-    /// The retention, if it is only the default. A longer one of the newest base then replaces it in the settings.
+    /// The default retention, if the operator has set none on this member. A longer retention in
+    /// the newest base's manifest then overrides the default in `settings`.
     default_retention_ms: Option<u64>,
     shared: Arc<Shared>,
     listing: Option<Listing>,
     /// Whether this member has changed the archive since the listing.
     has_written: bool,
     ages: Ages,
-    /// A base whose database is uploaded, and whose manifest waits for the segments.
+    /// The manifest of a base whose database is uploaded. It is written once the log is archived up
+    /// to the base's index.
     pending: Option<Manifest>,
     next_prune_ms: u64,
     next_check_ms: u64,
-    /// The latest state may not be restorable from the newest base: objects have vanished, the key has changed, or the
-    /// member has applied entries to damaged data.
+    /// Whether a new base is needed because the latest state may not be restorable from the newest
+    /// one: objects are missing, the encryption key has changed, or the member has applied entries
+    /// to damaged data.
     needs_base: bool,
-    /// Objects have vanished, and no trial has recorded what that costs.
+    /// Whether objects are missing and no trial restore has yet recorded which history is lost.
     needs_trial: bool,
     /// For each operation: when it may be tried again, and the last backoff.
     retries: [(u64, u64); Operation::ALL.len()],
 }
 
 impl Maintainer {
-    /// A maintainer that knows nothing of the archive yet.
+    /// Creates a maintainer. The archive is not read until [`Self::step`] is called.
     pub fn new(archive: Archive, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
             archive,
@@ -74,7 +81,7 @@ impl Maintainer {
         }
     }
 
-    /// Does one piece of work that is due, and returns the time until the next step.
+    /// Runs at most one operation that is due, and returns the milliseconds until the next step.
     pub fn step(&mut self, member: &dyn Member) -> u64 {
         let Some(current) = self.shared.lock().current.clone() else { return PAUSE_MS };
         let (now, timeline) = (member.now_ms(), &current.0);
@@ -92,7 +99,7 @@ impl Maintainer {
         let max_age = match (due, is_ours) {
             (None, _) => self.relist_ms(),
             (Some(_), false) => DUE_RELIST_MS,
-            // Another member may have done the work.
+            // Require a fresh listing, because another member may already have done the work.
             (Some(_), true) => PAUSE_MS,
         };
         let is_stale = self.listing().is_none_or(|listing| now > listing.at_ms + max_age);
@@ -102,7 +109,7 @@ impl Maintainer {
         }
         let may = |operation: Operation| now >= self.retries[operation as usize].0;
         let (operation, result) = match (&self.pending, due.filter(|due| may(*due))) {
-            // The base may wait for room in the store.
+            // Prune even while a base is pending, because a full store may be what blocks the base.
             (Some(_), _) if prunes && may(Operation::Prune) => {
                 (Operation::Prune, self.prune(member, timeline))
             }
@@ -127,7 +134,8 @@ impl Maintainer {
         self.conclude(member, operation, result)
     }
 
-    /// Notes the result of an operation, and returns the time until the next step.
+    /// Reports a failed operation and updates its backoff. Returns the milliseconds until the next
+    /// step.
     fn conclude(
         &mut self,
         member: &dyn Member,
@@ -140,7 +148,7 @@ impl Maintainer {
             Ok(()) | Err(Error::Interrupted) => *backoff = 0,
             Err(error) => {
                 member.note(Note::Failed(operation, &error));
-                // Listing and a manifest cost little.
+                // Listing the archive and writing a manifest are cheap, so they are retried sooner.
                 let is_cheap = operation == Operation::Segment
                     || operation == Operation::Base && self.pending.is_some();
                 *backoff = (*backoff * 2)
@@ -159,13 +167,14 @@ impl Maintainer {
         RELIST_MS.min(self.settings.base_interval_ms)
     }
 
-    /// Whether a base of this member could settle a dispute: it agrees either with the replay or with the suspect base.
+    /// Returns whether this member should take a base to settle a mismatch between a suspect base
+    /// and the log replay. The new base shows which of the two is right.
     fn is_witness(&self, member: &dyn Member) -> bool {
         let is_needed = |listing: &Listing| listing.is_disputed && !listing.has_later_base;
         self.listing().is_some_and(is_needed) && member.is_compared()
     }
 
-    /// The work that is due, by the last listing.
+    /// Returns the operation that is due according to the last listing of the archive.
     fn due(&self, member: &dyn Member, end: &End) -> Option<Operation> {
         let (listing, now) = (self.listing()?, member.now_ms() as i64);
         let Some((base, log_bytes)) = listing.newest else { return Some(Operation::Base) };
@@ -175,7 +184,8 @@ impl Maintainer {
         let Settings { verify_interval_ms: interval, base_interval_ms, retention_ms, .. } =
             self.settings;
         let is_older = |ms| now >= listing.base_ms.saturating_add_unsigned(ms);
-        // The objects of an idle cluster must not grow so old that a lifecycle rule takes them.
+        // An idle cluster also needs new bases, or a bucket lifecycle rule could expire its only
+        // backup.
         let has_changed = member.position().index > base.index
             || listing.is_disputed
             || retention_ms > 0 && is_older(retention_ms.max(base_interval_ms));
@@ -183,7 +193,8 @@ impl Maintainer {
             .map(|ms| listing.trial_ms.saturating_add_unsigned(ms));
         let trial_ms = match &listing.last_trial {
             None => i64::MIN,
-            // Another base of the same file would only differ again.
+            // Do not force a new base: one from the same database would differ from the replay
+            // again.
             Some(Trial { base: tried, .. }) if listing.is_disputed => {
                 if base > *tried {
                     listing.base_ms.clamp(retry_ms, regular_ms)
@@ -199,9 +210,10 @@ impl Maintainer {
             Some(_) => regular_ms,
         };
         let verifies = interval > 0 && now >= trial_ms;
-        // A trial ends at the live state.
+        // A trial restore must check the current state, so it needs a fresh base first.
         let is_old = is_older(base_interval_ms) || verifies && listing.base_ms < trial_ms;
-        // Bases must not delay a trial for ever, nor a trial that cannot run the bases.
+        // Frequent bases must not starve the trial restore, and a trial that keeps returning errors
+        // must not starve the bases.
         let is_trial_next = verifies
             && listing.base_ms >= trial_ms
             && self.retries[Operation::Verify as usize].1 == 0;
@@ -211,7 +223,7 @@ impl Maintainer {
         verifies.then_some(Operation::Verify)
     }
 
-    /// Publishes since when work is due, and returns that time.
+    /// Updates and returns `due_since_ms`, the time since which an operation has been due.
     fn note_due(&self, now: u64, due: Option<Operation>) -> Option<u64> {
         let since = &mut self.shared.lock().figures.due_since_ms;
         if self.listing().is_some() {
@@ -222,8 +234,9 @@ impl Maintainer {
 
     fn begin_base(&mut self, member: &dyn Member, current: &(Timeline, End)) -> Result<(), Error> {
         member.check_data().and_then(|()| member.check_room(None)).map_err(Error::Local)?;
-        // With an entry of its own, each base sorts after the last one whatever the clock says, and the end of an idle
-        // timeline is renewed with it.
+        // Commit a no-op entry, so that the new base has a higher index than the previous base and
+        // sorts after it regardless of the clock. The entry also gives an idle timeline a fresh
+        // last segment.
         let last = self.ages.newest(member.now_ms()).map_or(0, |(base, _)| base.index);
         member.propose_noop();
         if self.shared.mark(member).index <= last {
@@ -236,8 +249,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Writes the manifest once the timeline has the base's entries. Until then a copy of this cluster, with other
-    /// entries, could still take the timeline.
+    /// Writes the pending manifest once the log is archived up to the base's index. Until then, a
+    /// clone of this cluster could still continue the timeline with different entries.
     fn complete_base(
         &mut self,
         member: &dyn Member,
@@ -261,7 +274,8 @@ impl Maintainer {
 
     fn verify(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
         let plan = self.archive.plan(timeline, Scope::New)?;
-        // The database may have shrunk since. A manifest that cannot be read is for the trial to report.
+        // Require room for the largest base, because the live database may have shrunk since.
+        // Unreadable manifests are skipped here, and the trial reports them.
         let manifests =
             plan.bases().iter().filter_map(|base| self.archive.manifest(timeline, base).ok());
         let largest = manifests.map(|manifest| manifest.size).max().unwrap_or(0);

@@ -1,5 +1,6 @@
-//! What the [`Uploader`](crate::Uploader) and the [`Maintainer`](crate::Maintainer) need of their member, and what they
-//! share. Not here: implementations (`etch_server`, the simulator).
+//! The interface through which the [`Uploader`](crate::Uploader) and the
+//! [`Maintainer`](crate::Maintainer) use their member, and the state that they share. `etch_server`
+//! and the simulator implement the interface.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -14,120 +15,127 @@ use crate::clock::{JUMP_MIN_MS, Reading};
 use crate::maintainer::RELIST_MS;
 use crate::{Base, End, Error, Mark, Timeline, Trial};
 
-/// The limit of marks that wait for their upload. Beyond it every other one is dropped.
+/// The maximum number of marks waiting for upload. At the limit, every second mark is dropped.
 const MARKS_MAX: usize = 1 << 16;
-/// With this much time between two marks, the process was frozen.
+/// If more than this time passes between two calls of `Shared::mark`, the process is assumed to
+/// have been suspended.
 const FROZEN_MS: u64 = 3000;
-/// For this long after that, or after it was behind, a member may apply entries of long ago.
+/// For this long after a member was suspended or lagging, the entries that it applies may have been
+/// committed much earlier.
 const BACKLOG_MS: u64 = 2000;
 
 /// The settings of an archiving member.
 #[derive(Clone)]
 pub struct Settings {
-    /// The member and its cluster.
+    /// The IDs of the member and its cluster.
     pub identity: Identity,
-    /// Whether this process has founded the cluster from a snapshot file.
+    /// Whether this process has created the cluster from a snapshot file.
     pub is_from_snapshot: bool,
-    /// The member's disk. Nothing that is written to it needs a sync.
+    /// The file system for the WAL and the temporary files. Writes to it do not need to be synced.
     pub disk: Arc<dyn Disk>,
     /// The directory of the WAL.
     pub wal_dir: PathBuf,
     /// The directory for temporary files, whose names begin with `tmp`.
     pub work_dir: PathBuf,
-    /// The configuration of the state.
+    /// The configuration of the member's state machine.
     pub state: StateConfig,
-    /// The time between two segments.
+    /// The interval between segment uploads.
     pub interval_ms: u64,
-    /// The size of the entries at which a segment ends.
+    /// The total size of entries at which a segment is cut.
     pub segment_bytes: usize,
-    /// The time between two bases.
+    /// The interval between base snapshots.
     pub base_interval_ms: u64,
-    /// How far back a restore reaches; 0 is for ever.
+    /// How long history stays restorable. 0 keeps it forever.
     pub retention_ms: u64,
-    /// Whether the operator has set that. A default never shortens what another member was given.
+    /// Whether the operator has set `retention_ms` explicitly. A default never shortens a retention
+    /// that was set on another member.
     pub is_retention_given: bool,
-    /// The time between two trial restores; 0 is never.
+    /// The interval between trial restores. 0 disables them.
     pub verify_interval_ms: u64,
-    /// The store may ignore the condition of [`Store::create`](crate::Store::create).
+    /// Whether only this member writes to the archive. If so,
+    /// [`Store::create`](crate::Store::create) is allowed to overwrite an existing object.
     pub is_single_writer: bool,
 }
 
-/// The running member.
+/// The operations that archiving needs from the running cluster member.
 pub trait Member {
-    /// A monotonic time.
+    /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
     /// Milliseconds since 1970.
     fn unix_ms(&self) -> u64;
     /// A random number.
     fn random(&self) -> u64;
-    /// Its last applied entry.
+    /// Returns the position of the member's last applied entry.
     fn position(&self) -> Position;
-    /// Waits until it has applied all that is committed now. False if it cannot confirm that.
+    /// Waits until the member has applied every entry committed so far. Returns false if that
+    /// cannot be confirmed.
     fn linearize(&self) -> bool;
-    /// Whether it has not been able to confirm that for some seconds.
+    /// Returns whether the member has been unable, for several seconds, to confirm that it is up to
+    /// date.
     fn is_behind(&self) -> bool;
-    /// Proposes an entry that changes nothing, and waits until that is applied or has failed.
+    /// Proposes a no-op entry, and waits until the entry is applied or the proposal fails.
     fn propose_noop(&self);
-    /// Whether its cluster has no other member.
+    /// Returns whether this is the only member of the cluster.
     fn is_alone(&self) -> bool;
-    /// Fails with the reason if its data is damaged, or differs from that of other members.
+    /// Returns an error if the member's data is damaged or differs from the other members' data.
     fn check_data(&self) -> Result<(), String>;
-    /// Whether it has had damaged data at any time since the last call.
+    /// Returns whether the member's data was damaged at any time since the last call.
     fn was_damaged(&self) -> bool;
-    /// Whether a majority of the voters have other data.
+    /// Returns whether this member's data differs from the data of a majority of the voters.
     fn is_outvoted(&self) -> bool;
-    /// Whether it has been found equal to another voter.
+    /// Returns whether this member's data has been compared with another voter's and found equal.
     fn is_compared(&self) -> bool;
-    /// Its database with all that is applied now; `None` if it stops.
+    /// Returns a database snapshot that includes every applied entry, or `None` if the member is
+    /// stopping.
     fn database(&self) -> Option<Snapshot>;
-    /// Checks that the disk has room for a little more. A trial gives the size of its largest base, and needs room for
-    /// that, and memory for the keys.
+    /// Checks that the disk is not nearly full. A trial restore passes the size of its largest base
+    /// as `trial_bytes`, to check for that much disk space and for enough memory for the keys.
     fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String>;
-    /// Whether long work must end.
+    /// Returns whether the member is shutting down, so that long operations must stop.
     fn is_stopping(&self) -> bool;
-    /// Takes an event for the log and the metrics.
+    /// Reports an event to the log and the metrics.
     fn note(&self, note: Note<'_>);
 }
 
-/// An event.
+/// An archiving event, reported to the log and the metrics.
 #[derive(Debug)]
 pub enum Note<'a> {
     /// This member has begun a timeline.
     Began(&'a Timeline),
-    /// Its history is that of this timeline.
+    /// This member's log matches this existing timeline, so the member continues the timeline.
     Continues(&'a Timeline),
-    /// It has uploaded this number of bytes.
+    /// This member has uploaded this number of bytes.
     Uploaded(u64),
-    /// It has completed a base.
+    /// This member has completed a base snapshot.
     Base(&'a Base),
-    /// It has run a trial restore.
+    /// This member has run a trial restore.
     Trial(&'a Trial),
-    /// It has found that objects which the latest state needs have vanished.
+    /// Objects that are needed to restore the latest state are missing from the archive.
     Lost(&'a str),
-    /// It has deleted this number of objects.
+    /// This member has pruned this number of objects.
     Pruned(usize),
     /// An operation has failed, and is retried.
     Failed(Operation, &'a Error),
 }
 
-/// A kind of work.
+/// A kind of archive operation, for error reports and backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Finding the end of the archive, and uploading a segment.
     Segment,
-    /// Taking a base.
+    /// Taking a base snapshot.
     Base,
-    /// A trial restore that has no result.
+    /// Running a trial restore. The operation fails only if the trial cannot reach a verdict.
     Verify,
     /// Deleting old objects.
     Prune,
 }
 
 impl Operation {
-    /// All of them.
+    /// All kinds of operation.
     pub const ALL: [Self; 4] = [Self::Segment, Self::Base, Self::Verify, Self::Prune];
 
-    /// Its name in logs and metrics.
+    /// Returns the operation's name in logs and metrics.
     pub fn name(self) -> &'static str {
         ["segment", "base", "verify", "prune"][self as usize]
     }
@@ -144,19 +152,20 @@ pub struct Figures {
     pub last_base_ms: u64,
     /// The time of the newest trial restore that has passed.
     pub last_verified_ms: u64,
-    /// The time of the newest one that has failed.
+    /// The time of the newest trial restore that has failed.
     pub last_failure_ms: u64,
     /// The time of the oldest base from which the timeline can be replayed.
     pub oldest_ms: u64,
     /// The number of timelines that are neither the member's nor its ancestors.
     pub foreign_timelines: usize,
-    /// The number of bases after the last good one that restores pass over.
+    /// The number of bases, newer than the last verified base, that restores skip as suspect.
     pub suspect_bases: usize,
-    /// The number of parts of the retention that cannot be restored.
+    /// The number of spans within the retention period that cannot be restored.
     pub holes: usize,
     /// Since when every attempt to prune has failed, by the monotonic clock.
     pub(crate) prune_failing_since_ms: Option<u64>,
-    /// Since when a base or a trial restore is due, and when that was last checked, by the monotonic clock.
+    /// The monotonic time since which a base or a trial restore has been due. `listed_ms` is the
+    /// time of the last check.
     pub(crate) due_since_ms: Option<u64>,
     pub(crate) listed_ms: u64,
 }
@@ -167,7 +176,8 @@ impl Figures {
         self.prune_failing_since_ms.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
-    /// For how long a base or a trial restore has been due. It also grows while the maintainer hangs or cannot list.
+    /// Returns how long a base or a trial restore has been overdue. The value also grows while the
+    /// maintainer hangs or cannot list the archive.
     pub fn overdue_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.due_since_ms.unwrap_or(self.listed_ms + RELIST_MS))
     }
@@ -179,18 +189,21 @@ pub struct Shared(Mutex<Inner>);
 
 #[derive(Default)]
 pub(crate) struct Inner {
-    /// The marks that are not archived.
+    /// The marks (timestamped log positions) that have not been uploaded yet.
     pub marks: VecDeque<Reading>,
-    /// The [offset](Reading::offset_ms) of this member's clock when it last agreed with the archive.
+    /// The [offset](Reading::offset_ms) of this member's clock when its timestamps last matched
+    /// those in the archive.
     pub offset_ms: Option<i64>,
     /// The index of the newest mark.
     marked: u64,
-    /// See [`Header::untimed`](crate::format::Header::untimed).
+    /// The index up to which timestamps may be too late. See
+    /// [`Header::untimed`](crate::format::Header::untimed).
     pub untimed: u64,
-    /// When the position was last read, and until when new entries may be a backlog.
+    /// When the applied position was last polled. Entries applied before `backlog_until_ms` may
+    /// have been committed much earlier.
     polled_ms: u64,
     backlog_until_ms: u64,
-    /// The timeline that is known to be of this member's history, and its end.
+    /// The timeline that is known to match this member's log, and the end of that timeline.
     pub current: Option<(Timeline, End)>,
     pub figures: Figures,
 }
@@ -200,8 +213,8 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the time of the member's position, if that is new. A restore to a time is as exact as these calls are
-    /// frequent.
+    /// Returns the member's applied position, and timestamps the position if it has advanced. The
+    /// interval between calls determines the precision of a restore to a time.
     pub fn mark(&self, member: &dyn Member) -> Position {
         let (is_behind, mut inner) = (member.is_behind(), self.lock());
         let (position @ Position { index, revision, .. }, now) =
@@ -230,12 +243,12 @@ impl Shared {
         self.lock().marks.front().map(|reading| reading.at_ms)
     }
 
-    /// The figures now.
+    /// Returns the current status of the archive.
     pub fn figures(&self) -> Figures {
         self.lock().figures
     }
 
-    /// Drops the marks up to the end of the archive.
+    /// Records that the log is archived up to `end`, and drops the waiting marks up to there.
     pub(crate) fn archived(&self, end: Mark) {
         let mut inner = self.lock();
         let ours = inner.marks.iter().find(|ours| ours.mark.index >= end.index);

@@ -1,5 +1,4 @@
-//! Moments, and the timeline and bases from which each is restored. Not here: finding a time (`times`), restoring
-//! (`replay`).
+//! Parses moments (points in history to restore), and finds the timeline and bases for a moment.
 
 use etch_disk::mutant;
 use time::OffsetDateTime;
@@ -8,7 +7,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::restore::Origin;
 use crate::{Archive, Base, End, Error, Findings, Mark, Reason, Timeline, Timelines};
 
-/// After a gap, a member that has not seen the new timeline yet can continue the old one. It does not for this long.
+/// After a gap, a member that has not yet seen the new timeline can keep writing to the old one.
+/// Writes within this margin do not count as a fork of the history.
 const FORK_MARGIN_MS: u64 = 120_000;
 
 /// A point in the history of a cluster.
@@ -16,9 +16,9 @@ const FORK_MARGIN_MS: u64 = 120_000;
 pub enum Moment {
     /// The end of the archive.
     Latest,
-    /// After the entry that has made this revision.
+    /// The state right after the entry that created this revision.
     Revision(i64),
-    /// The last mark that is not after this time.
+    /// The last timestamped state at or before this time, in milliseconds since 1970.
     Time(u64),
 }
 
@@ -41,7 +41,7 @@ impl Moment {
             )
         } else {
             let time = OffsetDateTime::parse(text, &Rfc3339).or_else(|error| {
-                // `date +%z` puts no colon into the zone.
+                // Also accept a UTC offset without a colon, as `date +%z` prints it.
                 let (rest, minutes) =
                     text.split_at_checked(text.len().wrapping_sub(2)).ok_or(error)?;
                 OffsetDateTime::parse(&format!("{rest}:{minutes}"), &Rfc3339)
@@ -55,7 +55,7 @@ impl Moment {
         }
     }
 
-    /// The moment as the operator gives it.
+    /// Formats the moment in its command-line syntax.
     fn text(self) -> String {
         match self {
             Self::Latest => "latest".into(),
@@ -73,7 +73,7 @@ impl Moment {
     }
 }
 
-/// Milliseconds since 1970 as a time in UTC, which is a valid moment.
+/// Formats milliseconds since 1970 as an RFC 3339 time in UTC, which [`Moment::parse`] accepts.
 pub fn format_time(time_ms: u64) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_ms) * 1_000_000);
     time.map_or_else(
@@ -92,19 +92,20 @@ pub(crate) enum Until {
     Revision(i64),
 }
 
-/// What can be restored from a timeline.
+/// The span of history that can be restored from a timeline.
 #[derive(Clone, Debug)]
 pub struct Range {
     /// The timeline.
     pub timeline: Timeline,
-    /// Its bases, oldest first. Without one, nothing can be restored.
+    /// The timeline's bases, oldest first. Nothing can be restored without a base.
     pub bases: Vec<Base>,
-    /// Its end, or why that cannot be read.
+    /// The end of the timeline, or the error from reading it.
     pub end: Result<End, Error>,
 }
 
 impl Range {
-    /// The last moment that is known. A base of an idle cluster is later than the last entry.
+    /// Returns the latest known point of the timeline. In an idle cluster, the newest base can have
+    /// a later time than the last entry.
     pub fn last(&self) -> Mark {
         let end = self.end.as_ref().map_or(self.timeline.start, |end| end.mark);
         self.bases.last().map_or(end, |base| Mark {
@@ -114,7 +115,7 @@ impl Range {
         })
     }
 
-    /// Whether the timeline has gone on beside its child.
+    /// Returns whether this timeline kept receiving entries after `child` branched off.
     pub(crate) fn outlives(&self, child: &Timeline) -> bool {
         let last = self.last();
         let is_later = last.time_ms > child.start.time_ms + FORK_MARGIN_MS;
@@ -125,7 +126,7 @@ impl Range {
         }
     }
 
-    /// The timeline as one of several choices.
+    /// Describes the timeline for an error message that asks the operator to choose one.
     fn describe(&self) -> String {
         let (Timeline { number, cluster, parent, reason, start, .. }, last) =
             (&self.timeline, self.last());
@@ -140,32 +141,32 @@ impl Range {
     }
 }
 
-/// A moment, located in the archive.
+/// A restore target: a [`Moment`] resolved to a timeline and a position in its log.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The timeline that has it.
+    /// The timeline that contains the moment.
     pub timeline: Timeline,
-    /// The bases from which it can be replayed, oldest first.
+    /// The bases from which a replay can reach the moment, oldest first.
     pub(crate) bases: Vec<Base>,
     pub(crate) findings: Findings,
     pub(crate) until: Until,
-    /// Why it may not be the moment that was meant.
+    /// A warning, if the target may not be the moment that the operator meant.
     pub(crate) doubt: Option<String>,
-    /// What a cluster from this moment follows.
+    /// Identifies the parent timeline for a cluster that is restored from this target.
     pub(crate) origin: Origin,
     /// The highest revision of any timeline.
     pub(crate) highest: i64,
 }
 
 impl Target {
-    /// Whether it is in an earlier timeline than the one that was chosen.
+    /// Returns whether the moment lies in an ancestor of the selected timeline.
     pub fn is_in_ancestor(&self) -> bool {
         self.timeline.id != self.origin.timeline
     }
 }
 
 impl Archive {
-    /// The range of one timeline.
+    /// Returns the span of history that can be restored from `timeline`.
     pub fn range(&self, timeline: &Timeline) -> Result<Range, Error> {
         match self.end(timeline) {
             Err(error) if !error.is_unreadable() => Err(error),
@@ -173,7 +174,8 @@ impl Archive {
         }
     }
 
-    /// The oldest base after which no segment is pruned. A verified base can be kept without its segments.
+    /// Returns the oldest base whose following segments have not been pruned. An older base may
+    /// exist, because pruning can keep a verified base without its segments.
     pub fn oldest_base(&self, timeline: &Timeline, bases: &[Base]) -> Result<Option<Base>, Error> {
         let first = self.segments(timeline, 0, 1)?.pop();
         let is_continued = |base: &&Base| first.is_none_or(|first| first <= base.index + 1);
@@ -196,7 +198,8 @@ impl Archive {
         let (head, end) = head(timelines, &ranges, number).map(|r| (&r.timeline, r.last()))?;
         let has_later_writes = |range: &&Range| {
             let Timeline { number, start, reason, .. } = range.timeline;
-            // A restored cluster may have gone back, or taken writes before its timeline began.
+            // A restored cluster may have been rolled back, or may have accepted writes before its
+            // timeline began.
             let differs = reason == Reason::Restore
                 || range.last().revision > end.revision.min(start.revision);
             number > head.number && differs
@@ -214,8 +217,8 @@ impl Archive {
         Ok((timelines.lineage(head).filter_map(range_of).collect(), highest))
     }
 
-    /// Locates a moment in the timeline with this number, or in one of its ancestors. Without a number, there must be
-    /// exactly one timeline that no other follows.
+    /// Locates a moment in timeline `number` or in one of its ancestors. If `number` is `None`,
+    /// exactly one timeline must be without a successor, and that timeline is used.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
         let timelines = self.timelines()?;
         let (lineage, highest) = self.lineage(&timelines, moment, number)?;
@@ -234,7 +237,8 @@ impl Archive {
             (Moment::Revision(revision), range) => range
                 .filter(|range| range.end.is_err() || revision <= range.last().revision)
                 .map(|range| (range, Until::Revision(revision), reused(revision, range, &lineage))),
-            // Without an end, the replay stops at the damage, and names the last moment before it.
+            // If the timeline's end is unreadable, the replay runs until the damage, and its error
+            // names the last restorable moment.
             (Moment::Latest, range) => range.map(|range| {
                 let last = if range.end.is_ok() { range.last().index } else { u64::MAX };
                 (range, Until::Index(last), None)
@@ -257,7 +261,8 @@ impl Archive {
         match until {
             Until::Index(index) => bases.retain(|base| base.index <= index),
             Until::Revision(revision) => {
-                // A base at that revision may have later entries that changed no key.
+                // Prefer an earlier base. A base at exactly this revision may include later entries
+                // that changed no key, such as lease grants.
                 let oldest = self.oldest_base(&range.timeline, &bases)?;
                 let has_earlier = oldest.is_some_and(|base| base.revision < revision);
                 bases.retain(|base| base.revision <= revision - i64::from(has_earlier));
@@ -287,14 +292,15 @@ fn head<'r>(
         };
         return ranges.iter().find(|range| range.timeline.number == number).ok_or_else(why);
     }
-    // It may be the newest.
+    // An unreadable timeline may be the newest one, so do not choose automatically.
     if let Some(problem) = timelines.problems().next() {
         return Err(Error::Damaged(format!("{problem}; choose another timeline with --timeline")));
     }
     let is_followed = |range: &Range| {
         ranges.iter().any(|later| {
             let is_child = |timeline: &&Timeline| timeline.parent == Some(range.timeline.number);
-            // Without a restore, the indexes of the two are those of one log.
+            // Unless a restore separates them, parent and child share one raft log, so their
+            // indexes are comparable.
             let is_behind = is_child(&&later.timeline)
                 && later.timeline.reason != Reason::Restore
                 && later.last().index < range.last().index;
@@ -318,7 +324,8 @@ fn head<'r>(
     }
 }
 
-/// A restore that has not raised the revision uses some of an ancestor's again.
+/// Returns a warning if `revision` also exists in an ancestor timeline. That happens after a
+/// restore that did not raise the revision.
 fn reused(revision: i64, range: &Range, lineage: &[Range]) -> Option<String> {
     let Timeline { number, reason, start, .. } = range.timeline;
     let has_it = |other: &&Range| {
@@ -335,7 +342,8 @@ fn reused(revision: i64, range: &Range, lineage: &[Range]) -> Option<String> {
     ))
 }
 
-/// `at` is the newest range that begins before the moment.
+/// Builds the error for a moment that no timeline contains. `at` is the position in `lineage` of
+/// the newest range that begins before the moment.
 fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
     let Some(at) = at else {
         let Base { revision, time_ms, .. } = lineage[lineage.len() - 1].bases[0];
@@ -348,7 +356,8 @@ fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
     let (moment, number, last) = (moment.text(), range.timeline.number, range.last());
     let end = format!("rev:{}, {}", last.revision, format_time(last.time_ms));
     Error::Refused(match next {
-        // An idle cluster and a failed uploader look the same.
+        // Do not assume that nothing changed after the end: an idle cluster cannot be told from a
+        // failed uploader.
         None => format!(
             "{moment} is after the end of the archive, which is {end}; give `latest` for that"
         ),

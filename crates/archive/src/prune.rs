@@ -1,5 +1,7 @@
-//! Deletes what the retention no longer needs, and whole timelines. A manifest goes before its database, and both before
-//! their segments, so that an interruption leaves no base that cannot be replayed. Not here: when it runs (`maintainer`).
+//! Deletes objects that are older than the retention period, and deletes whole timelines.
+//!
+//! Pruning deletes a base's manifest first, then its database, then its segments. An interruption
+//! therefore never leaves a base that cannot be replayed.
 
 use bytes::Bytes;
 use etch_disk::mutant;
@@ -11,17 +13,18 @@ use crate::{
     Archive, Base, Error, Findings, Member, Range, Settings, Step, Timeline, Trial, Watcher,
 };
 
-/// A database without a manifest is taken for the leftover of a failed upload once it has this age by the wall clock,
-/// and this member has known it for the second time.
+/// A database without a manifest is deleted as the leftover of a failed upload once it is
+/// `ORPHAN_AGE_MS` old by the wall clock and this member has known of it for `ORPHAN_KNOWN_MS`.
 const ORPHAN_AGE_MS: u64 = 86_400_000;
 const ORPHAN_KNOWN_MS: u64 = 3_000_000;
-/// The attempts to record the new oldest base before anything is deleted.
+/// The number of attempts to write the marker for the new oldest base before deleting anything.
 const FLOOR_ATTEMPTS: usize = 5;
-/// For this number of intervals without a trial, the log from the last good base is kept beyond the retention. Members
-/// that cannot run trials must not fill the store.
+/// The log after the last verified base is kept beyond the retention period for at most this many
+/// verify intervals without a trial restore. The limit keeps members that cannot run trials from
+/// filling the store.
 const MISSED_TRIALS_MAX: u64 = 7;
 
-/// One run of the retention.
+/// One pruning pass over the archive.
 pub(crate) struct Pruning<'a> {
     pub archive: &'a Archive,
     pub member: &'a dyn Member,
@@ -29,21 +32,24 @@ pub(crate) struct Pruning<'a> {
     pub ages: &'a mut Ages,
 }
 
-/// What stays of one timeline.
+/// The bases of one timeline that pruning keeps.
 struct Kept {
-    /// The position of the first base of those that the retention needs. It is beyond them if it needs none.
+    /// The position of the oldest base that the retention period needs, or the number of bases if
+    /// it needs none.
     first: usize,
-    /// The last good base, unless a later timeline has one.
+    /// The last verified base, unless a later timeline has a verified base.
     verified: Option<Base>,
-    /// Where the restore of the oldest moment begins, and where the next trial does.
+    /// The base from which the oldest retained moment is restored, and the base from which the next
+    /// trial restore starts.
     starts: [Option<Base>; 2],
 }
 
 impl Pruning<'_> {
-    /// Prunes a member's own timeline, and the ancestors that are known to be its cluster's. Every moment within the
-    /// retention stays, and so does the last good base. Returns the number of deleted objects.
+    /// Prunes the member's timeline, and the ancestors that are known to belong to the same
+    /// cluster. Keeps every moment within the retention period, and the last verified base. Returns
+    /// the number of deleted objects.
     pub fn run(&mut self, own: &Timeline) -> Result<usize, Error> {
-        // A base of an ancestor is the only one until this timeline has its own.
+        // Prune nothing until this timeline has a base, because the ancestors hold the only backup.
         let Some((newest, mut age_ms)) = self.ages.newest(self.member.now_ms()) else {
             return Ok(0);
         };
@@ -67,7 +73,8 @@ impl Pruning<'_> {
             let last = child.map_or(newest, |child| Base { index: child.start.index, ..newest });
             let dated = &bases[..bases.partition_point(|base| *base <= last)];
             let mut expired = match child.is_some() && age_ms >= limit_ms {
-                // The verified base may lack its segments, so the timeline's end needs the newest.
+                // The whole ancestor has expired. If it holds the verified base, whose segments may
+                // be gone, also keep its newest base so that its end stays restorable.
                 true => Some(bases.len() - usize::from(verified.is_some())),
                 false => self.ages.find(self.archive, (timeline, dated), &mut age_ms, limit_ms)?,
             };
@@ -91,7 +98,9 @@ impl Pruning<'_> {
         Ok(deleted)
     }
 
-    /// The wall clock decides only about log that is beyond the retention.
+    /// Returns whether trial restores still seem to run, so that the log for the next trial should
+    /// be kept. The wall clock is safe to use, because only log beyond the retention period is
+    /// affected.
     fn is_trial_expected(&self, trials: &[Trial], first_kept: Option<&Base>) -> bool {
         let Settings { verify_interval_ms, retention_ms, .. } = *self.settings;
         let patience =
@@ -104,13 +113,15 @@ impl Pruning<'_> {
 
     fn prune_history(&mut self, range: &Range, kept: &Kept) -> Result<usize, Error> {
         let (archive, Range { timeline, bases, .. }) = (self.archive, range);
-        // Read before anything is deleted: an old base must outlast a newer one that is damaged or has vanished.
+        // Read the bases to keep before deleting anything. If one is damaged or missing, the older
+        // bases must stay.
         let (names, mut needed) = (archive.base_names(timeline)?, u64::MAX);
         for start in kept.starts.iter().flatten() {
             needed = needed.min(archive.manifest(timeline, start)?.segment);
         }
         let is_old = |base: &&Base| ![kept.verified, kept.starts[0]].contains(&Some(**base));
-        // Newest first, so that no suspect base outlasts the one from which its moments are restored.
+        // Delete the newest base first, so that a suspect base is never left without the older base
+        // that restores use in its place.
         let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
         let new_floor = kept.starts[0].filter(|floor| Some(*floor) > names.floor());
         if let Some(floor) = new_floor.filter(|floor| *floor > bases[0]) {
@@ -123,7 +134,7 @@ impl Pruning<'_> {
             let content = Bytes::from_static(b"older objects are pruned\n");
             archive.store.create(&timeline.floor(floor), content).map_err(Error::store)
         };
-        // A full store takes it only afterwards.
+        // A full store refuses the marker. In that case it is written after the deletions.
         let unrecorded =
             new_floor.filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
         let mut deleted =
@@ -180,13 +191,13 @@ impl Archive {
         }
     }
 
-    /// Deletes a timeline, also one that cannot be read, and returns the number of objects. It may be repeated. A cluster
-    /// that still writes to it begins another.
+    /// Deletes a timeline, even an unreadable one, and returns the number of deleted objects. The
+    /// call is safe to repeat. A cluster that still writes to the timeline starts a new one.
     pub fn delete_timeline(&self, number: u32, watcher: &mut dyn Watcher) -> Result<usize, Error> {
         let mark = format!("{}{DELETED}", Timeline::name_of(number));
         let create =
             || self.store.create(&mark, Bytes::from_static(b"deleted\n")).map_err(Error::store);
-        // A full store takes it only afterwards.
+        // A full store refuses the marker. In that case it is written after the deletions.
         let marked = create();
         let (mut deleted, mut after) = (0, String::new());
         loop {
@@ -206,7 +217,7 @@ impl Archive {
     }
 }
 
-/// The base from which the moment of `bases[at]` is restored.
+/// Returns the newest usable base at or before `bases[at]`, or `bases[at]` if none is usable.
 fn restore_start(bases: &[Base], at: usize, findings: &Findings) -> Option<Base> {
     let usable = bases.get(..=at)?.iter().rfind(|base| findings.is_usable(base));
     Some(*usable.unwrap_or(&bases[at]))

@@ -1,6 +1,5 @@
-//! Rebuilds the state of a moment: loads a base into a file, and applies the entries after it with the code of a member.
-//! No clock runs, so a lease ends only where the log revokes it. Not here: choosing the base (`moment`), the snapshot
-//! file (`restore`).
+//! Rebuilds a past state: downloads a base snapshot, and applies the later log entries with the
+//! same code that a member uses. No clock runs, so a lease ends only where the log revokes it.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,18 +20,19 @@ use crate::{Archive, Base, Error, Mark, Segment, Target, Timeline, format_time, 
 
 /// Entries that are applied at a time.
 const BATCH_ENTRIES: usize = 1000;
-/// Applied changes that trigger a commit of the file.
+/// The database is committed when the uncommitted changes reach this size.
 const COMMIT_BYTES: usize = 16 << 20;
-/// A compaction reads the whole file, so the log's compactions run only after it has grown by half, and by this.
+/// A compaction reads the whole file, so replayed compactions are deferred until the database has
+/// grown by half and by at least this many bytes.
 const COMPACTION_BYTES: u64 = 64 << 20;
 const COMPACTION_KEYS: usize = 10_000;
 
-/// The file in which a state is rebuilt. One that is there is replaced.
+/// The location of the database file in which a state is rebuilt. An existing file is replaced.
 #[derive(Clone)]
 pub struct Workspace {
-    /// The disk. It need not sync.
+    /// The file system that holds the file. It may ignore syncs.
     pub disk: Arc<dyn Disk>,
-    /// The file.
+    /// The path of the database file.
     pub path: PathBuf,
 }
 
@@ -62,25 +62,25 @@ impl Drop for Temporary {
     }
 }
 
-/// The progress of long work.
+/// A progress event from a long-running operation.
 #[derive(Debug)]
 pub enum Step<'a> {
-    /// Bytes of a base's database.
+    /// Part of a base's database has been downloaded.
     Downloaded {
-        /// So far.
+        /// The number of bytes downloaded so far.
         done: u64,
-        /// In all.
+        /// The size of the database in bytes.
         total: u64,
     },
-    /// This number of further entries is applied.
+    /// This many more entries have been applied.
     Applied(u64),
-    /// The entries of a mark are applied, or some of them.
+    /// Some or all of the entries that this mark timestamps have been applied.
     Marked(Mark),
-    /// A key was put or deleted. Only after [`Replay::report_changes`].
+    /// A key was put or deleted. Reported only after [`Replay::report_changes`].
     Changed(Change<'a>),
-    /// This number of further bytes is read for a digest.
+    /// This many more bytes have been hashed.
     Hashed(u64),
-    /// This number of further objects is deleted.
+    /// This many more objects have been deleted.
     Deleted(u64),
     /// A base cannot be used, and an older one is tried.
     SkippedBase(&'a Error),
@@ -93,13 +93,13 @@ pub enum Step<'a> {
 pub struct Change<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// The revision.
+    /// The revision of the change.
     pub revision: i64,
 }
 
-/// Follows long work, and can end it.
+/// Observes the progress of a long-running operation, and can abort it.
 pub trait Watcher {
-    /// Takes a step. An error ends the work.
+    /// Handles a progress event. Returning an error aborts the operation.
     fn step(&mut self, step: Step<'_>) -> Result<(), Error>;
 }
 
@@ -109,7 +109,7 @@ impl<F: FnMut(Step<'_>) -> Result<(), Error>> Watcher for F {
     }
 }
 
-/// A state that is being rebuilt.
+/// A database that is being rebuilt by replaying the archived log on a base snapshot.
 pub struct Replay<'a> {
     state: State,
     backend: Arc<Bolt>,
@@ -124,7 +124,8 @@ pub struct Replay<'a> {
     compacted_size: u64,
     /// The revision up to which changes were reported.
     reported: Option<i64>,
-    /// Whether it has had another revision than a mark, and whether that ends it.
+    /// Whether the replayed revision has differed from the revision that the archive recorded. With
+    /// `is_strict`, such a difference is an error in a cluster with a single voter.
     has_diverged: bool,
     pub(crate) is_strict: bool,
     file: Temporary,
@@ -172,7 +173,8 @@ impl Archive {
                     "this moment may be wrong: the history before rev:{revision} does not lead to the base that was accepted there"
                 )))?;
             }
-            // The operator can still ask for a revision.
+            // For an explicit revision, a divergence is only a warning, so that the operator can
+            // still restore.
             replay.is_strict = !matches!(target.until, Until::Revision(_));
             return replay.run(target.until, watcher).map(|()| replay).map_err(advise);
         }
@@ -214,7 +216,8 @@ impl Archive {
 }
 
 impl Replay<'_> {
-    /// Where the state is now. The time is one by which all of it was written.
+    /// Returns the current position of the replay. All applied entries were committed by the
+    /// returned time.
     pub fn mark(&self) -> Mark {
         Mark {
             index: self.state.index(),
@@ -223,23 +226,24 @@ impl Replay<'_> {
         }
     }
 
-    /// The base from which it has begun.
+    /// Returns the base from which the replay started.
     pub fn base(&self) -> Base {
         self.manifest.base
     }
 
-    /// Has the watcher see each change of a key from here on.
+    /// From now on, reports each key change to the watcher as [`Step::Changed`].
     pub fn report_changes(&mut self) {
         self.reported = Some(self.mark().revision);
     }
 
-    /// Goes on to a target that is not earlier, and in the same timeline. Returns false for any other.
+    /// Continues the replay up to `target`. Returns false if this replay cannot reach the target,
+    /// for example because the target is earlier or in another timeline.
     pub fn advance(&mut self, target: &Target, watcher: &mut dyn Watcher) -> Result<bool, Error> {
         let is_ahead = match target.until {
             Until::Revision(revision) => revision >= self.mark().revision,
             Until::Index(index) => index >= self.state.index(),
         };
-        // No replay leads to an accepted base.
+        // A base that was accepted despite a mismatch cannot be reached from an earlier base.
         let accepted = target.findings.accepted.filter(|base| target.bases.last() >= Some(base));
         if !is_ahead || accepted > Some(self.base()) || target.timeline != self.timeline {
             return Ok(false);
@@ -248,12 +252,12 @@ impl Replay<'_> {
         self.run(target.until, watcher).map(|()| true)
     }
 
-    /// The database with all that is applied.
+    /// Returns a snapshot of the rebuilt database.
     pub fn database(&self) -> Snapshot {
         self.backend.snapshot()
     }
 
-    /// See [`state_digest`].
+    /// Computes the [`state_digest`] of the rebuilt database.
     pub fn digest(&self, watcher: &mut dyn Watcher) -> Result<String, Error> {
         let mut stop = None;
         let mut go_on = |bytes| {
@@ -282,7 +286,7 @@ impl Replay<'_> {
         }
     }
 
-    /// Applies some entries. Returns false at the goal.
+    /// Applies the next batch of entries. Returns false if `until` has already been reached.
     fn step(&mut self, until: Until, watcher: &mut dyn Watcher) -> Result<bool, Error> {
         let Mark { index, revision, .. } = self.mark();
         let room = match until {
@@ -312,7 +316,8 @@ impl Replay<'_> {
                 "this version of etch cannot apply one of its entries",
             )
         })?;
-        // The last mark of a full segment repeats the revision of the one before.
+        // If a segment was cut at its size limit, its last mark only repeats the previous mark's
+        // revision.
         let is_exact = header.marks.last() != Some(&mark) || mark.revision > revision;
         self.check_revision(mark, is_exact, revision, watcher)?;
         self.time_ms = mark.time_ms;
@@ -329,8 +334,10 @@ impl Replay<'_> {
         Ok(true)
     }
 
-    /// A member that did not know a damaged version can have applied an entry differently. From there on, transactions
-    /// that compare revisions have other results here.
+    /// Checks the replayed revision against the revision recorded in `mark`.
+    ///
+    /// A member that could not read a damaged key version may have applied an entry differently.
+    /// From then on, transactions that compare revisions have different results in the replay.
     fn check_revision(
         &mut self,
         mark: Mark,
@@ -348,7 +355,8 @@ impl Replay<'_> {
              {revision}, not {}",
             mark.revision
         );
-        // Beside other voters a member does not do that, so there the uploader may be the wrong one.
+        // Only a sole voter keeps applying entries to damaged data. With several voters the
+        // uploader may be wrong and the replay right, so only warn.
         let is_sole_voter = self.state.members().voters_and_learners().0.len() == 1;
         match (self.is_strict && is_sole_voter, std::mem::replace(&mut self.has_diverged, true)) {
             (true, _) => Err(Error::Damaged(why)),
@@ -390,8 +398,9 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Makes last changes, and closes the database with its compactions done and without free space. Otherwise it could
-    /// exceed a quota that its cluster has kept. Returns the file and the size of the database.
+    /// Commits `changes`, finishes pending compactions, removes free space and closes the database.
+    /// Without shrinking, the file could exceed a quota that the original cluster stayed within.
+    /// Returns the file and the size of the database.
     pub(crate) fn finish(
         mut self,
         changes: &mut Batch,
@@ -401,7 +410,7 @@ impl Replay<'_> {
         let local = Error::local(&path);
         drop(self.state);
         self.backend.commit(changes).map_err(&local)?;
-        // The changes may ask for a compaction.
+        // Reopen the state, because `changes` may have scheduled a compaction.
         self.state =
             State::open(self.backend.clone(), &state_config(&self.manifest)).map_err(&local)?;
         self.compact(watcher)?;

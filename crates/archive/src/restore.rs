@@ -1,4 +1,4 @@
-//! Turns a rebuilt state into a snapshot file for a new cluster. Not here: founding that cluster (`etch_node`).
+//! Turns a rebuilt state into a snapshot file for a new cluster.
 
 use std::io;
 
@@ -11,8 +11,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
 
-/// The rows of the bucket `meta` with the [`Origin`]. They travel with the data, whichever tool makes a data directory of
-/// the snapshot. etcd ignores them.
+/// The keys in the `meta` bucket that store the [`Origin`]. Being inside the database, they survive
+/// whichever tool restores the snapshot. etcd ignores them.
 const ORIGIN: &[u8] = b"etchArchiveOrigin";
 const ORIGIN_LAST: &[u8] = b"etchArchiveOriginLast";
 const PIECE: usize = 1 << 20;
@@ -20,18 +20,18 @@ const PIECE: usize = 1 << 20;
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The moment that the file has.
+    /// The index, revision and time of the restored state.
     pub mark: Mark,
-    /// The revision to which it was raised.
+    /// The snapshot's new revision, if the revision was raised.
     pub raised: Option<i64>,
 }
 
 /// Where a database was restored from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
-    /// The ID of the timeline that it follows.
+    /// The ID of the timeline that the restored cluster succeeds.
     pub timeline: u64,
-    /// The highest number of a timeline at that time; 0 if it is not known.
+    /// The highest timeline number at the time of the restore, or 0 if unknown.
     pub last: u32,
 }
 
@@ -52,7 +52,8 @@ impl Origin {
 impl Archive {
     /// Writes the snapshot of a target to the workspace's file, which is not synced. After an error there is no file.
     ///
-    /// Alarms are cleared. With `raises`, the revision is above all of the archive, and the history is compacted.
+    /// Alarms are cleared. If `raises` is true, the revision is raised above every revision in the
+    /// archive, and the history is compacted.
     pub fn restore(
         &self,
         target: &Target,

@@ -1,5 +1,5 @@
-//! Reads the segments of a timeline in order, several ahead, and checks that each continues the one before. Not here:
-//! applying them (`replay`).
+//! Reads the segments of a timeline in order, with prefetching, and checks that each segment
+//! continues the previous one.
 
 use std::collections::VecDeque;
 
@@ -9,25 +9,26 @@ use crate::catalog::PAGE;
 use crate::format::Fingerprint;
 use crate::{Archive, Error, Segment, Timeline};
 
-/// The limits of the segments that are fetched at once: their number, and about their size.
+/// The maximum number, and the approximate maximum total size, of segments fetched at once.
 const AHEAD_MAX: usize = 32;
 const AHEAD_BYTES: usize = 16 << 20;
 
-/// The segments from some entry on.
+/// A sequential reader of a timeline's segments.
 pub(crate) struct Segments<'a> {
     archive: &'a Archive,
     timeline: Timeline,
-    /// The first indexes that are listed and not fetched, and where the listing goes on.
+    /// The first indexes of the segments that are listed but not yet fetched. `unlisted` is the
+    /// index at which the next listing starts.
     listed: VecDeque<u64>,
     unlisted: Option<u64>,
     fetched: VecDeque<(u64, Option<Bytes>)>,
     ahead: usize,
-    /// The last index and the fingerprint of the segment before.
+    /// The last index and the fingerprint of the previously read segment.
     previous: Option<(u64, Fingerprint)>,
 }
 
 impl<'a> Segments<'a> {
-    /// No segment before the one that begins at `first` is needed.
+    /// Creates a reader that ignores the segments that begin before the index `first`.
     pub fn new(archive: &'a Archive, timeline: &Timeline, first: u64) -> Self {
         let (listed, fetched) = Default::default();
         Self {

@@ -1,27 +1,31 @@
-//! The operations that the archive needs of an object store. Not here: implementations (`file_store`, `etch_archive_store`).
+//! The object store interface that the archive uses. It is implemented in `file_store` and in
+//! `etch_archive_store`.
 
 use std::io::{self, Read};
 
 use bytes::Bytes;
 
-/// Objects by name. Names have `/` between their parts. A call that fails may have taken effect.
+/// A store of named objects. Names are paths separated by `/`. A failed call may still have taken
+/// effect.
 pub trait Store {
-    /// Writes a small object as a whole, unless the name exists. Returns whether it was written.
+    /// Atomically writes a small object, unless the name exists. Returns whether the object was
+    /// written.
     fn create(&self, name: &str, content: Bytes) -> io::Result<bool>;
 
-    /// Reads small objects, in the order of their names; `None` for one that does not exist.
+    /// Reads small objects, and returns them in the order of `names`. A missing object is `None`.
     fn get(&self, names: &[String]) -> io::Result<Vec<Option<Bytes>>>;
 
-    /// The first `limit` names below `dir`, at any depth, that sort after `after`. They are whole names, in order.
+    /// Lists up to `limit` objects below `dir`, at any depth, whose names sort after `after`.
+    /// Returns their full names, sorted.
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>>;
 
-    /// The names of the directories at the root, in order. One may be empty.
+    /// Returns the sorted names of the top-level directories, which may include empty directories.
     fn directories(&self) -> io::Result<Vec<String>>;
 
-    /// Deletes objects. One that does not exist is no error.
+    /// Deletes objects. A missing object is not an error.
     fn delete(&self, names: &[String]) -> io::Result<()>;
 
-    /// Writes a large object under a new name. After a failure a part of it may be there.
+    /// Writes a large object under a new name. A failure may leave a partial object.
     fn upload(&self, name: &str, content: &mut dyn Read, size: u64) -> io::Result<()>;
 
     /// Opens a large object; `None` if it does not exist.

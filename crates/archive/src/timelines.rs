@@ -1,5 +1,4 @@
-//! The descriptions of timelines: writing and listing them, and recovering one that is lost. Not here: when a timeline
-//! is begun (`uploader`), choosing among them (`moment`).
+//! Writes and lists the objects that describe timelines, and recovers a lost description.
 
 use std::collections::BTreeSet;
 
@@ -10,39 +9,40 @@ use sha2::{Digest as _, Sha256};
 use crate::format::{self, DELETED, Fingerprint, Manifest, TIMELINES, VERSION, hex};
 use crate::{Archive, Base, Error, Reason, Timeline};
 
-/// A description begins with this, and the SHA-256 of the lines after it.
+/// The start of a timeline's JSON description. The field's value is the SHA-256 of the remaining
+/// lines.
 const CHECKSUM_FIELD: &str = "{\n  \"sha256\": \"";
 
 /// The timelines of an archive.
 #[derive(Clone, Debug, Default)]
 pub struct Timelines {
-    /// Those whose description can be read, oldest first, deleted ones included.
+    /// The timelines whose description is readable, oldest first, including deleted timelines.
     pub(crate) all: Vec<Timeline>,
     pub(crate) deleted: BTreeSet<u32>,
-    /// The others, and why.
+    /// The number of each timeline whose description is unreadable, with the error message.
     pub(crate) unreadable: Vec<(u32, String)>,
-    /// The highest number that is in use.
+    /// The highest timeline number in use.
     pub(crate) last: u32,
 }
 
 impl Timelines {
-    /// Those that are not deleted, oldest first.
+    /// Iterates over the readable timelines that are not deleted, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Timeline> {
         self.all.iter().filter(|timeline| !self.deleted.contains(&timeline.number))
     }
 
-    /// Why some timelines cannot be read at all.
+    /// Iterates over the error messages of the unreadable timelines that are not deleted.
     pub fn problems(&self) -> impl Iterator<Item = &str> {
         let kept = self.unreadable.iter().filter(|(number, _)| !self.deleted.contains(number));
         kept.map(|(_, why)| why.as_str())
     }
 
-    /// Whether this number is that of a timeline, which may be deleted or unreadable.
+    /// Returns whether `number` was ever given to a timeline, even a deleted or unreadable one.
     pub fn has_had(&self, number: u32) -> bool {
         (1..=self.last).contains(&number)
     }
 
-    /// Whether there is none.
+    /// Returns whether the archive has no timelines other than deleted ones.
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none() && self.problems().next().is_none()
     }
@@ -57,7 +57,7 @@ impl Timelines {
 }
 
 impl Archive {
-    /// Lists the timelines. It needs the key only for one whose description is lost.
+    /// Lists the timelines. The encryption key is needed only to recover a lost description.
     pub fn timelines(&self) -> Result<Timelines, Error> {
         let (mut found, mut numbers) = (Timelines::default(), BTreeSet::new());
         for name in self.list_all(TIMELINES, "")? {
@@ -65,7 +65,8 @@ impl Archive {
             let kind = if name.ends_with(DELETED) { &mut found.deleted } else { &mut numbers };
             kind.insert(number);
         }
-        // Objects without a description: it has been lost, or written since the list was made.
+        // Also find timelines that have objects but no listed description. The description is
+        // either lost or was written after the listing above.
         for dir in self.store.directories().map_err(Error::store)? {
             let number = dir.parse().ok().filter(|n| dir.len() == 8 && !numbers.contains(n));
             if let Some(number) = number
@@ -84,7 +85,8 @@ impl Archive {
             };
             match read {
                 Ok(timeline) => found.all.push(timeline),
-                // The remains of an ancestor have no base, and are not the newest.
+                // Ignore the remains of an ancestor: it has no base, and cannot be the newest
+                // timeline.
                 Err(Error::Damaged(_)) if found.all.iter().any(|t| t.parent == Some(number)) => {}
                 Err(error @ Error::Store(_)) => return Err(error),
                 Err(why) => found.unreadable.push((number, why.to_string())),
@@ -94,13 +96,14 @@ impl Archive {
         Ok(found)
     }
 
-    /// Returns whether the number was free.
+    /// Writes the description of a new timeline. Returns false if its number is already taken.
     pub(crate) fn create_timeline(&self, timeline: &Timeline) -> Result<bool, Error> {
         let name = Timeline::name_of(timeline.number);
         self.store.create(&name, encode_timeline(timeline)).map_err(Error::store)
     }
 
-    /// Whether a directory is that of a timeline. That of another program may be named by a date.
+    /// Returns whether `dir` holds bases or segments. An eight-digit name alone does not identify a
+    /// timeline, because another program may name directories by date.
     fn has_objects(&self, dir: &str) -> Result<bool, Error> {
         for kind in ["base", "log"] {
             if !self.store.list(&format!("{dir}/{kind}"), "", 1).map_err(Error::store)?.is_empty() {
@@ -110,12 +113,14 @@ impl Archive {
         Ok(false)
     }
 
-    /// The description from the newest manifest that can be read, or else `lost`.
+    /// Recovers a timeline's description from its newest readable manifest. If there is none,
+    /// returns the error `lost` or a key error.
     fn recover(&self, number: u32, mut lost: Error) -> Result<Timeline, Error> {
         mutant!(DescriptionDecides, return Err(lost));
         for name in self.list_all(&format!("{number:08}/base"), "")?.iter().rev() {
             let Some(base) = Base::parse(name) else { continue };
-            // A manifest of an earlier release has only the ID. That is enough to restore, but not to go on.
+            // Manifests of older releases hold only the timeline's ID. That is enough to restore
+            // from the timeline, but not to continue it.
             let bare = Timeline {
                 format: VERSION,
                 number,

@@ -1,5 +1,4 @@
-//! Finds the entry that a time stands for, and refuses a time that may stand for several. Not here: recording the jumps
-//! of clocks (`clock`), other moments (`moment`).
+//! Resolves a wall-clock time to a log entry, and refuses a time that is ambiguous.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,22 +9,23 @@ use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Jump, Period, periods};
 use crate::format::Header;
 use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
 
-/// A state that a time may stand for.
+/// A candidate for the state at the requested time.
 pub(crate) struct Choice<'r> {
     pub range: &'r Range,
     pub mark: Mark,
-    /// Whether the clock has shown that time there.
+    /// Whether the uploader's clock actually showed the requested time in this state.
     is_shown: bool,
-    /// Why it is a choice.
+    /// Why this state is a candidate, for the error message.
     reason: String,
-    /// What the operator must know if it is the only one.
+    /// A warning for the operator, shown if this is the only candidate.
     pub doubt: Option<String>,
 }
 
 /// The result of a binary search among the marks.
 #[derive(Default)]
 struct Search {
-    /// The last mark before the goal, and the jumps that its segment knows.
+    /// The last mark before the searched position. `jumps` holds the clock jumps in the header of
+    /// that mark's segment.
     before: Option<Mark>,
     jumps: Vec<Jump>,
     after: Option<Next>,
@@ -33,18 +33,19 @@ struct Search {
     seen: BTreeMap<u64, u64>,
 }
 
-/// The first mark after the goal.
+/// The first mark after the searched position.
 #[derive(Clone, Copy)]
 struct Next {
     mark: Mark,
-    /// The first of its entries.
+    /// The index of the first entry that the mark timestamps.
     first: u64,
-    /// See [`Header::untimed`].
+    /// Whether the mark's timestamp may be too late. See [`Header::untimed`].
     is_untimed: bool,
 }
 
 impl Archive {
-    /// The state at a time, if one of these timelines has it. They are a lineage, newest first.
+    /// Finds the state at `time_ms` in `lineage`, which is a timeline and its ancestors, newest
+    /// first. Returns `None` if none of them covers the time.
     pub(crate) fn find_time<'r>(
         &self,
         lineage: &'r [Range],
@@ -52,7 +53,8 @@ impl Archive {
     ) -> Result<Option<Choice<'r>>, Error> {
         let mut choices = Vec::new();
         for (at, range) in lineage.iter().enumerate() {
-            // What an ancestor has beside its child is not of this history.
+            // Entries that an ancestor received after its child branched off belong to another
+            // history.
             if !choices.is_empty()
                 && (range.end.is_err() || range.outlives(&lineage[at - 1].timeline))
             {
@@ -111,7 +113,8 @@ impl Archive {
         Ok(choices)
     }
 
-    /// The state when the clock of a period showed this time; and the next one, if that may be as old.
+    /// Returns the mark that was current when the clock showed `time_ms` during `period`. Also
+    /// returns the next mark if it was timestamped late and so may precede `time_ms` too.
     fn find_in(
         &self,
         range: &Range,
@@ -130,7 +133,8 @@ impl Archive {
         seen.extend(range.end.iter().map(|end| (end.mark.index, end.mark.time_ms)));
         seen.retain(|index, _| *index > period.after.max(range.bases[0].index));
         check_order(seen.range(..=period.last).map(|(_, time_ms)| *time_ms), time_ms)?;
-        // A base can lie between two marks, or outlast the segments before it.
+        // A base may be a closer match: it can lie between two marks, or the segments before it may
+        // have been pruned.
         let base = range.bases.iter().map(Base::mark).rfind(|base| {
             is_before(base)
                 && (base.index <= period.after || period.times.contains(&base.time_ms))
@@ -154,7 +158,8 @@ impl Archive {
         Ok(Some((mark, untimed.map(|next| next.mark).filter(|next| next.revision > mark.revision))))
     }
 
-    /// Searches the segments that begin up to the index `high` for the place where `is_before` turns false.
+    /// Binary-searches the segments that begin at or before the index `high` for the first mark for
+    /// which `is_before` is false.
     fn search(
         &self,
         timeline: &Timeline,
@@ -193,7 +198,8 @@ impl Archive {
         while let Some(first) = self.segments(timeline, low, 1)?.pop().filter(|at| *at <= high) {
             match self.read_segment(timeline, first) {
                 Ok(segment) => return Ok(Some(segment.header)),
-                // Soon in growing steps: days of segments may need a key that is gone.
+                // After a few unreadable segments, skip ahead exponentially. Days of segments may
+                // be encrypted with a key that is no longer available.
                 Err(error) if error.is_unreadable() => {
                     (low, step) = (first + 1 + step / 256, step * 2);
                 }
@@ -204,7 +210,8 @@ impl Archive {
     }
 }
 
-/// Fails if the times go back. An earlier release has not recorded its jumps.
+/// Fails if `times` go backwards by more than `DELAY_MAX_MS`. This detects clock jumps that an
+/// older release did not record.
 fn check_order(mut times: impl Iterator<Item = u64>, time_ms: u64) -> Result<(), Error> {
     let mut highest = 0;
     let back = times.find(|shown| {

@@ -1,6 +1,8 @@
-//! Trial restores. One replays from the last good base to each later one, and must reach the digest that the live member
-//! had there. That tests the store, the key, the chain of segments, the code that applies them, and the member's file.
-//! Not here: when it runs (`maintainer`), what is kept of it (`findings`), the older objects (`trial::audit`).
+//! Trial restores, which verify the archive.
+//!
+//! A trial replays the log from the last verified base to each later base, and must reach the state
+//! digest that the live member recorded there. This tests the store, the encryption key, the chain
+//! of segments, the apply code and the member's database file.
 
 mod audit;
 
@@ -13,25 +15,25 @@ use crate::{Archive, Base, Error, Findings, Mark, Replay, Timeline, Trial, Watch
 /// Which bases a trial covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// The last good one, and those after it.
+    /// The last verified base and all later bases.
     New,
-    /// All that have their segments.
+    /// All bases whose following segments have not been pruned.
     All,
-    /// The newest, which the operator declares right although it is suspect.
+    /// Only the newest base, which the operator declares correct although it is suspect.
     Accept,
 }
 
-/// A trial that is about to run.
+/// The input of a trial restore: the bases to check and the findings of earlier trials.
 pub struct Plan {
     timeline: Timeline,
     scope: Scope,
-    /// The bases that have their segments, and the position of the first to try.
+    /// The bases whose following segments have not been pruned. The trial starts at `bases[first]`.
     bases: Vec<Base>,
     first: usize,
     findings: Findings,
     last_failure: Option<String>,
     last_sequence: u64,
-    /// See [`Timeline::floor`].
+    /// The base before which everything was pruned. See [`Timeline::floor`].
     floor: Option<Base>,
 }
 
@@ -43,9 +45,10 @@ impl Plan {
 }
 
 impl Archive {
-    /// Chooses the bases of a trial.
+    /// Selects the bases that a trial restore will check.
     pub fn plan(&self, timeline: &Timeline, scope: Scope) -> Result<Plan, Error> {
-        // Before the bases, so that the list has all that a trial names.
+        // List the trial results before the bases, so that every base that a result names is
+        // listed.
         let mut trials = self.trials(timeline)?;
         let names = self.base_names(timeline)?;
         let (mut findings, floor, mut bases) =
@@ -82,8 +85,9 @@ impl Archive {
         })
     }
 
-    /// Tries the bases of a plan, and the segments after them. Returns the result, and the end that the trial has reached
-    /// if it has passed. An error means that there is no result.
+    /// Runs a trial restore of the bases in `plan` and of the segments after them. Returns the
+    /// result and, if the trial passed, the last position reached. `Err` means that the trial could
+    /// not reach a verdict.
     pub fn verify(
         &self,
         plan: &Plan,
@@ -137,8 +141,8 @@ impl Archive {
     }
 }
 
-/// A running trial. It goes on after a failure, to find out about the later bases. All replays use the same file, so
-/// one is dropped before the next is loaded.
+/// A running trial restore. It continues after a failure, so that the later bases are checked too.
+/// All replays use the same file, so each must be dropped before the next is loaded.
 struct Run<'a> {
     archive: &'a Archive,
     plan: &'a Plan,
@@ -150,12 +154,15 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// Tries the bases from this position on, and returns the end of the log if the replay gets there.
+    /// Checks the bases from position `first` on. Returns the end of the log if the replay reaches
+    /// it.
     fn try_from(&mut self, first: usize) -> Result<Option<Mark>, Error> {
         let Plan { timeline, bases, .. } = self.plan;
-        // No replay from a base before `floor` reaches the present one.
+        // A hole in the log separates the bases before position `floor` from the base being
+        // checked.
         let (mut replay, mut floor) = (None::<Replay<'a>>, 0);
-        // A trial of all bases must not take the old ones for untried.
+        // A trial of all bases moves `good` back. Keep the earlier findings, so that verified bases
+        // are not mistaken for unchecked ones.
         let before = self.findings.clone();
         for (at, base) in bases.iter().enumerate().skip(first) {
             if replay.is_none() && at > first {
@@ -165,7 +172,8 @@ impl<'a> Run<'a> {
                 && let Err(why) = readable(running.run(Until::Index(base.index), self.watcher))?
             {
                 self.findings.holes.push(Hole { to: *base, why: why.clone() });
-                // The last trial may have reported it, and this base was taken to get past it.
+                // Do not fail again for a hole that the last trial reported: this base was taken to
+                // get past it.
                 self.fail(self.plan.last_failure.as_ref() != Some(&why), why);
                 (replay, floor) = (None, at);
             }
@@ -184,14 +192,15 @@ impl<'a> Run<'a> {
             }
         }
         let Some(mut replay) = replay else { return Ok(None) };
-        // Up to here the digests of the bases have decided.
+        // After the last base there is no digest to compare, so check the revisions strictly.
         replay.is_strict = true;
         let end = self.archive.end(timeline);
         let ran = end.and_then(|end| replay.run(Until::Index(end.mark.index), self.watcher));
         Ok(readable(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
     }
 
-    /// Whether the replay has the state that the member of this base had.
+    /// Returns whether the replayed state matches the digest in the manifest of `base`. A mismatch
+    /// marks the base as suspect.
     fn compare(&mut self, replay: &Replay<'_>, base: &Base) -> Result<bool, Error> {
         let manifest = self.archive.manifest(&self.plan.timeline, base);
         let Some(manifest) = self.unless_damaged(base, manifest)? else { return Ok(false) };
@@ -205,7 +214,8 @@ impl<'a> Run<'a> {
         Ok(is_equal)
     }
 
-    /// Whether a base that no replay reaches can pass as the first one does: only if nothing speaks against it.
+    /// Returns whether a base that no replay reaches may pass without a comparison, as a timeline's
+    /// first base does. It may unless it is suspect.
     fn may_begin_at(&mut self, base: &Base, before: &Findings) -> bool {
         let known = if Some(*base) <= before.good { before } else { &self.findings };
         let is_suspect = known.is_suspect(base);
@@ -219,7 +229,8 @@ impl<'a> Run<'a> {
         !is_suspect
     }
 
-    /// Loads a base, if it can be read and has the state that its manifest names.
+    /// Loads a base. Returns `None` if the base is unreadable or does not match the digest in its
+    /// manifest.
     fn load(&mut self, base: &Base) -> Result<Option<Replay<'a>>, Error> {
         let timeline = &self.plan.timeline;
         let loaded = self.archive.load(timeline, base, self.at, self.watcher);
@@ -232,7 +243,7 @@ impl<'a> Run<'a> {
         Ok(None)
     }
 
-    /// Loads the newest of these bases with which a later one can be compared.
+    /// Loads the newest of `bases` that is usable as the starting point of a replay.
     fn load_newest(&mut self, bases: &[Base]) -> Result<Option<Replay<'a>>, Error> {
         for base in bases.iter().rev() {
             if self.findings.is_usable(base)
@@ -246,11 +257,12 @@ impl<'a> Run<'a> {
         Ok(None)
     }
 
-    /// The position of a suspect base from which a replay reaches the disputed base of another member. These two then
-    /// stand against the one member on whose file the good base rests.
+    /// Returns the position of a suspect base from which a replay matches another member's disputed
+    /// base. Those two members then outvote the single member that took the last verified base.
     fn find_confirmed(&mut self) -> Result<Option<usize>, Error> {
         let (archive, Plan { timeline, bases, .. }) = (self.archive, self.plan);
-        // A member that was never compared may have a copy of the other's file.
+        // A member whose data was never compared may just have a copy of the other member's
+        // database, so it is not an independent witness.
         let witness = |base: &Base| -> Result<_, Error> {
             let manifest = readable(archive.manifest(timeline, base))?.ok();
             Ok(manifest.filter(|manifest| manifest.is_member_compared))
@@ -295,7 +307,8 @@ impl<'a> Run<'a> {
         self.fail(is_new || self.plan.bases.last() == Some(base), why);
     }
 
-    /// A known fault that a later base makes up for is not current. It fails only a trial of all bases.
+    /// Records a failure of the trial. `is_current` is false for a known fault that a later base
+    /// makes up for. Such a fault fails only a trial of all bases.
     fn fail(&mut self, is_current: bool, why: String) {
         if is_current || self.plan.scope == Scope::All {
             self.failure.get_or_insert(why);
@@ -303,7 +316,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Separates an object that cannot be read, which fails a trial, from the errors that leave it without a result.
+/// Moves an "unreadable object" error, which fails the trial, into the inner result. Other errors
+/// stay in the outer result, and abort the trial without a verdict.
 fn readable<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
     match result {
         Err(error) if error.is_unreadable() => Ok(Err(error.to_string())),

@@ -1,5 +1,4 @@
-//! Uploads a member's committed entries as segments. Not here: which timeline is the member's (`uploader::timeline`),
-//! bases (`maintainer`).
+//! Uploads a member's committed log entries as segments.
 //!
 //! Committed entries are the same on all members, so any may upload. A segment is named by its first index and created
 //! only if that name is free, so two uploaders cannot branch a timeline. The member that the last segment names uploads
@@ -23,30 +22,34 @@ use crate::{
     Archive, End, Error, Mark, Member, Note, Operation, Segment, Settings, Shared, Timeline,
 };
 
-/// How much longer than the interval an entry waits before a standby uploads it.
+/// How long beyond the upload interval an entry must wait before a standby member uploads it.
 const TAKEOVER_MS: u64 = 4000;
-/// The least time between two looks of a standby at the archive.
+/// The minimum interval at which a standby member polls the archive.
 const STANDBY_POLL_MS: u64 = 2000;
-/// The least time between two attempts to take over from a member that advances. The store may be slow for all.
+/// The minimum interval between attempts to take over from an uploader that is slow but still
+/// making progress. The store may be equally slow for all members.
 const CONTEST_INTERVAL_MS: u64 = 5000;
 /// How often the uploader lists the timelines again, and how often a standby does.
 const RELIST_MS: u64 = 60_000;
 const STANDBY_RELIST_MS: u64 = 600_000;
 /// The pause after a failure doubles up to this. It stays well below `timeline::GAP_TIMEOUT_MS`.
 const BACKOFF_MAX_MS: u64 = 8000;
-/// The longest pause between two steps, and the pause while the WAL is behind what is applied.
+/// The longest pause between two steps. `PAUSE_MIN_MS` applies while applied entries are not yet in
+/// the WAL.
 const PAUSE_MAX_MS: u64 = 1000;
 const PAUSE_MIN_MS: u64 = 50;
-/// The object that shows whether the store keeps to the condition of a create.
+/// The name of the object that is used to test whether the store honors conditional puts.
 const PROBE: &str = "probe";
 
-/// The uploader of one member.
+/// Uploads one member's committed log entries to the archive, or stands by while another member
+/// does.
 pub struct Uploader {
     archive: Archive,
     settings: Settings,
     shared: Arc<Shared>,
     tail: Tail,
-    /// For a segment before and after compression. They are kept while there are writes, to save page faults.
+    /// Buffers for a segment before and after compression. They are reused while the cluster has
+    /// writes, to avoid page faults.
     buffers: [Vec<u8>; 2],
     is_probed: bool,
     known: Knowledge,
@@ -56,7 +59,7 @@ pub struct Uploader {
     checked_ms: u64,
     next_upload_ms: u64,
     next_contest_ms: u64,
-    /// The member's index at the first step.
+    /// The member's applied index at the first call of `step`.
     started_at: Option<u64>,
     backoff_ms: u64,
     /// The timeline's ID and the first and last index of the last attempt to upload a segment.
@@ -64,7 +67,7 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    /// An uploader that knows nothing of the archive yet.
+    /// Creates an uploader. The archive is not read until [`Self::step`] is called.
     pub fn new(archive: Archive, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
             archive,
@@ -84,7 +87,8 @@ impl Uploader {
         }
     }
 
-    /// Does what is due, and returns the time until the next step. With `is_last`, waiting entries are uploaded at once.
+    /// Uploads a segment or polls the archive if either is due, and returns the milliseconds until
+    /// the next step. `is_last` is for shutdown, and uploads the waiting entries immediately.
     pub fn step(&mut self, member: &dyn Member, is_last: bool) -> u64 {
         self.started_at.get_or_insert(self.shared.mark(member).index);
         match self.try_step(member, is_last) {
@@ -103,7 +107,8 @@ impl Uploader {
     }
 
     fn try_step(&mut self, member: &dyn Member, is_last: bool) -> Result<u64, Error> {
-        // Its marks may have wrong revisions. Another member takes over.
+        // A member whose data differs from the majority could record wrong revisions. Let another
+        // member take over.
         if member.is_outvoted() {
             self.set_current(None);
             return Err(Error::Local("this member was outvoted, and uploads nothing".into()));
@@ -116,7 +121,8 @@ impl Uploader {
         } else {
             STANDBY_RELIST_MS
         };
-        // Without writes, a standby would not notice that the uploader is gone.
+        // Also poll periodically: in an idle cluster, a standby would otherwise not notice that the
+        // uploader is gone.
         let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist)
             || now >= self.checked_ms + RELIST_MS;
         if now > self.next_upload_ms + PAUSE_MAX_MS {
@@ -146,7 +152,8 @@ impl Uploader {
         Ok(self.due_ms().map_or(idle, |due| idle.min(due.saturating_sub(member.now_ms()))))
     }
 
-    /// Whether this standby must take over. `before` is the end of the archive at its last look.
+    /// Returns whether this standby member must take over uploading. `before` is the archived index
+    /// at the previous poll.
     fn is_needed(&self, now: u64, before: u64) -> bool {
         let patience = self.settings.interval_ms + TAKEOVER_MS;
         let mut may_contest = now >= self.next_contest_ms;
@@ -203,8 +210,8 @@ impl Uploader {
             return Ok(());
         }
         self.probe()?;
-        // Without conditional puts, a request that has timed out can still replace the object of its retry. So both
-        // must have the same entries.
+        // Without conditional puts, a timed-out request can arrive late and overwrite the object
+        // that its retry wrote. Both requests must therefore contain the same entries.
         let repeated = self.attempt.filter(|&(id, from, _)| {
             self.settings.is_single_writer && (id, from) == (timeline.id, first)
         });
@@ -230,7 +237,7 @@ impl Uploader {
             first,
             previous: end.fingerprint.clone(),
             fingerprint: end.fingerprint.after(&entries),
-            // A member that stops does not take the role from another.
+            // A member that is shutting down does not take over the uploader role.
             uploader: if is_last { end.uploader } else { self.settings.identity.member },
             log_bytes: end.log_bytes + entries.iter().map(|e| e.data().len() as u64).sum::<u64>(),
             marks: marks.iter().map(|reading| reading.mark).collect(),
@@ -251,12 +258,14 @@ impl Uploader {
             self.set_current(Some((timeline.clone(), next)));
             return Ok(());
         }
-        // Another member's segment, or this one's after a retry.
+        // The segment already exists. Another member wrote it, or an earlier attempt of this member
+        // did.
         self.next_upload_ms = began + PAUSE_MIN_MS;
         self.find_timeline(member, Lookup::End)
     }
 
-    /// The marks of the entries after `before` up to `last`, which is not after `now`.
+    /// Returns the marks for the entries after `before` up to the index `last`. `last` must not
+    /// exceed the index of `now`.
     fn marks(&self, before: Mark, last: u64, now: Reading) -> Vec<Reading> {
         let inner = self.shared.lock();
         let all = || inner.marks.iter().copied().filter(|ours| ours.mark.index > before.index);
@@ -270,7 +279,8 @@ impl Uploader {
         marks
     }
 
-    /// The entries from `first` up to `last` that are written, up to `bytes`; `None` if the WAL lacks `first`.
+    /// Reads the entries `first..=last` from the WAL, as far as they are written, up to a size of
+    /// `bytes`. Returns `None` if the WAL does not reach back to `first`.
     fn read(
         &mut self,
         applied: Position,

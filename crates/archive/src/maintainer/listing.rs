@@ -1,5 +1,5 @@
-//! Reads the bases and trials of the member's timeline, and publishes the figures of them. Not here: what is due by them
-//! (`maintainer`).
+//! Lists the bases and trial results of the member's timeline, and updates the archive's status
+//! from them.
 
 use super::Maintainer;
 use crate::catalog::BaseNames;
@@ -7,22 +7,25 @@ use crate::clock::DELAY_MAX_MS;
 use crate::format::Manifest;
 use crate::{Base, End, Error, Findings, Member, Note, Timeline, Trial};
 
-/// A base is also taken when the log since the last one is larger than this and than the database.
+/// A base is taken early when the log since the last base exceeds both this size and the size of
+/// the database.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// What the member's timeline had at some time.
+/// The state of the bases and trial results in the member's timeline, as listed at `at_ms`.
 pub(super) struct Listing {
     pub timeline: u64,
     pub at_ms: u64,
-    /// The newest base, and the size of the log at which the next is due.
+    /// The newest base, and the total log size at which the next base is due.
     pub newest: Option<(Base, u64)>,
     pub last_trial: Option<Trial>,
-    /// The times of those two on the monotonic clock, so that no jump of the wall clock delays the next.
+    /// The times of the newest base and of the last trial. They are monotonic, so that a wall-clock
+    /// jump cannot delay the next base or trial.
     pub base_ms: i64,
     pub trial_ms: i64,
-    /// See [`Findings::disputed`].
+    /// Whether a mismatch between a base and the log replay is unresolved. See
+    /// [`Findings::disputed`].
     pub is_disputed: bool,
-    /// Whether this member has taken one of the bases after the last good one.
+    /// Whether this member has taken a base that is newer than the last verified base.
     pub has_later_base: bool,
 }
 
@@ -60,7 +63,7 @@ impl Maintainer {
         let date = |time_ms: Option<u64>| {
             let at_ms = now as i64 - member.unix_ms().wrapping_sub(time_ms.unwrap_or(0)) as i64;
             match before {
-                // It is new since the last listing, whatever its date says.
+                // The object appeared after the previous listing, whatever its timestamp says.
                 Some(before) => at_ms.clamp(before.at_ms as i64, now as i64),
                 None if at_ms > (now + DELAY_MAX_MS) as i64 => i64::MIN,
                 None => at_ms,
@@ -84,7 +87,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Checks by names that the newest base and the segments after it are there, and that they need no former key.
+    /// Checks, from listings, that the newest base and the segments after it still exist, and that
+    /// the base does not need a former encryption key. Requests a new base otherwise.
     fn check_latest(
         &mut self,
         member: &dyn Member,
@@ -106,7 +110,7 @@ impl Maintainer {
             }
         };
         if let Some(why) = lost {
-            // With a newer base, another member may have pruned them.
+            // If a newer base exists, another member may simply have pruned the missing objects.
             if self.archive.bases(timeline)?.last() <= Some(&base) {
                 member.note(Note::Lost(&why));
                 (self.needs_base, self.needs_trial) = (true, true);
@@ -120,7 +124,7 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Sets the figures that come from a listing.
+    /// Updates the shared status fields that are derived from a listing of the archive.
     fn publish(
         &self,
         timeline: &Timeline,
@@ -133,7 +137,8 @@ impl Maintainer {
             (self.archive.oldest_base(timeline, bases)?, self.count_foreign(timeline)?);
         let holes =
             || findings.holes.iter().map(|hole| hole.to).filter(|to| Some(*to) > names.floor());
-        // The last trial must have the later time, also after a jump of the clock.
+        // Keep the reported times in the order of the trials, even if the wall clock has jumped
+        // back.
         let time_of =
             |has_failed| match trials.iter().rposition(|t| t.failure.is_some() == has_failed) {
                 None => 0,
@@ -152,7 +157,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// The timelines that make `latest` ambiguous: those of other histories, and ancestors that have gone on.
+    /// Counts the timelines that make a restore of `latest` ambiguous: unrelated or unreadable
+    /// timelines, and ancestors whose cluster kept writing after a restore.
     fn count_foreign(&self, ours: &Timeline) -> Result<usize, Error> {
         let (timelines, mut count) = (self.archive.timelines()?, 0);
         for other in timelines.iter().filter(|other| other.id != ours.id) {

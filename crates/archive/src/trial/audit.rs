@@ -1,5 +1,5 @@
-//! Checks that the whole retention is still there: the names of all objects, and the contents of one old base and its
-//! segments. Not here: the replay of the new ones (`trial`).
+//! Checks that the whole retention period is still restorable. The audit checks that all objects
+//! are listed, and reads one old base and its segments as a sample.
 
 use etch_disk::mutant;
 
@@ -11,7 +11,8 @@ use crate::segments::Segments;
 use crate::{Base, Error, Scope, Step, Timeline};
 
 impl Run<'_> {
-    /// Finds the lost bases and the holes anew. `random` chooses the old base that is read.
+    /// Recomputes the lost bases and the unrestorable spans. `random` selects the old base that is
+    /// read in full.
     pub(super) fn audit(&mut self, random: u64) -> Result<(), Error> {
         mutant!(OldHoleUnnoticed, {
             self.findings.holes.clear();
@@ -41,7 +42,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Checks the names in the ancestors, up to the first timeline that is longer than the retention.
+    /// Checks the ancestor timelines for missing objects. Stops at the first timeline that has been
+    /// pruned, because its ancestors are outside the retention period.
     pub(super) fn audit_ancestors(&mut self) -> Result<(), Error> {
         let (timelines, mut holes) = (self.archive.timelines()?, Vec::new());
         for child in timelines.lineage(&self.plan.timeline) {
@@ -88,11 +90,11 @@ impl Run<'_> {
         {
             holes.push(format!("segments after rev:{} have vanished", newest.revision));
         }
-        // Another member may have pruned it meanwhile.
+        // Discard the holes if another member has pruned the ancestor in the meantime.
         Ok(if archive.base_names(timeline)?.floor() == plan.floor { holes } else { Vec::new() })
     }
 
-    /// Returns the manifests of the retention that can be read.
+    /// Checks the bases within the retention period, and returns their readable manifests.
     fn check_bases(
         &mut self,
         names: &BaseNames,
@@ -119,7 +121,8 @@ impl Run<'_> {
         Ok(manifests)
     }
 
-    /// The loss of a later base costs only time, but nothing makes up for the oldest.
+    /// Returns a hole if the oldest base is lost. Losing a later base only lengthens a replay, but
+    /// nothing can replace the oldest base.
     fn check_beginning(&self, names: &BaseNames, manifests: &[Manifest]) -> Option<Hole> {
         let (now, before) = (&self.findings, &self.plan.findings);
         let is_intact =

@@ -1,4 +1,4 @@
-//! Which timeline a new one follows. Not here: when one is begun (`timeline`).
+//! Chooses the parent of a new timeline.
 
 use super::timeline::{Knowledge, Obstacle};
 use crate::restore::Origin;
@@ -8,7 +8,8 @@ use crate::{Reason, Settings, Timeline};
 pub(super) const RAISED: i64 = 500_000_000;
 
 impl Knowledge {
-    /// The parent of a new timeline, whether it is surely this cluster's, and the reason.
+    /// Returns the parent for a new timeline, whether that parent certainly belongs to this
+    /// cluster, and the reason for the new timeline.
     pub fn ancestry(
         &self,
         revision: i64,
@@ -35,12 +36,14 @@ impl Knowledge {
         let recovered = different.iter().filter(|(_, last)| revision >= last + RAISED);
         let recovered = recovered.filter_map(|(id, _)| by_id(*id));
         candidates.extend(recovered.map(|timeline| (timeline.number, false, Reason::Restore)));
-        // No file shows this: a disk that was rolled back, or another cluster, may have had a restore long ago.
+        // Only the process that created the cluster knows that the restore is recent. The data
+        // files cannot tell: a rolled-back disk or another cluster may have been restored long ago.
         let is_new = settings.is_from_snapshot
             && continued.is_none()
             && timelines.all.iter().all(|timeline| timeline.cluster != settings.identity.cluster);
-        // The cluster that this one was restored from may still run. A later snapshot of a restored cluster has the old
-        // origin, so the timelines that have followed it since count too.
+        // The original cluster may still be running. A later snapshot of a restored cluster still
+        // holds the old origin, so timelines that have descended from the origin since then are
+        // candidates too.
         let follows = |timeline: &&Timeline| {
             origin.is_some_and(|Origin { timeline: id, last }| {
                 let is_later = is_new
@@ -49,7 +52,8 @@ impl Knowledge {
                 timeline.id == id || is_later && timelines.lineage(timeline).any(|t| t.id == id)
             })
         };
-        // An ordinary snapshot does not name its cluster. If it is of another one, that shows at the parent's next write.
+        // An ordinary snapshot does not name its cluster, so assume the newest timeline. If that is
+        // wrong, the next write to the assumed parent reveals it.
         let is_stray =
             |t: &Timeline| timelines.lineage(t).any(|t| t.reason == Reason::OtherCluster);
         let newest = timelines.iter().max_by_key(|timeline| !is_stray(timeline)).filter(|_| is_new);

@@ -1,5 +1,4 @@
-//! Finds the timeline that a member's history continues, or begins one. Not here: uploading (`uploader`), the
-//! parent of a new one (`ancestry`).
+//! Finds the timeline that matches a member's log, or starts a new timeline.
 //!
 //! A member continues a timeline only after it has found that timeline's last entries in its own WAL.
 
@@ -13,12 +12,14 @@ use crate::format::{Fingerprint, VERSION};
 use crate::restore::Origin;
 use crate::{End, Error, Mark, Member, Note, Reason, Timeline, Timelines};
 
-/// How long a member whose WAL does not reach back waits for another to go on, before it begins a timeline.
+/// How long a member whose WAL does not reach back to the end of the archive waits for another
+/// member to continue the timeline, before it starts a new timeline.
 const GAP_TIMEOUT_MS: u64 = 20_000;
-/// The same while the archive advances without reaching this member. It may be that of another cluster.
+/// How much longer the member waits while the timeline advances but does not reach the member's
+/// WAL. The wait is bounded because the timeline may belong to another cluster.
 const CATCH_UP_TIMEOUT_MS: u64 = 600_000;
-/// A standby gets up to this many segments by their names, if they have at most these entries. A listing costs as much
-/// as twelve such requests.
+/// A standby member that is at most `FOLLOWED_ENTRIES` ahead of the known end fetches up to this
+/// many segments by name, instead of listing them. One LIST request costs as much as twelve GETs.
 const FOLLOWED_SEGMENTS: usize = 10;
 const FOLLOWED_ENTRIES: u64 = 2000;
 const FOLLOW_TIMEOUT_MS: u64 = 1000;
@@ -26,11 +27,12 @@ const FOLLOW_TIMEOUT_MS: u64 = 1000;
 /// How thoroughly the archive is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lookup {
-    /// The segments after the known end. A pruned one looks like the end, so this is not enough for an upload.
+    /// Fetch the segments after the known end by name. A pruned segment looks like the end of the
+    /// timeline, so this is not enough before an upload.
     Follow,
-    /// The last segment of the known timeline.
+    /// List the segments of the known timeline to find the last one.
     End,
-    /// The timelines too.
+    /// List the timelines as well as the segments.
     All,
 }
 
@@ -38,20 +40,22 @@ pub(super) enum Lookup {
 #[derive(Default)]
 pub(super) struct Knowledge {
     pub timelines: Timelines,
-    /// The last timeline that was this member's, and its end then.
+    /// The last timeline that matched this member's log, and its end at that time.
     pub continued: Option<(Timeline, End)>,
-    /// A timeline's ID and end, after which this member's WAL has a gap.
+    /// The ID and last index of a timeline that this member cannot continue, because its WAL lacks
+    /// the next entry.
     pub dead_end: Option<(u64, u64)>,
-    /// The IDs of the timelines of other histories, with their last revisions.
+    /// The IDs and last revisions of the timelines that do not match this member's log.
     pub different: BTreeSet<(u64, i64)>,
-    /// Since when this member cannot go on though the store works, and since when the archive has not advanced.
+    /// The time since which this member has been unable to continue a timeline although the store
+    /// works, and the time since which that timeline has not advanced.
     blocked_ms: Option<(u64, u64)>,
     /// The last timeline that this member has tried to begin.
     attempt: Option<Timeline>,
 }
 
 impl Knowledge {
-    /// The store has failed, perhaps for the other members too.
+    /// Restarts the wait for other members after a store failure, which may have blocked them too.
     pub fn failed(&mut self) {
         self.blocked_ms = None;
     }
@@ -72,20 +76,21 @@ impl Knowledge {
     }
 }
 
-/// What the end of a timeline is to this member's history.
+/// The result of comparing a timeline's last entries with this member's log.
 enum Verdict {
     Same,
     Different,
     /// The member has to catch up first.
     Later,
-    /// Its WAL lacks the entries.
+    /// The member's WAL lacks the entries to compare.
     Unknown,
 }
 
-/// The newest timeline that may be this member's, but that it cannot continue.
+/// The newest timeline that may belong to this member's cluster, but that the member cannot
+/// continue.
 pub(super) struct Obstacle {
     pub timeline: Timeline,
-    /// `None` if it cannot be read.
+    /// The end of the timeline, or `None` if the end is unreadable.
     pub end: Option<Mark>,
 }
 
@@ -110,7 +115,8 @@ impl Uploader {
             }
             let end = match self.read_end(member, timeline, lookup) {
                 Ok(end) => end,
-                // A new timeline under a mistyped key would leave the operator with a backup that it cannot read.
+                // Do not start a new timeline: with a wrong key, the operator could not read the
+                // new backup.
                 Err(error @ Error::Key(_)) if timeline.is_encrypted && obstacle.is_none() => {
                     return Err(error);
                 }
@@ -147,7 +153,8 @@ impl Uploader {
         }
         self.set_current(None);
         match &obstacle {
-            // Another member may have begun the next timeline.
+            // List the timelines before starting one, because another member may already have done
+            // so.
             _ if lookup != Lookup::All => Ok(()),
             Some(Obstacle { end: Some(end), .. }) if self.waits_for_others(member, *end) => Ok(()),
             _ => self.begin_timeline(member, obstacle),
@@ -155,7 +162,8 @@ impl Uploader {
     }
 
     fn list_timelines(&mut self, member: &dyn Member) -> Result<(), Error> {
-        // A full store refuses the probe, and only a member that knows its timeline can prune.
+        // Continue if the probe cannot be written. The store may be full, and the member must find
+        // its timeline before it can prune.
         let failure = self.probe().err();
         if let Some(error @ Error::Refused(_)) = failure {
             return Err(error);
@@ -170,7 +178,8 @@ impl Uploader {
         Ok(())
     }
 
-    /// Writes an entry if a restored copy would otherwise pass for the successor of this idle cluster.
+    /// Commits a no-op entry if a copy of this cluster has been restored from the end of its
+    /// timeline. Otherwise the copy would look like the successor of this idle cluster.
     pub(super) fn show_life(&self, member: &dyn Member) {
         let Some((ours, _)) = self.shared.lock().current.clone() else { return };
         let index = member.position().index;
@@ -196,7 +205,7 @@ impl Uploader {
             let deadline = member.now_ms() + FOLLOW_TIMEOUT_MS;
             for _ in (0..FOLLOWED_SEGMENTS).take_while(|_| member.now_ms() < deadline) {
                 let first = end.mark.index + 1;
-                // Some policies deny the request for a missing object.
+                // Some bucket policies deny a GET of a missing object. Fall back to listing.
                 let Ok(object) = archive.get(&timeline.segment(first)) else { break };
                 let Some(object) = object else { return Ok(end) };
                 let Ok(segment) = archive.segment(timeline, first, Some(object)) else { break };
@@ -205,10 +214,10 @@ impl Uploader {
         }
         match archive.count_segments(timeline, end.segment..=u64::MAX)?.1.unwrap_or(0) {
             last if last == end.segment => Ok(end),
-            // It has vanished, unless the listing is out of date.
+            // The last known segment is not listed. Read it directly, in case the listing is stale.
             0 => archive.read_segment(timeline, end.segment).map(|_| end),
             last => match archive.read_segment(timeline, last) {
-                // It may only have been pruned meanwhile.
+                // The segment may just have been pruned, so search for the end again.
                 Err(Error::Damaged(_)) => archive.end(timeline),
                 segment => Ok(End::after(&segment?)),
             },
@@ -236,7 +245,9 @@ impl Uploader {
         if member.position().index < index && !member.linearize() {
             return Ok(Verdict::Later);
         }
-        // The archive has only committed entries, and it was read before the read index.
+        // The archive holds only committed entries, and was read before the read index was
+        // obtained. If the member is still behind the archive, the timeline belongs to another
+        // history.
         let position = member.position();
         if position.index < index {
             return Ok(Verdict::Different);
@@ -273,7 +284,8 @@ impl Uploader {
         Ok(Ok(fingerprint))
     }
 
-    /// Whether another member may still continue a timeline that has this end.
+    /// Returns whether to keep waiting for another member to continue the timeline that ends at
+    /// `end`.
     fn waits_for_others(&mut self, member: &dyn Member, end: Mark) -> bool {
         let (now, has_advanced) = (member.now_ms(), end.index > self.shared.figures().archived);
         self.shared.archived(end);
@@ -295,7 +307,7 @@ impl Uploader {
         obstacle: Option<Obstacle>,
     ) -> Result<(), Error> {
         self.probe()?;
-        // A member that is cut off, or was removed, knows too little.
+        // A partitioned or removed member may have stale data, and must not start a timeline.
         let Some(database) = member.linearize().then(|| member.database()).flatten() else {
             return Ok(());
         };
@@ -305,7 +317,8 @@ impl Uploader {
         let start =
             Mark { index: position.index, revision: position.revision, time_ms: member.unix_ms() };
         let mut fingerprint = Fingerprint::default();
-        // The WAL may begin shortly before the position.
+        // Fingerprint the last entries. Try fewer of them if the WAL does not reach back far
+        // enough.
         for back in [64, 8, 4, 2, 1, 0] {
             match self.read_all(member, start.index.saturating_sub(back).max(1), start.index)? {
                 Err(Verdict::Later) => return Ok(()),
@@ -331,12 +344,14 @@ impl Uploader {
             fingerprint,
             uploader: self.settings.identity.member,
         };
-        // Without conditional puts, a request that has timed out can still replace the object of its retry.
+        // Without conditional puts, a timed-out request can arrive late and overwrite the object
+        // that its retry wrote. The retry therefore sends the same description.
         self.known
             .attempt
             .take_if(|last| !self.settings.is_single_writer || last.number != timeline.number);
         let timeline = self.known.attempt.get_or_insert(timeline).clone();
-        // The loser of a race compares its history with the winner's next.
+        // If another member took the number first, the next step compares this member's log with
+        // that timeline.
         if self.archive.create_timeline(&timeline)? {
             member.note(Note::Began(&timeline));
             self.known.blocked_ms = None;
@@ -347,12 +362,13 @@ impl Uploader {
         Ok(())
     }
 
-    /// See [`Timeline::parent_end`].
+    /// Computes [`Timeline::parent_end`] for a new timeline that begins at `start`.
     fn parent_end(&self, parent: Option<u32>, start: Mark) -> Result<Option<u64>, Error> {
         let Some(parent) = self.known.timelines.iter().find(|t| Some(t.number) == parent) else {
             return Ok(None);
         };
-        // After a recovery, a former member may still upload entries that this one has.
+        // After a recovery, a former member may still upload entries that this member also has.
+        // Those entries do not count as a fork.
         let shared = if parent.cluster == self.settings.identity.cluster { start.index } else { 0 };
         match self.archive.end(parent) {
             Err(error) if !error.is_unreadable() => Err(error),
