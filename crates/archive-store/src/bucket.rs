@@ -1,4 +1,4 @@
-//! The settings of a bucket, from its URL and the `AWS_*` variables. Not here: requests (`s3`).
+//! Builds the settings of an S3 bucket from its URL and the `AWS_*` environment variables.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use object_store::signer::Url;
 use crate::Flags;
 use crate::http_client::Connector;
 
-/// A place in a bucket.
+/// The client settings for an S3 bucket, and the archive's prefix within the bucket.
 #[derive(Clone)]
 pub(crate) struct Bucket {
     builder: AmazonS3Builder,
-    /// Empty, or with a `/` at its end.
+    /// The prefix of all object names. It is empty or ends with `/`.
     pub prefix: String,
     pub is_conditional: bool,
 }
 
 impl Bucket {
-    /// `place` is the URL after `s3://`.
+    /// Validates the settings for a bucket. `place` is the part of the URL after `s3://`.
     pub fn new(place: &str, flags: &Flags, variables: &[(String, String)]) -> Result<Self, String> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
@@ -38,7 +38,7 @@ impl Bucket {
         let prefix = Path::parse(prefix.replace("%3F", "?"));
         let prefix = prefix.map_err(|why| format!("--archive-url: {why}"))?.to_string();
         let (mut builder, mut authorities) = (AmazonS3Builder::new(), None);
-        // A Secret that was made with `echo` ends with a line break.
+        // Trim the values, because a Kubernetes Secret created with `echo` ends with a newline.
         let variables = variables.iter().map(|(name, value)| (name, value.trim()));
         for (name, value) in
             variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
@@ -59,7 +59,8 @@ impl Bucket {
         let tls = etch_tls::Client { identity: None, trust }
             .load()
             .map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
-        // Members, and `retry` for the tools, go on with a backoff of their own, and report the failure.
+        // Retry only briefly here. Members, and the `retry` module for the tools, report the
+        // failure and retry with their own backoff.
         let retry = RetryConfig {
             max_retries: 3,
             retry_timeout: Duration::from_secs(10),
@@ -75,27 +76,27 @@ impl Bucket {
         bucket.client().map(|_| bucket)
     }
 
-    /// The same with another setting; `None` if it has that already.
+    /// Returns a copy with `key` set to `value`, or `None` if `key` already has that value.
     pub fn with(&self, key: Key, value: &str) -> Option<Self> {
         let is_new = self.builder.get_config_value(&key).as_deref() != Some(value);
         is_new
             .then(|| Self { builder: self.builder.clone().with_config(key, value), ..self.clone() })
     }
 
-    /// A client with connections of its own.
+    /// Builds an S3 client with its own connections.
     pub fn client(&self) -> Result<AmazonS3, String> {
         self.builder.clone().build().map_err(|why| format!("the AWS_* variables: {why}"))
     }
 }
 
-/// `object_store` panics at a value that fits into no URL or header.
+/// Rejects a value that is not valid in a URL or header, because `object_store` would panic on it.
 fn check_value(key: Key, value: &str) -> Result<(), &'static str> {
     let is_url = |url: &str| {
         url.parse::<http::Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
             && Url::parse(url).is_ok()
     };
     match key {
-        // These may be certificates, and the client does not use them.
+        // HTTP client options may hold multi-line certificates, and our HTTP client ignores those.
         Key::Client(_) => Ok(()),
         _ if value.contains(char::is_control) => {
             Err("has a line break or another control character within it")
@@ -112,7 +113,9 @@ fn check_value(key: Key, value: &str) -> Result<(), &'static str> {
     }
 }
 
-/// `object_store` asks a metadata address whenever it has neither keys nor a web identity, and has no switch for that.
+/// Fails if there are no explicit credentials, unless instance credentials are allowed. Without
+/// access keys or a web identity, `object_store` queries the cloud's metadata service, and has no
+/// option to prevent that.
 fn check_credentials(builder: &AmazonS3Builder, flags: &Flags) -> Result<(), String> {
     let has = |keys: [Key; 2]| keys.iter().all(|key| builder.get_config_value(key).is_some());
     if flags.allows_instance_credentials

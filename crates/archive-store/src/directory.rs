@@ -1,5 +1,5 @@
-//! The directory of a `file://` URL as a [`Disk`] that knows its volume and its owner. Not here: objects as files
-//! (`etch_archive::FileStore`).
+//! A [`Disk`] for the directory of a `file://` URL. It detects an unmounted volume, and keeps new
+//! files owned by the archive's owner.
 
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
@@ -14,7 +14,7 @@ const TIMELINES: &str = "timelines";
 #[derive(Clone)]
 pub(crate) struct Directory {
     pub root: PathBuf,
-    /// The file system on which the archive was last seen. Clones share it.
+    /// The device ID of the file system on which the archive was last seen. Shared between clones.
     device: Arc<Mutex<Option<u64>>>,
 }
 
@@ -23,9 +23,10 @@ impl Directory {
         Self { root, device: Arc::default() }
     }
 
-    /// Fails if the root is an empty mount point. Objects that went there would be hidden by the next mount.
+    /// Fails if the archive's volume has been unmounted. Objects written to the empty mount point
+    /// would be hidden by the next mount.
     pub fn check_mounted(&self) -> io::Result<()> {
-        // The call itself reports a missing root.
+        // A missing root directory is reported by the store operation itself.
         let Ok(root) = self.root.metadata() else { return Ok(()) };
         let timelines = self.root.join(TIMELINES).metadata();
         let mut device = self.device.lock().unwrap_or_else(PoisonError::into_inner);
@@ -41,13 +42,14 @@ impl Directory {
         Ok(())
     }
 
-    /// Gives what root has created to the archive's owner, who could not read it otherwise.
+    /// If the root user created `path`, changes its owner to the archive's owner, who could not
+    /// read it otherwise.
     fn keep_owner(&self, path: &Path) {
         if path.symlink_metadata().is_ok_and(|created| created.uid() == 0)
             && let Ok(owner) = self.root.join(TIMELINES).metadata()
             && owner.uid() != 0
         {
-            // A container may lack the capability, which must not stop its backup.
+            // Ignore errors: a container may lack `CAP_CHOWN`, and that must not stop the backup.
             let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
         }
     }

@@ -1,5 +1,5 @@
-//! A [`Store`] that refuses calls: all writes with `--archive-read-only`, and all calls while a directory's volume is not
-//! mounted. Not here: how that is known (`directory`).
+//! A [`Store`] wrapper that refuses writes with `--archive-read-only`, and refuses all calls while
+//! the volume of a `file://` archive is not mounted.
 
 use std::io::{self, Read};
 

@@ -1,5 +1,5 @@
-//! The HTTP client that `object_store` uses: the one of the members, so that names, proxies and certificates work as in
-//! the rest of etch. Not here: S3's protocol.
+//! Adapts the peer HTTP client for `object_store`, so that name resolution, proxies and
+//! certificates work as in the rest of etch.
 
 use std::io;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use rustls::ClientConfig;
 
 use crate::refusal::Refusal;
 
-/// The timeout of a request that sends data, and of one that may receive megabytes.
+/// The base timeout of a PUT. Other requests may receive megabytes, and use `RECEIVE_TIMEOUT`.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The slowest upload that does not time out.
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
-/// The limit of a response. The largest are segments with a single large request.
+/// The maximum size of a response. The largest are segments that hold a single large request.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
-/// Makes clients that trust the servers of this configuration.
+/// Creates HTTP clients that use this TLS configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector(pub Arc<ClientConfig>);
 
@@ -76,7 +76,7 @@ impl HttpService for Service {
         if scheme.as_str() != "https" && !self.allows_http {
             return Err(invalid("the URL must begin with https://"));
         }
-        // The signature covers the header `Host`, which must not be spelled anew.
+        // The request signature covers the `Host` header, so keep the header's exact spelling.
         let signed = request.headers().get(http::header::HOST).and_then(|host| host.to_str().ok());
         let url = format!("{scheme}://{}", signed.unwrap_or(host.as_str()));
         *request.uri_mut() = Uri::from(path);
@@ -94,7 +94,8 @@ impl HttpService for Service {
         let response =
             self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
         Refusal::record(response.as_ref().ok());
-        // `object_store` takes any page, such as that of a proxy in maintenance, for an empty listing.
+        // `object_store` would parse any successful response, such as a proxy's maintenance page,
+        // as an empty listing.
         if let Ok(page) = &response
             && is_listing
             && page.status().is_success()

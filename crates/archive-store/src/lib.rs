@@ -1,5 +1,5 @@
-//! Opens an archive from its flags, for the server and for `etch archive`: a directory, or a bucket of S3. Not here: what
-//! is stored (`etch_archive`).
+//! Opens an archive in a directory or an S3 bucket, as the `--archive-*` flags specify. Used by the
+//! server and by `etch archive`.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,7 @@ use self::directory::Directory;
 use self::guarded::Guarded;
 use self::retry::Retry;
 
-/// Checked flags, with the key and the `AWS_*` variables.
+/// The validated settings needed to open an archive: its location, credentials and encryption keys.
 #[derive(Clone)]
 pub struct Access {
     location: Location,
@@ -38,17 +38,17 @@ enum Location {
     Bucket(Box<Bucket>),
 }
 
-/// Ends the running and all later requests to a bucket. Clones share it.
+/// A cancellation token for running and future S3 requests. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Cancel(watch::Sender<bool>);
 
 impl Cancel {
-    /// Cancels.
+    /// Cancels all running and future requests.
     pub fn cancel(&self) {
         self.0.send_replace(true);
     }
 
-    /// Whether it was canceled.
+    /// Returns whether [`Self::cancel`] has been called.
     pub fn is_canceled(&self) -> bool {
         *self.0.borrow()
     }
@@ -65,7 +65,8 @@ impl Cancel {
 }
 
 impl Access {
-    /// Checks the flags, and reads the key and the variables. It sends no request. An error names the flag.
+    /// Validates the flags, and reads the key file and the `AWS_*` environment variables. Sends no
+    /// request. An error names the invalid flag or variable.
     pub fn new(flags: &Flags) -> Result<Self, String> {
         let variables = env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -84,7 +85,7 @@ impl Access {
             Some(("s3", place)) => {
                 Location::Bucket(Box::new(Bucket::new(place, flags, variables)?))
             }
-            // Not quoted: it may have a password.
+            // The error does not quote the URL, which may contain a password.
             _ => return Err("--archive-url must be s3://BUCKET/PREFIX or file:///DIRECTORY".into()),
         };
         let codec = match (flags.key_file.as_str(), flags.is_unencrypted) {
@@ -108,13 +109,15 @@ impl Access {
         Ok(Self { location, codec, is_read_only: flags.is_read_only })
     }
 
-    /// The archive, for use on this thread, which must not be one of a runtime.
+    /// Opens the archive for use on the current thread. Calls block, so the thread must not belong
+    /// to an async runtime.
     pub fn open(&self, cancel: &Cancel) -> Result<Archive, String> {
         self.open_with(cancel, Retry::new(None))
     }
 
-    /// The same for work that would have to begin anew after an error: a request to a bucket is repeated for minutes while
-    /// its error can pass. `report` gets a line about that now and then.
+    /// Like [`Self::open`], but retries S3 requests for up to 10 minutes after transient errors.
+    /// Use it for long operations that an error would force to start over. `report` periodically
+    /// receives a message about the retries.
     pub fn open_retrying(
         &self,
         cancel: &Cancel,

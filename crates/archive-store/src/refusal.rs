@@ -1,5 +1,5 @@
-//! The response with which a store has refused a request. `object_store` keeps it only in the text of its error, so the
-//! HTTP client records it. Not here: what follows from it (`retry`, `s3`).
+//! Captures the HTTP error response to an S3 request. `object_store` exposes the response only in
+//! its error text, so the HTTP client records it in a task-local variable.
 
 use std::cell::Cell;
 use std::{fmt, io};
@@ -14,13 +14,15 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refusal {
     pub status: StatusCode,
-    /// S3 has no error code for a missing checksum: only the body names the header.
+    /// Whether the response body mentions a checksum. S3 has no error code for a missing checksum
+    /// header.
     pub names_checksum: bool,
 }
 
 impl Refusal {
     pub fn record(response: Option<&Response<Bytes>>) {
-        // Deletes run side by side, and the success of one must not hide the refusal of another.
+        // Deletes run concurrently, and a successful one must not erase the error response of
+        // another.
         if response.is_some_and(|page| page.status().is_success()) {
             return;
         }
@@ -37,7 +39,7 @@ impl Refusal {
         Some(LAST.try_with(Cell::get).ok()??.status)
     }
 
-    /// Runs requests, and adds the last refusal to their error.
+    /// Runs `work`. If it fails, attaches the last HTTP error response to the error.
     pub async fn attach<T>(work: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let failed = |error| io::Error::other(Failed(error, LAST.with(Cell::get)));
         LAST.scope(Cell::new(None), async { work.await.map_err(failed) }).await

@@ -1,5 +1,5 @@
-//! Which failures of a bucket can pass, and how a restore outlasts them. Not here: the few quick retries of every request
-//! (`bucket`).
+//! Retries S3 requests after transient errors, so that a restore survives an outage. These retries
+//! are in addition to the few quick retries that `bucket` configures for every request.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -10,18 +10,18 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::refusal::Refusal;
 
-/// How long one request is repeated.
+/// How long a single request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Takes a line about a request that is repeated.
+/// A callback that receives a message about a request that is being retried.
 pub(crate) type Report = Box<dyn Fn(&str)>;
 
-/// The long retries of one client.
+/// The retry state of one S3 client.
 pub(crate) struct Retry {
-    /// Without it there are none.
+    /// Receives messages about retries. `None` disables the retries.
     report: Option<Report>,
     reported: Cell<Option<Instant>>,
     was_reached: Cell<bool>,
@@ -64,7 +64,8 @@ impl Retry {
         match causes.find_map(|cause| cause.downcast_ref::<HttpError>())?.kind() {
             HttpErrorKind::Timeout => Some("no answer in time".into()),
             HttpErrorKind::Interrupted => Some("the connection has broken".into()),
-            // Otherwise the endpoint or its certificate is probably wrong, and no work is lost yet.
+            // Retry a failed connection only if the store was reached before. Otherwise the
+            // endpoint or its certificate is probably wrong, and failing now loses no work.
             HttpErrorKind::Connect if self.was_reached.get() => Some("no connection".into()),
             _ => None,
         }

@@ -1,4 +1,4 @@
-//! A bucket as a [`Store`]. Each call blocks on a runtime of its own. Not here: the settings (`bucket`).
+//! A [`Store`] backed by an S3 bucket. Calls block on the store's own tokio runtime.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -21,10 +21,11 @@ use crate::bucket::Bucket;
 use crate::refusal::Refusal;
 use crate::retry::Retry;
 
-/// The least size of a part of an upload, and the most parts: S3 allows 10,000.
+/// The minimum part size and the maximum number of parts of a multipart upload. S3 allows 10,000
+/// parts.
 const PART_BYTES_MIN: u64 = 8 << 20;
 const PARTS_MAX: u64 = 9000;
-/// A download fetches this number of ranges at once, each of this size.
+/// A download fetches this many ranges of `RANGE_BYTES` concurrently.
 const RANGES: u64 = 4;
 const RANGE_BYTES: u64 = 4 << 20;
 /// The limit of concurrent requests for small objects.
@@ -32,7 +33,8 @@ const CONCURRENCY: usize = 32;
 const PAGE: usize = 1000;
 
 pub(crate) struct S3 {
-    /// The settings that the store has turned out to need, and their client.
+    /// The bucket settings, including any fallbacks that proved necessary, and the client built
+    /// from them.
     current: RefCell<(Bucket, AmazonS3)>,
     retry: Retry,
     prefix: String,
@@ -77,7 +79,8 @@ impl S3 {
         self.run(self.retry.run(request))
     }
 
-    /// Runs `work`, and again with the fallback's setting if its error calls for that. A setting that has helped is kept.
+    /// Runs `work`. If its error shows that the store needs `fallback`, runs it again with that
+    /// setting, and keeps the setting on success.
     fn with_fallback<T>(
         &self,
         fallback: &Fallback,
@@ -100,7 +103,8 @@ struct Fallback {
     is_needed: fn(&io::Error) -> bool,
 }
 
-/// Object Lock demands a checksum with each upload. It is no default, since not all stores know the header.
+/// S3 Object Lock requires a checksum with each upload. Checksums are off by default, because not
+/// all stores support the header.
 const CHECKSUMS: Fallback = Fallback {
     key: Key::Checksum,
     value: "sha256",
@@ -133,7 +137,8 @@ impl Store for S3 {
         let created = self.with_fallback(&CHECKSUMS, |client| {
             self.send(|| async {
                 match client.put_opts(&path, content.clone().into(), mode.clone().into()).await {
-                    // The answer to concurrent requests, which may all fail, but also to other things.
+                    // A 409 does not prove that the object exists: concurrent puts may all get it,
+                    // and it has other causes too. Check with a HEAD request.
                     Err(error) if Refusal::last_status() == Some(StatusCode::CONFLICT) => {
                         client.head(&path).await.map(|_| false).map_err(|_| match error {
                             Error::AlreadyExists { source, .. } => {
@@ -223,7 +228,8 @@ impl Store for S3 {
             return self.with_fallback(&CHECKSUMS, put).map(drop);
         }
         let abort = |id: &String| drop(self.run(self.client().abort_multipart(&path, id)));
-        // A checksum must be announced at the beginning, but only a part is refused without it.
+        // Checksums must be enabled when the upload is created, but the store complains only when a
+        // part is sent. The fallback therefore covers both requests.
         let (id, part) = self.with_fallback(&CHECKSUMS, |client| {
             let id = self.run(client.create_multipart(&path))?;
             let part = self.run(client.put_part(&path, &id, 0, first.clone().into()));
@@ -254,12 +260,12 @@ impl Store for S3 {
     }
 }
 
-/// A large object, read in ranges: a failure then repeats one range only.
+/// A reader that downloads a large object in ranges, so that a failure retries only one range.
 struct Download<'a> {
     store: &'a S3,
     path: Path,
     size: u64,
-    /// The end of `ranges` in the object.
+    /// The offset in the object at which the buffered `ranges` end.
     offset: u64,
     ranges: VecDeque<Bytes>,
 }
