@@ -1,4 +1,4 @@
-//! `etch archive delete`. Not here: the order in which objects go (`etch_archive`).
+//! `etch archive delete`: deletes a timeline.
 
 use etch_cli::{Failure, Matches, print, print_line};
 

@@ -1,4 +1,4 @@
-//! `etch archive diff`. Not here: selecting keys (`keys`).
+//! `etch archive diff`: shows the keys that differ between two points in history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use etch_cli::{Failure, Matches, print_line};
 use crate::keys::{Selection, Version};
 use crate::tool::{Meter, Tool};
 
-/// When the selected keys have changed between the moments. Empty if the one is not replayed into the other.
+/// Records when the selected keys changed between the two moments. Stays empty if the second moment
+/// cannot be reached by replaying from the first.
 struct History<'a> {
     selection: &'a Selection,
     meter: Meter,
@@ -66,10 +67,11 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         drop(replay);
         replay = archive.replay(&to, &at, &mut tool.meter()).map_err(failed)?;
     }
-    // That removes its line from the terminal.
+    // Dropping the old meter clears its progress line from the terminal.
     history.meter = tool.meter();
     let (last, new) = (replay.mark().revision, selection.read(&tool, &replay, with_values)?);
-    // A closed pipe ends the process without a cleanup.
+    // Remove the temporary database before printing, because a closed pipe ends the process without
+    // cleanup.
     drop((replay, _temporary));
     selection.warn_of_unmatched(&[&old, &new], "at either moment");
 

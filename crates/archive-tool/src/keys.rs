@@ -1,4 +1,4 @@
-//! The keys of a moment that `--prefix` and `--exact-key` select. Not here: what is done with them (`diff`, `put_back`).
+//! Selects keys by `--prefix` and `--exact-key`, and reads them from a rebuilt database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,16 +11,16 @@ use sha2::{Digest as _, Sha256};
 
 use crate::tool::{Tool, fail, warn};
 
-/// The part of a prefix that stands for one element of a path.
+/// The wildcard in a prefix that matches one path component.
 const ANY: &str = "/*/";
 
-/// The keys of `--prefix` and `--exact-key`.
+/// The set of keys that `--prefix` and `--exact-key` select.
 pub struct Selection {
     prefixes: Vec<String>,
     keys: BTreeSet<String>,
 }
 
-/// A key and the end of its range, which is empty for the key alone.
+/// A key and a `range_end`. An empty `range_end` selects the single key.
 pub type Range = (Bytes, Bytes);
 
 /// A version of a key.
@@ -32,7 +32,7 @@ pub struct Version {
 }
 
 impl Selection {
-    /// Without these flags, all keys are selected.
+    /// Reads `--prefix` and `--exact-key`. If neither is given, all keys are selected.
     pub fn new(matches: &Matches) -> Self {
         Self {
             prefixes: matches.list("prefix").to_vec(),
@@ -46,7 +46,7 @@ impl Selection {
             || str::from_utf8(key).is_ok_and(|key| self.keys.contains(key))
     }
 
-    /// Ranges that cover the keys of the flags, and do not overlap. No prefix may be empty.
+    /// Returns non-overlapping key ranges that cover the selection. No prefix may be empty.
     pub fn ranges(&self) -> Vec<Range> {
         let mut plain: Vec<&str> =
             self.prefixes.iter().map(|p| p.find(ANY).map_or(&p[..], |at| &p[..=at])).collect();
@@ -54,7 +54,7 @@ impl Selection {
         plain.dedup_by(|later, earlier| later.starts_with(*earlier));
         let prefixes = plain.iter().map(|prefix| {
             let mut end = prefix.as_bytes().to_vec();
-            // UTF-8 has no byte 0xff.
+            // This cannot overflow, because UTF-8 never contains the byte 0xff.
             end[prefix.len() - 1] += 1;
             (prefix.to_string().into(), end.into())
         });
@@ -78,7 +78,8 @@ impl Selection {
         }
     }
 
-    /// The selected keys that exist in a rebuilt state, with their values or, to save memory, the hashes of those.
+    /// Reads the selected keys from a rebuilt database. If `with_values` is false, each value is
+    /// replaced by its hash to save memory.
     pub fn read(
         &self,
         tool: &Tool<'_>,

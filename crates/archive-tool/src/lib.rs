@@ -1,5 +1,5 @@
-//! `etch archive`: its commands, their flags and their help. It is apart from `etchctl`, which opens no database, and
-//! from `etchutl`, which opens no socket. Not here: the archive (`etch_archive`).
+//! The commands, flags and help of `etch archive`. The tool is separate because `etchctl` never
+//! opens a database and `etchutl` never opens a socket.
 
 #![forbid(unsafe_code)]
 
@@ -15,9 +15,10 @@ mod verify;
 
 use etch_cli::{Args, Command, Flag, Program, Streams};
 
-/// Runs a call of the program; the words do not include its name. Returns the exit status.
+/// Runs `etch archive` and returns the exit status. `words` are the arguments, without the program
+/// name.
 pub fn run(words: &[String]) -> u8 {
-    // A moment such as `-10m` is no flag.
+    // Prefix a relative time such as `-10m` with a space, so that it is not parsed as a flag.
     let is_moment = |word: &str| {
         word.strip_prefix('-').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
     };
@@ -88,7 +89,7 @@ fn commands() -> Vec<Command> {
             "only keys with this prefix, in which /*/ is any one element of a path; may be repeated",
         )
     };
-    // `--key` is that of the client certificate.
+    // The name `--key` is taken by the flag for the TLS client key.
     let exact_key =
         || Flag::texts("exact-key", "only this key, beside those of --prefix; may be repeated");
     let put_back_flags = vec![

@@ -1,4 +1,4 @@
-//! `etch archive list`. Not here: finding the ranges (`etch_archive`).
+//! `etch archive list`: shows the timelines and the history that each can restore.
 
 use etch_archive::{Archive, Base, Error, Findings, Range, Timeline, Trial, format_time};
 use etch_cli::columns::left_aligned;
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::tool::{Tool, fail};
 
-/// One timeline.
+/// The output row for one timeline.
 pub struct Line {
     pub range: Range,
     oldest: Option<Base>,
@@ -25,7 +25,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let lines: Result<Vec<Line>, Error> =
         timelines.iter().map(|timeline| Line::read(&tool.archive, timeline)).collect();
     let mut lines = lines.map_err(|error| tool.failed(error))?;
-    // An ancestor that is pruned has only its description left.
+    // Hide fully pruned ancestor timelines, of which only the description is left.
     lines.retain(|line| {
         line.oldest.is_some()
             || !timelines.iter().any(|t| t.parent == Some(line.range.timeline.number))
@@ -37,7 +37,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         (false, true) if timelines.is_empty() => print_line("The archive is empty.")?,
         (false, _) => {
             print(table(&lines).as_bytes())?;
-            // An earlier release has not recorded what it has compared.
+            // Skip the remarks for trials of older releases, which did not record what they
+            // compared.
             let is_known = |line: &&Line| {
                 line.findings.disputed().is_some()
                     || line.last_trial.as_ref().is_some_and(|trial| trial.findings.is_some())
@@ -54,7 +55,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     if problems.is_empty() { Ok(()) } else { Err(fail(problems.join("\n"))) }
 }
 
-/// Says on standard error what the result of a trial alone would hide.
+/// Prints to stderr the findings that "passed" or "failed" alone would hide: unrestorable spans, a
+/// suspect base, or a base that was never compared with a replay.
 pub fn remark(timeline: u32, findings: &Findings) {
     for hole in findings.all_holes() {
         eprintln!("Timeline {timeline}: {hole}.");
@@ -70,7 +72,7 @@ pub fn remark(timeline: u32, findings: &Findings) {
     }
 }
 
-/// The table of these timelines.
+/// Formats the timelines as a table.
 pub fn table(lines: &[Line]) -> String {
     left_aligned(
         &["TIMELINE", "FROM", "TO", "REVISIONS", "BEGAN AS", "VERIFIED"],

@@ -1,4 +1,4 @@
-//! `etch archive restore`. Not here: the content of the file (`etch_archive`).
+//! `etch archive restore`: writes a snapshot file of a point in history.
 
 use std::fs::{self, File};
 use std::path::{self, Path};

@@ -1,4 +1,4 @@
-//! Signals end a command without leaving a decrypted database behind. Not here: where a command looks for that (`tool`).
+//! Signal handling, which stops a command without leaving a decrypted database behind.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -12,17 +12,19 @@ use signal_hook::iterator::Signals;
 
 /// The exit status after a signal.
 pub const INTERRUPTED: u8 = 130;
-/// The time for the cleanup after a second signal. A shell or `timeout` can send two at once.
+/// The time allowed for cleanup after a second signal. A shell or `timeout` can send two signals at
+/// once.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 static WORK_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Has a directory removed if a signal ends the process.
+/// Registers `dir` for removal if a signal ends the process.
 pub fn remove_at_exit(dir: &Path) {
     WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.into());
 }
 
-/// The first signal cancels. A second one ends the process, which may hang in a network file system or a pipe.
+/// Installs signal handlers. The first signal triggers `cancel`. A second signal exits the process,
+/// in case it is blocked on a network file system or a pipe.
 pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
     let hangup = (!ignores_hangup()).then_some(SIGHUP);
     let mut signals = Signals::new([SIGINT, SIGTERM].into_iter().chain(hangup))?;
@@ -33,7 +35,7 @@ pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
         cancel.cancel();
         signals.next();
         let dirs = WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        // That may hang too.
+        // Remove the directories on another thread, because the removal may block too.
         let _ = thread::Builder::new()
             .spawn(move || dirs.iter().for_each(|dir| drop(fs::remove_dir_all(dir))));
         thread::sleep(CLEANUP_TIMEOUT);
@@ -42,7 +44,8 @@ pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
     thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
 }
 
-/// Whether the command runs under `nohup`, which a handler would undo. Without `/proc`, a terminal shows that it does not.
+/// Returns whether SIGHUP is ignored, as under `nohup`, in which case no handler must be installed.
+/// Without `/proc`, assumes so unless stderr is a terminal.
 fn ignores_hangup() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,4 +1,4 @@
-//! What all commands begin with: the archive of the flags, signals, and the display of progress. Not here: the commands.
+//! Setup shared by all commands: opening the archive, handling signals and showing progress.
 
 use std::env;
 use std::io::{IsTerminal as _, Write as _, stderr};
@@ -16,12 +16,13 @@ use tempfile::TempDir;
 
 use crate::signals::{INTERRUPTED, cancel_on_signal, remove_at_exit};
 
-/// An open archive. A signal ends the work with an error, so that temporary files are removed.
+/// The context of a running command, with the open archive. A signal makes the command fail instead
+/// of killing it, so that temporary files are removed.
 pub struct Tool<'m> {
     pub archive: Archive,
     matches: &'m Matches,
     pub cancel: Cancel,
-    /// One time for all moments of a call.
+    /// The time at which the command started. Relative times such as `-10m` all refer to it.
     pub now_ms: u64,
 }
 
@@ -30,7 +31,7 @@ pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// A failure with this text.
+/// Creates a failure with exit status 1 and this message.
 pub fn fail(text: impl Into<String>) -> Failure {
     Failure::new(1, text)
 }
@@ -68,7 +69,8 @@ impl<'m> Tool<'m> {
         Ok(Self { archive, matches, cancel, now_ms: now_ms() })
     }
 
-    /// The failure of the command after this error.
+    /// Converts an archive error to a command failure. After a signal, the failure is
+    /// "interrupted".
     pub fn failed(&self, error: Error) -> Failure {
         match self.cancel.is_canceled() {
             true => Failure::new(INTERRUPTED, "interrupted"),
@@ -76,12 +78,12 @@ impl<'m> Tool<'m> {
         }
     }
 
-    /// Fails after a signal.
+    /// Returns an error if a signal has been received.
     pub fn check_signal(&self) -> Result<(), Failure> {
         if self.cancel.is_canceled() { Err(self.failed(Error::Interrupted)) } else { Ok(()) }
     }
 
-    /// Locates a moment, within `--timeline`.
+    /// Parses `moment` and locates it in the archive, honoring `--timeline`.
     pub fn locate(&self, moment: &str) -> Result<Target, Failure> {
         let moment = Moment::parse(moment.trim(), self.now_ms).map_err(fail)?;
         let timeline =
@@ -89,7 +91,8 @@ impl<'m> Tool<'m> {
         self.archive.locate(moment, timeline).map_err(|error| self.failed(error))
     }
 
-    /// A file in a new directory within `--work-dir`. The directory is removed on drop.
+    /// Creates a temporary directory in `--work-dir` for the rebuilt database. Dropping the
+    /// `TempDir` removes the directory.
     pub fn workspace(&self) -> Result<(TempDir, Workspace), Failure> {
         match self.matches.text("work-dir") {
             "" => workspace_in(tempfile::env::temp_dir()),
@@ -97,20 +100,21 @@ impl<'m> Tool<'m> {
         }
     }
 
-    /// A watcher that shows the progress, and ends the work after a signal.
+    /// Returns a watcher that shows progress, and aborts the operation after a signal.
     pub fn meter(&self) -> Meter {
         Meter { cancel: self.cancel.clone(), phase: None, downloaded: 0 }
     }
 }
 
-/// Prints a warning. The terminal may be gone.
+/// Prints a warning to stderr. Write errors are ignored, because the terminal may be gone.
 pub fn warn(text: &str) {
-    // It replaces the line of the progress.
+    // On a terminal, erase the progress line first.
     let clear = if stderr().is_terminal() { "\r\x1b[K" } else { "" };
     let _ = writeln!(stderr(), "{clear}Warning: {text}");
 }
 
-/// A file in a new directory within `parent`, which only this user can enter. The directory is removed on drop.
+/// Creates a temporary directory in `parent` for the rebuilt database. Dropping the `TempDir`
+/// removes the directory.
 pub fn workspace_in(parent: PathBuf) -> Result<(TempDir, Workspace), Failure> {
     let dir = tempfile::Builder::new().prefix(".etch-archive-").tempdir_in(&parent);
     let dir =
@@ -120,7 +124,7 @@ pub fn workspace_in(parent: PathBuf) -> Result<(TempDir, Workspace), Failure> {
     Ok((dir, Workspace { disk: Arc::new(RealDisk::without_flush()), path }))
 }
 
-/// See [`Tool::meter`].
+/// A [`Watcher`] that shows progress, and aborts the operation after a signal.
 pub struct Meter {
     cancel: Cancel,
     phase: Option<(&'static str, Progress)>,

@@ -1,4 +1,4 @@
-//! `etch archive verify`. Not here: the trial (`etch_archive`).
+//! `etch archive verify`: runs a trial restore.
 
 use etch_archive::{Scope, format_time};
 use etch_cli::{Failure, Matches, print_line};

@@ -1,4 +1,4 @@
-//! Writes the differences of a plan as an ordinary client. Not here: making the plan.
+//! Applies a `put-back` plan to the cluster, with ordinary client transactions.
 
 use bytes::Bytes;
 use etch_cli::columns::visible;
@@ -16,13 +16,13 @@ use crate::tool::fail;
 const TXN_OPS: usize = 128;
 const TXN_BYTES: usize = 1 << 20;
 
-/// What has become of a key.
+/// The result of trying to put back one key.
 #[derive(Clone)]
 enum Outcome {
     Done,
     Changed,
     LeaseEnded,
-    /// The cluster does not take this key, but may take others.
+    /// The cluster rejected this key, but may accept other keys.
     Refused(String),
 }
 
@@ -46,7 +46,8 @@ impl Outcomes {
     }
 }
 
-/// `since` is the revision of a plan that an earlier call has made, or 0. `next` says how to go on after a stop.
+/// Applies `plan` and prints the result. `since` is the revision from `--unchanged-since`, or 0.
+/// `next` is the hint on how to resume, printed if the command stops early.
 pub fn run(
     cluster: &Cluster<'_>,
     mut plan: Vec<Difference>,
@@ -80,8 +81,9 @@ pub fn run(
     }
 }
 
-/// For each difference, what clients or an earlier call have made of it since the plan. Each such key would fail a whole
-/// transaction.
+/// Returns, for each key in `plan`, its outcome if a client or an earlier run has modified the key
+/// after revision `since`, and `None` otherwise. A modified key would make its whole transaction
+/// fail.
 fn outcomes_since(
     cluster: &Cluster<'_>,
     plan: &[Difference],
@@ -94,7 +96,8 @@ fn outcomes_since(
     let find = |key: &[u8]| plan.binary_search_by(|difference| difference.key[..].cmp(key));
     let mut outcomes: Vec<_> =
         plan.iter().map(|d| (d.seen != 0).then(|| d.outcome(None))).collect();
-    // No guard can tell a key that was created and deleted again from one that has stayed away.
+    // A `mod_revision` comparison cannot detect a key that was created and then deleted again, so
+    // look for deletions in the history.
     if plan.iter().any(|difference| difference.seen == 0) {
         cluster.deletions(since, now, |key| {
             if let Ok(at) = find(key) {
@@ -135,7 +138,8 @@ fn write(
         if written.is_ok_and(|response| response.succeeded) {
             outcomes.done += batch.len();
         } else {
-            // One key fails all of its transaction, and so do lower limits of the server. The guards make a retry safe.
+            // A single key, or a lower limit on the server, fails the whole transaction, so retry
+            // key by key. The `mod_revision` comparisons make the retry safe.
             for difference in batch {
                 tool.check_signal()?;
                 let key = &difference.key;
@@ -170,13 +174,15 @@ impl Difference {
         }
     }
 
-    /// The outcome if the key has this value, and is not as it was in the plan.
+    /// Returns the outcome for a key that was modified after planning and now has the value
+    /// `found`.
     fn outcome(&self, found: Option<&[u8]>) -> Outcome {
         let is_wanted = found == self.wanted.as_ref().map(|wanted| &wanted.value[..]);
         if is_wanted { Outcome::Done } else { Outcome::Changed }
     }
 
-    /// Fails if the next key would fail too.
+    /// Writes this key in a transaction of its own. Returns `Err` only for errors that would affect
+    /// the other keys too.
     fn write_alone(&self, ctl: &Ctl) -> Result<Outcome, Error> {
         let txn = ctl.try_ask(async |client| {
             client.txn().when(self.guard()).then(self.op()).otherwise(get(self.key.clone())).await

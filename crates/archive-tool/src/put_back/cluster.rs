@@ -1,4 +1,4 @@
-//! Reads the selected keys of the running cluster. Not here: writing them (`apply`).
+//! Reads the selected keys of the running cluster.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,12 @@ use etch_ctl::Ctl;
 use crate::keys::Selection;
 use crate::tool::{Tool, warn};
 
-/// Keys that are read at a time from a server without streamed ranges.
+/// The number of keys read per request from a server that cannot stream ranges.
 const PAGE: u32 = 500;
-/// How often a watch is asked whether it has caught up. etcd does not answer before it has.
+/// How often watch progress is requested. etcd does not answer until the watch has caught up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// How long it may stay silent. Proxies and old releases of etcd may never answer.
+/// How long to wait for a watch response. Proxies and old etcd releases may never answer a progress
+/// request.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Cluster<'m> {
@@ -24,7 +25,8 @@ pub struct Cluster<'m> {
 }
 
 impl Cluster<'_> {
-    /// The current revision for 0; any other is returned if it can be read.
+    /// Returns the current revision if `given` is 0. Otherwise checks that revision `given` is
+    /// readable, and returns it.
     pub fn revision(&self, given: i64) -> Result<i64, Failure> {
         let (key, _) = self.selection.ranges().swap_remove(0);
         let get = self.ask(async |client| client.get(key).count_only().rev(given).await)?;
@@ -89,7 +91,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// A read, which a signal ends at once.
+    /// Runs a read request, which a signal cancels immediately.
     fn ask<T>(&self, read: impl AsyncFnOnce(Client) -> Result<T, Error>) -> Result<T, Failure> {
         let mut is_compacted = false;
         let result = self.ctl.ask(async |client| {

@@ -1,5 +1,5 @@
-//! `etch archive put-back`: compares a moment with a running cluster, and shows the plan. Not here: selecting keys
-//! (`keys`), reading the cluster (`cluster`), carrying the plan out (`apply`).
+//! `etch archive put-back`: compares archived keys with a running cluster, and shows the planned
+//! changes.
 
 mod apply;
 mod cluster;
@@ -16,25 +16,26 @@ use self::cluster::Cluster;
 use crate::keys::{Selection, Version};
 use crate::tool::{Tool, fail};
 
-/// A difference between the moment and the cluster.
+/// A key that differs between the archived state and the running cluster.
 struct Difference {
     key: Bytes,
-    /// The key at the moment.
+    /// The archived version of the key, or `None` if the key did not exist then.
     wanted: Option<Version>,
-    /// Its `mod_revision` in the cluster; 0 if it is missing.
+    /// The key's `mod_revision` in the cluster, or 0 if the key is missing.
     seen: i64,
-    /// Why it is left alone.
+    /// The reason for skipping the key, if it is skipped.
     skip: Option<&'static str>,
 }
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     check_selection(matches)?;
-    // First, since a prompt for the password handles signals itself.
+    // Connect before installing signal handlers, because the password prompt handles signals
+    // itself.
     let ctl = Ctl::for_large_requests(matches)?;
     let cluster = Cluster { ctl, tool: Tool::open(matches)?, selection: Selection::new(matches) };
     let Cluster { tool, selection, .. } = &cluster;
     let (target, since) = (tool.locate(&matches.args[0])?, matches.number("unchanged-since"));
-    // A wrong endpoint or password shows before the long part.
+    // Detect a wrong endpoint or password before the slow replay.
     cluster.revision(since)?;
     let (mark, wanted) = {
         let (_temporary, at) = tool.workspace()?;
@@ -65,7 +66,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         count('-'),
         all - plan.len()
     ))?;
-    // After a restore that did not raise the revision, a later timeline has the same one.
+    // Name the timeline: after a restore that did not raise the revision, a later timeline has the
+    // same revision numbers.
     let timeline = if target.is_in_ancestor() {
         format!(" --timeline {}", target.timeline.number)
     } else {
@@ -89,12 +91,13 @@ fn check_selection(matches: &Matches) -> Result<(), Failure> {
             "give --prefix or --exact-key; --key is the key file of the client certificate",
         ));
     }
-    // It is more likely a shell variable without a value than a wish to put back every key.
+    // An empty value is more likely an unset shell variable than a request to put back every key.
     let empty = flags.iter().find(|flag| matches.list(flag).iter().any(String::is_empty));
     empty.map_or(Ok(()), |flag| Err(fail(format!("--{flag} must not be empty"))))
 }
 
-/// The differences at a revision of the cluster, in the order of keys, and the number of equal keys.
+/// Compares `wanted` with the cluster at `revision`. Returns the differences, sorted by key, and
+/// the number of equal keys.
 fn compare(
     cluster: &Cluster<'_>,
     mut wanted: BTreeMap<Bytes, Version>,
@@ -103,7 +106,7 @@ fn compare(
     let (mut plan, mut equal) = (Vec::new(), 0);
     cluster.scan(revision, |key, value, seen| match wanted.remove(key) {
         Some(wanted) if wanted.value == value => equal += 1,
-        // A copy, which does not keep the whole response in memory.
+        // Copy the key, so that it does not keep the whole response in memory.
         wanted => plan.push(Difference { key: key.to_vec().into(), wanted, seen, skip: None }),
     })?;
     plan.extend(wanted.into_iter().map(|(key, wanted)| Difference {
@@ -116,7 +119,7 @@ fn compare(
     Ok((plan, equal))
 }
 
-/// Marks the differences that are left alone.
+/// Sets `skip` on the differences that must not be applied.
 fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> Result<(), Failure> {
     let mut leases = BTreeMap::from([(0, true)]);
     for difference in plan {
@@ -135,7 +138,7 @@ fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> R
                     }
                 };
                 leases.insert(*lease, is_alive);
-                // Without its lease, an old lock would be held for ever.
+                // Do not restore the key without its lease: an old lock would then be held forever.
                 (!is_alive).then_some("its lease has ended")
             }
         };
