@@ -1,10 +1,10 @@
-//! The one door to storage: a small file system trait that every byte on disk goes through.
+//! The file system abstraction through which all storage I/O goes.
 //!
-//! Here: the traits `Disk`, `File` and `Mapping`, and below them the real file system (`real`) and the double
-//! in memory that crashes (`mem`). Not here: anything that knows a file format (`wal`, `snap`, `backend`).
+//! [`Disk`], [`File`] and [`Mapping`] are implemented for the real file system in `real`, and for
+//! an in-memory file system with simulated crashes in `mem`.
 //!
-//! The traits hold what the formats need and no more, so that a simulated world can lose, tear, reorder
-//! and refuse each call.
+//! The traits have only the operations that the file formats need, so that a simulation can lose,
+//! tear, reorder or fail each of them.
 
 use std::io;
 use std::ops::Range;
@@ -43,8 +43,8 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames, replacing what was there. Durable after [`Disk::sync_dir`] of the directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Renames a file unless the new name exists: that is an error of kind `AlreadyExists`. The default is for disks that
-    /// only one thread uses at a time.
+    /// Renames a file, or fails with `AlreadyExists` if `to` exists. The default implementation is
+    /// not atomic, so it is only for disks that one thread uses at a time.
     fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
         if self.exists(to) {
             Err(io::ErrorKind::AlreadyExists.into())
@@ -61,11 +61,12 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file. Calls take `&self`: positions are explicit, and one writer is the caller's promise.
+/// An open file. Methods take `&self` and explicit offsets. The caller must ensure that there is
+/// only one writer.
 pub trait File: Send + Sync {
     /// Reads at most `buf.len()` bytes at `offset`; 0 at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Reads `len` bytes, or fewer at the end of the file, from the device and not from the page cache if it can.
+    /// Reads `len` bytes, or fewer at the end of the file, bypassing the page cache if possible.
     fn read_uncached(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         read_range(self, offset, len)
     }
@@ -73,8 +74,9 @@ pub trait File: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes what was written durable, with the length needed to read it back (fdatasync).
     fn sync(&self) -> io::Result<()>;
-    /// Sends what was written in a range to the device and waits for that, so that a later sync has less to do. It makes
-    /// nothing durable, and on some systems it does nothing at all. An error counts as that of a sync.
+    /// Writes the dirty pages of a range to the device and waits for them, so that a later sync has
+    /// less to do. This makes nothing durable, and is a no-op on some systems. Treat an error like
+    /// a failed sync.
     fn write_back(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
@@ -84,55 +86,60 @@ pub trait File: Send + Sync {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts or extends (with zeros) to `len` bytes.
+    /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Reserves room for the bytes from `from` to `to` and makes the file at least that long, so that later
-    /// writes there need no new blocks. Fails with `StorageFull` where the room is not there.
+    /// Preallocates the range `from..to`, extending the file if necessary, so that later writes
+    /// there need no new blocks. Fails with `StorageFull` if there is not enough space.
     ///
-    /// Some file systems (XFS, ZFS) want as much free room as the whole range is long, also for what has its
-    /// blocks already: `from` is the end of what has them.
+    /// Pass the end of the already allocated part as `from`. Some file systems (XFS, ZFS) require
+    /// free space for the whole range, even where blocks are already allocated.
     fn allocate(&self, from: u64, to: u64) -> io::Result<()>;
-    /// Whether the path still leads to this very file, and not to another one or nowhere.
+    /// Returns whether `path` still refers to this open file.
     fn is_at(&self, path: &Path) -> io::Result<bool>;
-    /// Takes the file's exclusive lock (flock) without waiting; `false` if another process holds it.
-    /// It is given up when the last handle goes.
+    /// Tries to take an exclusive `flock` without blocking. Returns false if another process holds
+    /// the lock. The lock is released when the last handle is closed.
     fn try_lock(&self) -> io::Result<bool>;
-    /// The same with a lock that others who only read may have too. Of a file that is open for reading, network file
-    /// systems give no other.
+    /// Like [`File::try_lock`], but takes a shared lock. Network file systems grant only shared
+    /// locks on a file that is opened read-only.
     fn try_lock_shared(&self) -> io::Result<bool> {
         self.try_lock()
     }
-    /// A read-only view of the first `len` bytes. Bytes written later inside it may or may not be seen;
-    /// the caller reads only what was written before the call. The file must not be cut below what a
-    /// live mapping's users still read.
+    /// Maps the first `len` bytes read-only. Later writes may or may not be visible, so the caller
+    /// must read only bytes written before this call. The caller must not truncate a part of the
+    /// file that is still read through a mapping.
     fn map(&self, len: u64) -> io::Result<Arc<dyn Mapping>>;
-    /// True if views show what is written after they were made, so that one can serve for long.
+    /// Returns whether mappings reflect later writes, so that a mapping can be reused across
+    /// commits.
     fn views_are_live(&self) -> bool {
         false
     }
-    /// As [`File::map`], for a file that will grow: of a live view, the part past the end may not be read
-    /// before the file has reached it. Other views end with the file.
+    /// Like [`File::map`], but `len` may exceed the length of a growing file. If
+    /// [`File::views_are_live`] is true, the part past the end must not be read until the file has
+    /// grown over it. Otherwise the mapping stops at the end of the file.
     fn map_ahead(&self, len: u64) -> io::Result<Arc<dyn Mapping>> {
         self.map(len.min(self.len()?))
     }
 }
 
-/// A read-only view of a file's beginning: a memory mapping of a real file, plain memory in the double.
+/// A read-only view of the start of a file: a memory mapping for a real file, or a copy for
+/// [`MemDisk`].
 pub trait Mapping: Send + Sync {
     /// The bytes of the view.
     fn bytes(&self) -> &[u8];
-    /// Whether these bytes can be read without waiting for the device. A hint: true where it is unknown.
+    /// Returns whether this range is in the page cache. This is only a hint, and is true if
+    /// unknown.
     fn is_cached(&self, _bytes: Range<usize>) -> bool {
         true
     }
-    /// Starts to read these bytes from the device, and no others.
+    /// Starts loading exactly this range into the page cache, without read-ahead.
     fn fetch(&self, _bytes: Range<usize>) {}
-    /// Tells the time, by which what [`Mapping::is_cached`] has remembered expires.
+    /// Sets the current time, which expires the results that [`Mapping::is_cached`] has cached.
     fn set_time(&self, _now_s: u64) {}
 }
 
-/// As [`Disk::sync_dir`], for a directory that may belong to another user, as the one above the data often does. Who
-/// may enter it and not read it cannot flush it, and can work below it all the same.
+/// Like [`Disk::sync_dir`], but ignores `PermissionDenied`. The parent of the data directory often
+/// belongs to another user, and a process without read permission can work below it but cannot sync
+/// it.
 pub fn sync_dir_above(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     match disk.sync_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(()),

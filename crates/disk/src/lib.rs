@@ -1,9 +1,12 @@
-//! What survives a crash, behind one small trait, in etcd's own file formats.
+//! Durable storage in etcd's file formats.
 //!
-//! Here: `fs` (the one door to storage), `wal` (the write-ahead log), `snap` (raft snapshot files) and
-//! `backend` (the B+tree file); `mutants` (old bugs as switches for tests).
-//! Not here: what the bytes mean to raft or to the key space, threads, clocks and sockets. Every byte of these formats
-//! is drawn in `docs/development/format.md`.
+//! - `fs`: the file system abstraction that all I/O goes through.
+//! - `wal`: the write-ahead log.
+//! - `snap`: raft snapshot files.
+//! - `backend`: the B+tree database file.
+//! - `mutants`: known bugs that tests can switch on.
+//!
+//! This crate uses no threads, clocks or sockets. See `docs/development/format.md` for the formats.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]

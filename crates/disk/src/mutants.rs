@@ -1,5 +1,8 @@
-//! Mutants: old bugs, etcd's and our own, that tests can switch on to show that they find them. This file has the list
-//! and the switch. Not here: the bugs, each of which is one [`mutant!`](crate::mutant) beside the correct code.
+//! Mutants: past bugs of etcd and etch that can be switched on, to prove that the tests detect
+//! them.
+//!
+//! This file has the list and the switch. Each bug is implemented by a [`mutant!`](crate::mutant)
+//! call next to the correct code.
 //!
 //! A mutant can be on only with the cargo feature `mutants` and with debug assertions. Otherwise the compiler drops
 //! them all. The feature alone would not do: `cargo test --release` enables it, also for `target/release/etch`.
@@ -32,15 +35,15 @@ macro_rules! mutants {
         }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: &'static [Mutant] = &[$(Mutant::$name,)*];
 
-            /// Its name, as the command line takes it.
+            /// Returns the mutant's name, as given on the command line.
             pub const fn name(self) -> &'static str {
                 match self { $(Mutant::$name => stringify!($name),)* }
             }
 
-            /// What goes wrong.
+            /// Returns a description of the bug.
             pub const fn what(self) -> &'static str {
                 match self { $(Mutant::$name => $what,)* }
             }
@@ -189,7 +192,7 @@ pub fn set(mutant: Option<Mutant>) {
     ON.with(|on| on.set(mutant));
 }
 
-/// The variable that switches one bug on for a whole process.
+/// The environment variable that switches one bug on for a whole process.
 #[cfg(feature = "mutants")]
 pub const VARIABLE: &str = "ETCH_MUTANT";
 
@@ -202,7 +205,7 @@ fn everywhere() -> Option<Mutant> {
     })
 }
 
-/// For [`mutant!`](crate::mutant) only.
+/// Returns whether the bug is switched on. Only for use by [`mutant!`](crate::mutant).
 #[doc(hidden)]
 #[cfg(feature = "mutants")]
 #[cfg_attr(not(debug_assertions), inline(always))]
@@ -210,7 +213,7 @@ pub fn is_on(mutant: Mutant) -> bool {
     cfg!(debug_assertions) && ON.with(|on| on.get()).or_else(everywhere) == Some(mutant)
 }
 
-/// For [`mutant!`](crate::mutant) only.
+/// Always false without the `mutants` feature. Only for use by [`mutant!`](crate::mutant).
 #[doc(hidden)]
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]

@@ -1,5 +1,7 @@
-//! Gives checksums to *bare* nodes, which etcd or an older etch has written, by moving them. Not here: the move
-//! (`tree`), and when it is safe to take their content for intact.
+//! Adds checksums to *bare* nodes by rewriting them. A bare node is a B+tree node without
+//! checksums, written by etcd or an older etch.
+//!
+//! The caller decides when it is safe to assume that the content of those nodes is intact.
 
 use std::io;
 
@@ -9,12 +11,13 @@ use super::commit::{BucketOps, Moves};
 use super::shrink::{add_move, owner};
 use super::snapshot::Root;
 
-/// No step is taken while a reader is this many commits behind: the file would grow by all that is moved.
+/// No checksums are added while a reader is more than this many commits behind. The reader pins the
+/// old pages, so the file would grow by every rewritten page.
 const READER_LAG_MAX: u64 = 32;
 
 impl Bolt {
-    /// Gives checksums to at most about `pages` pages, in a commit of its own. The commit that leaves no bare node
-    /// seals the file.
+    /// Adds checksums to about `pages` pages, in a separate commit. The commit that rewrites the
+    /// last node without checksums [seals](Bolt::is_sealed) the file.
     pub fn add_checksums(&self, pages: usize) -> io::Result<()> {
         let mut writer = self.lock()?;
         let meta = self.root().meta;
@@ -24,22 +27,26 @@ impl Bolt {
         self.write(&mut writer, &mut Batch::new(), Moves::Backfill(pages)).map(drop)
     }
 
-    /// The number of nodes that have checksums, and that of all nodes.
+    /// Returns the number of B+tree nodes that have checksums, and the total number of nodes.
     pub fn checksum_progress(&self) -> (u64, u64) {
         let root = self.root();
         let all = root.census.heads.ones();
         (all - root.census.bare, all)
     }
 
-    /// Whether each node has checksums, so that one without counts as damaged.
+    /// Returns whether the file is sealed: every node has checksums, so a node without them is
+    /// damaged.
     pub fn is_sealed(&self) -> bool {
         self.root().meta.is_sealed
     }
 }
 
 impl Writer {
-    /// Adds the moves of a bare node and of its bare siblings: neighbours that have no room for their trailers must be
-    /// packed together, or each would become two pages. Returns the number of pages.
+    /// Adds to `work` the rewrite of one node without checksums, and of its siblings without
+    /// checksums. Returns the number of pages to rewrite.
+    ///
+    /// Siblings are repacked together, because each full leaf would otherwise split into two pages
+    /// to make room for its checksums.
     pub fn plan_backfill<'a>(
         &self,
         base: &'a Root,

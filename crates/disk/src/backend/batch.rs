@@ -1,17 +1,17 @@
-//! Ordered writes that are collected while entries are applied, and then committed together. Not here:
-//! sorting them, the tree.
+//! Ordered writes that are collected while entries are applied, and then committed together.
 
 use bytes::Bytes;
 
 use super::Bucket;
 
-/// Longest key that is kept without an allocation.
+/// The length of the longest key that is stored inline, without an allocation.
 const INLINE: usize = 30;
 
-/// Writes for which room is kept: 2 MiB of it, a tenth of a second of the most that one core applies.
+/// The capacity, in writes per bucket, that `Batch::clear` retains. This is 2 MiB, or about 100 ms
+/// of writes at the highest rate that one core can apply.
 const KEPT: usize = 32 << 10;
 
-/// A key: short ones, such as revisions, are kept in place.
+/// A key in a [`Batch`]. Short keys, such as revisions, are stored inline.
 #[derive(Clone, Debug)]
 pub struct Key(Repr);
 
@@ -71,8 +71,8 @@ pub(super) struct Write {
     pub value: Option<Bytes>,
 }
 
-/// Writes in the order they were made; the last write of a key wins. Adding one is a push: the tree
-/// is touched when the batch is committed.
+/// A list of writes to commit atomically. The last write to a key wins. Adding a write only pushes
+/// it to a vector, and the B+tree is not touched until the commit.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     writes: [Vec<Write>; Bucket::ALL.len()],
@@ -86,7 +86,8 @@ impl Batch {
         Self::default()
     }
 
-    /// Sets a key. Keys are of 1 to 32,768 bytes, values shorter than 2 GiB: the commit refuses others.
+    /// Sets a key. The commit fails unless the key has 1 to 32,768 bytes and the value is smaller
+    /// than 2 GiB.
     #[inline]
     pub fn put(&mut self, bucket: Bucket, key: impl Into<Key>, value: Bytes) {
         self.bytes += value.len();
@@ -111,7 +112,7 @@ impl Batch {
         self.len == 0
     }
 
-    /// How many writes there are, those of the same key counted each.
+    /// Returns the number of writes, including repeated writes to the same key.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -121,7 +122,7 @@ impl Batch {
         self.bytes
     }
 
-    /// Takes out the writes to one bucket.
+    /// Moves the writes to `bucket` into a new batch.
     pub(super) fn take(&mut self, bucket: Bucket) -> Batch {
         let mut taken = Batch::new();
         for Write { key, value } in std::mem::take(&mut self.writes[bucket as usize]) {
@@ -135,7 +136,7 @@ impl Batch {
         taken
     }
 
-    /// Forgets the writes and keeps room for new ones, though not what only a burst needs.
+    /// Removes all writes. Keeps the allocated capacity, up to a limit.
     pub fn clear(&mut self) {
         for writes in &mut self.writes {
             writes.clear();
@@ -145,8 +146,8 @@ impl Batch {
         self.bytes = 0;
     }
 
-    /// The last write of a key in this batch: `Some(None)` if it is a deletion. A walk from the end,
-    /// for small batches and tests.
+    /// Returns the last write to `key` in this batch, or `Some(None)` if that write is a deletion.
+    /// This is a linear search, meant for small batches and tests.
     pub fn last(&self, bucket: Bucket, key: &[u8]) -> Option<Option<&Bytes>> {
         let write = self.writes[bucket as usize].iter().rev().find(|w| w.key.as_slice() == key)?;
         Some(write.value.as_ref())
@@ -156,8 +157,8 @@ impl Batch {
         &self.writes[bucket as usize]
     }
 
-    /// Sorts each bucket's writes by key, keeping the last of each key. Batches of revisions come in
-    /// order already, and cost one look.
+    /// Sorts each bucket's writes by key, and keeps only the last write to each key. Revisions are
+    /// already sorted, so they cost only a single pass.
     pub(super) fn sort(&mut self) {
         for writes in &mut self.writes {
             if writes.is_sorted_by(|a, b| a.key.as_slice() < b.key.as_slice()) {

@@ -1,10 +1,10 @@
-//! A set of page numbers: a bitmap with a count for each 4,096 bits, so that a search skips empty stretches.
-//! Not here: the pages.
+//! A set of page numbers: a bitmap with a count for each 4,096 bits, so that a search skips empty
+//! stretches.
 
 const WORDS: usize = 64;
 const BLOCK: u64 = 64 * WORDS as u64;
 
-/// A set of numbers below its length.
+/// A set of integers in `0..len`, stored as a bitmap.
 #[derive(Clone, Default)]
 pub(super) struct Bits {
     words: Vec<u64>,
@@ -22,7 +22,7 @@ impl Bits {
         bits
     }
 
-    /// Numbers from `len` on are out; those that are in below it stay.
+    /// Changes the length, and removes any numbers at or above the new `len`.
     pub fn resize(&mut self, len: u64) {
         for at in len..self.len {
             self.clear(at);
@@ -37,7 +37,7 @@ impl Bits {
         self.len
     }
 
-    /// How many are in.
+    /// Returns the number of set bits.
     pub fn ones(&self) -> u64 {
         self.ones
     }
@@ -67,7 +67,7 @@ impl Bits {
         }
     }
 
-    /// The first number at or after `from` that is in.
+    /// Returns the first set bit at or after `from`.
     pub fn next_set(&self, from: u64) -> Option<u64> {
         let mut at = from;
         while at < self.len {
@@ -84,13 +84,13 @@ impl Bits {
         None
     }
 
-    /// The numbers of a range that are in.
+    /// Iterates over the set bits in `range`.
     pub fn within(&self, range: std::ops::Range<u64>) -> impl Iterator<Item = u64> {
         let all = std::iter::successors(self.next_set(range.start), |at| self.next_set(at + 1));
         all.take_while(move |at| *at < range.end)
     }
 
-    /// The first number at or after `from` that is not in, the length at the most.
+    /// Returns the first clear bit at or after `from`, or the length if there is none.
     pub fn next_clear(&self, from: u64) -> u64 {
         let mut at = from;
         while at < self.len {
@@ -103,7 +103,7 @@ impl Bits {
         self.len
     }
 
-    /// The last number below `before` that is in.
+    /// Returns the last set bit below `before`.
     pub fn last_set(&self, before: u64) -> Option<u64> {
         let mut end = before.min(self.len);
         while end > 0 {
@@ -121,7 +121,7 @@ impl Bits {
         None
     }
 
-    /// One past the last number that is not in: all from there to the length are.
+    /// Returns the start of the run of set bits at the end, or the length if the last bit is clear.
     pub fn tail(&self) -> u64 {
         let mut end = self.len;
         while end > 0 && self.get(end - 1) {
@@ -144,7 +144,7 @@ mod tests {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let at = (seed >> 33) % 20_000;
             let on = seed >> 63 == 1;
-            // The middle stays empty, for the blocks to be passed over.
+            // Leave the middle empty, to test that searches skip empty blocks.
             if !(5_000..15_000).contains(&at) {
                 plain[at as usize] = on;
                 if on { bits.set(at) } else { bits.clear(at) }

@@ -1,5 +1,5 @@
-//! The store over one file: its published root, its writer, and who reads what. Not here: how a batch
-//! becomes pages (`commit`), and how the file is found and checked (`open`).
+//! [`Bolt`], the backend over one bbolt file. It holds the current root and the writer's state, and
+//! tracks which older roots still have readers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,12 +20,13 @@ use crate::mutant;
 pub struct Bolt {
     current: Mutex<Arc<Root>>,
     writer: Mutex<Writer>,
-    /// Bytes of pages that wait for readers of older roots, as of the last commit.
+    /// The size in bytes of the freed pages that readers of older roots may still use, as of the
+    /// last commit.
     pub(super) held: AtomicU64,
     pub(super) signal: Arc<Signal>,
 }
 
-/// What only the writer touches.
+/// The state that only the single writer accesses.
 pub(super) struct Writer {
     pub file: Arc<dyn File>,
     pub space: Space,
@@ -33,20 +34,21 @@ pub(super) struct Writer {
     pub file_len: u64,
     /// The step by which the file grows.
     pub grow: u64,
-    /// Pages that commits did not move because the value at the end is longer: it may go when it is its turn.
+    /// The page budget for shrinking that earlier commits left unused. It accumulates until it is
+    /// enough to move a large value from the end of the file.
     pub saved: u64,
-    /// Roots that can have readers, oldest first; the newest is always one of them.
+    /// The roots that may have readers, oldest first. Always includes the newest root.
     pub roots: VecDeque<Weak<Root>>,
-    /// After a failed flush: why there are no more commits.
+    /// The reason for refusing all further commits, set after a failed sync.
     pub broken: Option<Broken>,
-    /// Room for pages on their way, kept from commit to commit.
+    /// The write buffer for pages, reused across commits.
     pub buf: Vec<u8>,
 }
 
-/// Why a writer makes no more commits.
+/// The reason why the writer refuses further commits.
 #[derive(Debug)]
 pub(super) enum Broken {
-    /// Reading a new root has met damage, which must not pass for a failure of the disk.
+    /// Corruption was found while reading the new root. It must not be reported as a disk failure.
     Damage(Damage),
     Flush(String),
 }
@@ -83,7 +85,7 @@ impl Bolt {
     }
 
     pub(super) fn current(&self) -> MutexGuard<'_, Arc<Root>> {
-        // Only an `Arc` is swapped under it: a panic elsewhere leaves it whole.
+        // Poisoning is harmless, because the lock only guards the swap of an `Arc`.
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -91,7 +93,7 @@ impl Bolt {
         Arc::clone(&self.current())
     }
 
-    /// One commit: the batch and the moves.
+    /// Commits `batch` together with the page moves in `moves`, and publishes the new root.
     pub(super) fn write(
         &self,
         writer: &mut Writer,
@@ -107,7 +109,7 @@ impl Bolt {
         writer.roots.push_back(Arc::downgrade(&root));
         let held = writer.space.waiting_pages() * writer.page_size as u64;
         self.held.store(held, Ordering::Relaxed);
-        // The old one goes outside of the lock: it may be the last to hold a large view.
+        // Drop the old root outside the lock, because doing so may unmap a large memory mapping.
         let old = std::mem::replace(&mut *self.current(), root);
         drop(old);
         Ok(done)
@@ -117,21 +119,23 @@ impl Bolt {
         self.writer.lock().map_err(|_| io::Error::other("the database's writer panicked"))
     }
 
-    /// Bytes of pages that no newer root uses, as of the last commit: those of the commit itself, and all
-    /// that readers of older roots keep from being used again.
+    /// Returns the size in bytes of the pages that are freed but not yet reusable, as of the last
+    /// commit. These are the pages that the commit freed, and the pages pinned by readers of older
+    /// roots.
     pub fn held_bytes(&self) -> u64 {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Reads that are open: that of the newest root, which always is, and one for each snapshot. Unknown while there is a
+    /// Returns the number of open snapshots, plus one for the current root. Returns `None` during a
     /// commit.
     pub fn open_reads(&self) -> Option<usize> {
         let writer = self.writer.try_lock().ok()?;
         Some(writer.roots.iter().map(Weak::strong_count).sum())
     }
 
-    /// Whether this path still leads to the file: not where its directory was removed or replaced. Cheap, and does
-    /// not wait for a commit: while there is one it says yes.
+    /// Returns whether `path` still refers to the open file. It does not if the directory was
+    /// removed or replaced. The check is cheap, and returns true instead of waiting during a
+    /// commit.
     pub fn is_at(&self, path: &Path) -> io::Result<bool> {
         match self.writer.try_lock() {
             Ok(writer) => writer.file.is_at(path),
@@ -139,27 +143,29 @@ impl Bolt {
         }
     }
 
-    /// The damage that reads, commits and scrubs have found in the file, up to a limit. A finding goes when its row is
-    /// deleted or the file is replaced.
+    /// The damage that reads, commits and scrubs have found in the file, up to a limit. An item is
+    /// removed when its row is deleted or the file is replaced.
     pub fn damage(&self) -> Vec<Damage> {
         self.root().source.findings.list()
     }
 
-    /// Whether there is any [damage](Bolt::damage). It takes no lock.
+    /// Returns whether any [damage](Bolt::damage) has been found. Takes no lock.
     pub fn is_damaged(&self) -> bool {
         self.signal.is_damaged.load(Ordering::Acquire)
     }
 
-    /// Calls `listener` after each new finding, on the thread that has made it. That may be within a commit.
+    /// Registers `listener` to be called whenever new damage is found. It runs on the thread that
+    /// found the damage, possibly during a commit.
     pub fn on_damage(&self, listener: impl Fn() + Send + Sync + 'static) {
         self.signal.listen(Arc::new(listener));
     }
 
-    /// Removes the free space of a file that has no other user. Each item is one commit, and the bytes that it has
-    /// freed.
+    /// Defragments a database that has no other users. Each step of the iterator makes one commit,
+    /// and yields the number of bytes freed.
     pub fn shrink_steps(&self) -> impl Iterator<Item = io::Result<u64>> {
         const PAGES: usize = 4096;
-        // A long value at the end may find no room in one piece further down, and would move to and fro for ever.
+        // Give up after this many steps without progress. A large value at the end of the file may
+        // not fit into any earlier run of free pages, and would be moved back and forth forever.
         const IDLE_STEPS_MAX: u32 = 8;
         let (mut smallest, mut idle, mut more) = (self.size(), 0, true);
         std::iter::from_fn(move || {
@@ -179,10 +185,12 @@ impl Bolt {
 }
 
 impl Writer {
-    /// The roots that are still read: the oldest one's transaction, and the highest page of any.
+    /// Returns the oldest transaction ID and the largest high-water page among the roots that still
+    /// have readers.
     pub fn readers(&mut self) -> (u64, u64) {
         self.roots.retain(|root| root.strong_count() > 0);
-        // What the last reader of a root that is gone read, it read before we write over it.
+        // Synchronize with the drop of a root's last reader, so that its reads happen before its
+        // pages are overwritten.
         fence(Ordering::Acquire);
         let live = self.roots.iter().filter_map(Weak::upgrade);
         live.fold((u64::MAX, 0), |(oldest, high), root| {
@@ -190,7 +198,8 @@ impl Writer {
         })
     }
 
-    /// A view of the first `len` bytes: the one there is, where it shows later writes and reaches far enough.
+    /// Returns a mapping of at least the first `len` bytes. Reuses `old` if it is long enough and
+    /// reflects later writes.
     pub fn map(&self, old: Option<&Arc<dyn Mapping>>, len: u64) -> io::Result<Arc<dyn Mapping>> {
         if !self.file.views_are_live() {
             return self.file.map(len);
@@ -200,7 +209,7 @@ impl Writer {
         {
             return Ok(Arc::clone(old));
         }
-        // Twice the need: the file then doubles before there is another view.
+        // Map twice the needed size, so that the file can double before it is mapped again.
         self.file.map_ahead((len * 2).max(1 << 30))
     }
 }
@@ -238,12 +247,14 @@ impl Backend for Bolt {
         let before = (writer.space.high(), writer.space.waiting_pages());
         let done = self.write(&mut writer, &mut Batch::new(), Moves::Shrink(pages))?;
         let after = (writer.space.high(), writer.space.waiting_pages());
-        // With nothing moved, pages that wait may still come free for a next step, if no reader is on them.
+        // Even if nothing was moved, freed pages may become reusable for the next step, unless a
+        // reader pins them.
         let held = writer.readers().0 < done.txid;
         let comes_free = done.moved > 0 || after.1 > writer.space.settled_share();
         let more = after.0 < before.0 || (!held && comes_free);
         writer.cut(if more { CUT } else { 1 })?;
-        // A long value that found no room further down has made the file longer, and would do so with each step.
+        // Do not ask for another step if the file grew. A large value did not fit earlier in the
+        // file, and every further step would grow the file too.
         let held = held && comes_free && after.0 <= before.0;
         Ok(Shrunk { moved: done.moved, more, held })
     }

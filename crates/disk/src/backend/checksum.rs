@@ -1,6 +1,9 @@
-//! The checksums in the unused end of a node, its *trailer*; `docs/development/format.md` draws it. Each row has one, so
-//! a read checks only the bytes that it returns. One more covers the node's structure and the users' keys, so the key of
-//! a damaged value is still known. Not here: when they are checked.
+//! Checksums of B+tree nodes. They are stored in the otherwise unused end of the node, called the
+//! *trailer*. See `docs/development/format.md` for the layout.
+//!
+//! Each row has its own checksum, so a read verifies only the bytes that it returns. One more
+//! checksum covers the node's structure and the user keys, so the key of a damaged value is still
+//! known.
 
 use std::io;
 
@@ -9,30 +12,31 @@ use crc32c::{crc32c, crc32c_append};
 use super::damage::{Damage, DamagedRow};
 use super::page::{Entry, Page, damaged, u32_at};
 
-/// The last bytes of a node that has a trailer, with the format's version.
+/// The magic bytes that end a checksum trailer. The last byte is the format version.
 const MARK: &[u8; 4] = b"\xE7ck1";
 /// Length of a checksum.
 pub(super) const SUM: usize = 4;
 /// Length of a trailer without the checksums of rows.
 pub(super) const TRAILER: usize = SUM + MARK.len();
 
-/// What is required of the nodes of a root.
+/// Which checksums the nodes of a tree are required to have.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Require {
     /// Checksums are ignored.
     Nothing,
-    /// Those that are there must hold. Other programs write nodes without.
+    /// Checksums must be valid where present. Nodes that etcd wrote have none.
     ValidSums,
-    /// The root is sealed: each node has valid checksums.
+    /// Every node must have valid checksums. Applies to sealed files.
     AllSums,
 }
 
-/// The trailer of a node.
+/// The checksums stored at the end of a B+tree node.
 #[derive(Clone, Copy)]
 pub(super) struct Trailer<'a>(&'a [u8]);
 
 impl<'a> Trailer<'a> {
-    /// The node's trailer, if it has one. A value may end with the mark too, but lies within the used bytes.
+    /// Returns the node's trailer, if it has one. Magic bytes that merely happen to end a value are
+    /// recognized, because the supposed trailer then overlaps the node's data.
     pub fn of(page: &Page<'a>) -> Option<Self> {
         let marked = Self::marked(page)?;
         let is_in_a_value = |used| used + marked.0.len() > page.bytes.len();
@@ -58,7 +62,8 @@ impl<'a> Trailer<'a> {
 }
 
 impl Require {
-    /// The trailer to check a node against. An inline page is covered by the row that holds it.
+    /// Returns the trailer to verify `page` against, if any. An inline page has none, because the
+    /// checksum of its containing row covers it.
     #[inline]
     fn trailer<'a>(self, page: &Page<'a>) -> io::Result<Option<Trailer<'a>>> {
         match self {
@@ -71,7 +76,7 @@ impl Require {
         }
     }
 
-    /// Checks all of a node but its values.
+    /// Verifies the node's structure checksum, which covers everything except the values.
     pub fn structure(self, page: &Page<'_>) -> io::Result<()> {
         match self.trailer(page)? {
             Some(trailer) if trailer.structure() != Some(structure_sum(page)?) => {
@@ -81,7 +86,7 @@ impl Require {
         }
     }
 
-    /// Row `i` of a leaf, checked.
+    /// Returns row `i` of a leaf, after verifying its checksum.
     #[inline]
     pub fn row<'a>(self, page: &Page<'a>, i: usize) -> io::Result<Entry<'a>> {
         let entry = page.entry(i)?;
@@ -94,7 +99,8 @@ impl Require {
         }
     }
 
-    /// The errors of a whole node: that of its structure, or else one for each damaged row.
+    /// Verifies a whole node. Yields one error if the structure is damaged, and otherwise one error
+    /// per damaged row.
     pub fn errors(self, page: Page<'_>) -> impl Iterator<Item = io::Error> {
         let structure = page.check().and_then(|()| self.structure(&page)).err();
         let rows = if page.leaf && structure.is_none() { page.count } else { 0 };
@@ -104,7 +110,8 @@ impl Require {
 
 #[cold]
 fn wrong_value(page: u64, entry: Entry<'_>) -> Damage {
-    // A node does not tell its bucket, but only revisions have keys of this form.
+    // A node does not record its bucket, so recognize the `key` bucket by the format of revision
+    // keys.
     let Some((main @ [0, ..], [b'_', _, _, _, _, _, _, _, _, ..])) =
         entry.key.split_first_chunk::<8>()
     else {
@@ -115,7 +122,8 @@ fn wrong_value(page: u64, entry: Entry<'_>) -> Damage {
     Damage { page, why, row: Some(DamagedRow { key: entry.key.to_vec(), name }) }
 }
 
-/// Where the user's key is in a stored `KeyValue`: in the first protobuf field. `0..0` for any other value.
+/// Returns the byte range of the user key, the first protobuf field of an encoded `KeyValue`.
+/// Returns `0..0` for any other value.
 #[inline]
 pub(super) fn name_in(value: &[u8]) -> std::ops::Range<usize> {
     let Some((0x0a, mut rest)) = value.split_first() else { return 0..0 };
@@ -138,8 +146,9 @@ fn structure_sum(page: &Page<'_>) -> io::Result<u32> {
     })
 }
 
-/// Writes the trailer into the end of a new node. `sums` has an item for each row: the checksum that it had in its old
-/// node, if any. So a copy never gives damage a valid checksum.
+/// Writes the checksum trailer at the end of a new node. For each row, `sums` yields the checksum
+/// from the row's old node, if any. Reusing it ensures that copying a damaged row never gives it a
+/// valid checksum.
 pub(super) fn write_trailer(
     node: &mut [u8],
     sums: impl ExactSizeIterator<Item = Option<u32>>,

@@ -1,5 +1,5 @@
-//! A commit: writes a batch into the trees of its buckets and the buckets into the root, then all pages to
-//! the file, sync, the meta page, sync. Not here: the trees (`tree`).
+//! Commits a batch. A commit updates the bucket trees and the root bucket, writes and syncs the new
+//! pages, and then writes and syncs the meta page.
 
 use std::io;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use super::walk::freelist_pages;
 use super::{Batch, Bucket, Committed};
 use crate::mutant;
 
-/// Longest key that bbolt takes.
+/// Longest key that bbolt accepts.
 const MAX_KEY: usize = 32_768;
-/// Longest value that bbolt takes.
+/// Longest value that bbolt accepts.
 const MAX_VALUE: usize = (1 << 31) - 2;
 
 /// The writes for one bucket, by its name in the file.
@@ -26,10 +26,10 @@ pub(super) struct BucketOps<'a> {
     pub ops: Vec<Op<'a>>,
 }
 
-/// The pages that a commit moves, beside its batch.
+/// The pages that a commit relocates in addition to writing its batch.
 #[derive(Clone, Copy)]
 pub(super) enum Moves {
-    /// A few from the end of the file, if much of it is free.
+    /// A few pages from the end of the file, if much of the file is free.
     Few,
     /// Up to this number of pages from the end of the file.
     Shrink(usize),
@@ -38,7 +38,8 @@ pub(super) enum Moves {
 }
 
 impl Writer {
-    /// Writes `batch` on top of `base`. On an error nothing has changed, or the writer is broken.
+    /// Commits `batch` on top of the root `base`. After an error, either nothing has changed or
+    /// `broken` is set.
     pub fn commit(
         &mut self,
         base: &Arc<Root>,
@@ -53,7 +54,7 @@ impl Writer {
         self.space.begin(oldest, expected, shrink.is_some());
         let moved = match moves {
             Moves::Backfill(pages) => self.plan_backfill(base, &mut work, pages as u64)?,
-            // A damaged node at the end would fail each commit.
+            // Move nothing in a damaged file: moving a damaged node would make every commit fail.
             Moves::Few if !base.source.findings.is_empty() => 0,
             _ => self.plan_moves(base, &mut work, expected, shrink)?,
         };
@@ -63,13 +64,14 @@ impl Writer {
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
         let mut flush = true;
         mutant!(UnsyncedDefragStep, flush = shrink.is_none());
-        // From here on an error leaves unknown what the file holds.
+        // From here on, an error leaves the file in an unknown state.
         let root = self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.into()))?;
         base.source.findings.forget(|key| deletes_revision(&work, key));
         Ok((root, Committed { txid: meta.txid, pages, moved }))
     }
 
-    /// All pages of the new root, and its meta; nothing of it counts yet.
+    /// Writes the pages of the new root, and returns its meta and the number of pages. Nothing
+    /// takes effect until `finish` writes the meta page.
     fn write_pages(
         &mut self,
         base: &Root,
@@ -117,7 +119,8 @@ impl Writer {
         Ok((meta, pages))
     }
 
-    /// Makes the pages durable, then the meta page that makes them count.
+    /// Syncs the data pages, and then writes and syncs the meta page, which commits the
+    /// transaction.
     fn finish(&mut self, base: &Root, meta: Meta, flush: bool) -> io::Result<Root> {
         if flush {
             self.file.sync()?;
@@ -140,8 +143,8 @@ fn deletes_revision(work: &[BucketOps<'_>], key: &[u8]) -> bool {
     )
 }
 
-/// How many bytes of a page are filled when there is more than one page of them. Revisions only ever come
-/// at the end, so their pages are filled; other buckets leave room for what comes in between.
+/// Returns how many bytes to put in each page when a node is split. Revisions are only appended, so
+/// their pages are filled completely. Other buckets leave room for inserts.
 fn fill(page_size: usize, name: &[u8]) -> usize {
     if name == Bucket::Key.name() { page_size } else { page_size / 2 }
 }
@@ -172,7 +175,8 @@ fn op(write: &Write) -> io::Result<Op<'_>> {
     }
 }
 
-/// One bucket's tree; the bucket's new value, if it changed.
+/// Applies the writes to one bucket's tree. Returns the bucket's new value for the root bucket, or
+/// `None` if nothing changed.
 fn write_bucket(
     base: &Root,
     out: &mut Output<'_>,
@@ -193,7 +197,8 @@ fn write_bucket(
         }
     };
     let fill = fill(out.page_size, bucket.name);
-    // The rows of an inline bucket share one checksum, so a damaged value would take all keys with it.
+    // Never inline the `key` bucket. The rows of an inline bucket share one checksum, so one
+    // damaged value would make all keys unreadable.
     let may_inline = bucket.name != Bucket::Key.name();
     let (id, inline) =
         match (Merge { view, findings, out, fill }).run(tree, &bucket.ops, may_inline)? {

@@ -1,4 +1,4 @@
-//! The bytes of a file that holds one root, for snapshots and backups. Not here: how long the root is held (`reader`).
+//! Reads a [`Snapshot`] as a standalone database file, for raft snapshots and backups.
 
 use std::io;
 use std::ops::Range;
@@ -8,9 +8,10 @@ use super::meta::Meta;
 use crate::mutant;
 
 impl Snapshot {
-    /// Copies bytes of a database file that holds just this root, and says how many: 0 at the end. All
-    /// pieces together, of whatever sizes, are [`Snapshot::size`] bytes. If the root is of a store, the nodes
-    /// in the piece are checked.
+    /// Reads from this snapshot as if it were a standalone database file of [`Snapshot::size`]
+    /// bytes. Returns the number of bytes read, which is 0 at the end.
+    ///
+    /// The nodes that are read are verified, unless the file was opened with `open_read_only`.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let (meta, view) = (&self.root.meta, self.root.view());
         let metas = 2 * meta.page_size as u64;
@@ -19,11 +20,12 @@ impl Snapshot {
             let piece = view.bytes.get(offset as usize..end as usize).unwrap_or_default();
             buf[..piece.len()].copy_from_slice(piece);
             mutant!(SendUnchecked, return Ok(piece.len()));
-            // After the copy, so that bytes that go bad meanwhile cannot leave.
+            // Verify after copying, so that corruption that occurs during the copy is detected too.
             self.findings().note(self.check_nodes(offset..end))?;
             return Ok(piece.len());
         }
-        // Two metas for this one root, the newer one in the slot where the next commit does not write.
+        // Generate both meta pages for this root. The newer one goes into the slot that the next
+        // commit does not overwrite.
         let slot = offset / meta.page_size as u64;
         let txid = if meta.txid % 2 == slot { meta.txid } else { meta.txid.saturating_sub(1) };
         let page = Meta { txid, ..*meta }.page(slot);

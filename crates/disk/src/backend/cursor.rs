@@ -1,15 +1,17 @@
-//! Iterates over a bucket in key order. Not here: changes.
+//! Iterates over a bucket in key order.
 
 use std::io;
 
 use super::damage::Findings;
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
 
-/// A key and its value, as they lie in the file.
+/// A key and its value, borrowed from the mapped file.
 pub type Row<'s> = (&'s [u8], &'s [u8]);
 
-/// A position in a bucket of a snapshot. A new one is before the first key. After the error of a damaged value
-/// ([`Damage::row`](super::Damage::row)) it is on that row, and can go on.
+/// A cursor over a bucket of a snapshot. A new cursor is positioned before the first key.
+///
+/// After returning an error for a damaged value ([`Damage::row`](super::Damage::row)), the cursor
+/// is on that row and can continue.
 pub struct Cursor<'s> {
     position: Position<'s>,
     findings: &'s Findings,
@@ -20,7 +22,7 @@ impl<'s> Cursor<'s> {
         Self { position, findings }
     }
 
-    /// Goes to the first key that is not below `key`, and returns it.
+    /// Moves to the first key at or after `key`, and returns its row.
     pub fn seek(&mut self, key: &[u8]) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.seek(key))
     }
@@ -35,20 +37,22 @@ impl<'s> Cursor<'s> {
         self.findings.note(self.position.last())
     }
 
-    /// Goes to the next key, or behind the last one.
+    /// Moves to the next key. Returns `None` after the last key.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.next())
     }
 
-    /// Goes to the key before, or before the first one.
+    /// Moves to the previous key. Returns `None` before the first key.
     pub fn prev(&mut self) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.prev())
     }
 
-    /// The value of exactly this key; the cursor is then on it, or on the key after its place. A key that
-    /// lies in the leaf where the cursor is, above all the very next one, or in a leaf beside it, is found
-    /// without a descent.
+    /// Returns the value of `key`. The cursor moves to `key`, or to the following key if `key` does
+    /// not exist.
+    ///
+    /// A key in the current leaf or in a sibling leaf is found without descending from the root.
+    /// The very next key is the fastest case.
     pub fn get(&mut self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
         self.findings.note(self.position.get(key))
     }
@@ -58,7 +62,7 @@ impl<'s> Cursor<'s> {
 pub(super) struct Position<'s> {
     view: View<'s>,
     root: Option<Page<'s>>,
-    /// From the root to a leaf: the page, and the element that was taken in it.
+    /// The pages from the root to the current leaf, each with the index of the selected element.
     stack: Vec<(Page<'s>, usize)>,
     state: State,
 }
@@ -66,7 +70,7 @@ pub(super) struct Position<'s> {
 #[derive(Clone, Copy, PartialEq)]
 enum State {
     Before,
-    /// On the element on top of the stack.
+    /// The cursor is on the element at the top of the stack.
     On,
     After,
 }
@@ -155,7 +159,7 @@ impl<'s> Position<'s> {
         }
     }
 
-    /// Has the processor fetch the beginning of the leaf that most likely comes next, while this one is read.
+    /// Prefetches the leaf that most likely comes next into the CPU cache.
     fn prefetch_leaf(&self, parent: usize, child: usize) {
         if let Ok(id) = self.stack[parent].0.child(child) {
             self.view.prefetch(id, self.view.page_size);
@@ -182,7 +186,7 @@ impl<'s> Position<'s> {
         mut page: Page<'s>,
         pick: impl Fn(&Page<'s>) -> io::Result<usize>,
     ) -> io::Result<()> {
-        // The caller sets the position; after an error there is none.
+        // The caller sets the state on success. After an error, the cursor has no position.
         self.state = State::Before;
         loop {
             if self.stack.len() >= MAX_DEPTH {
@@ -199,8 +203,8 @@ impl<'s> Position<'s> {
         }
     }
 
-    /// A damaged file must not lead a walk in circles. Leaves whose ends are in order, and that follow
-    /// each other in order, come up once each.
+    /// Checks that the first and last keys of a leaf are in order. Together with the order check
+    /// between leaves, this ensures that a cursor visits each leaf once, even in a damaged file.
     fn check_leaf(&self, leaf: &Page<'s>) -> io::Result<()> {
         if leaf.count == 0 {
             // Only an empty bucket has an empty leaf.
@@ -216,7 +220,7 @@ impl<'s> Position<'s> {
         Ok(())
     }
 
-    /// From the place on top of the stack onwards to a key.
+    /// Moves to the first key at or after the position at the top of the stack.
     fn forward(&mut self) -> io::Result<Option<Row<'s>>> {
         loop {
             let Some((leaf, at)) = self.stack.last_mut() else { return self.end(State::After) };
@@ -241,7 +245,7 @@ impl<'s> Position<'s> {
         }
     }
 
-    /// From before the place on top of the stack backwards to a key.
+    /// Moves to the last key before the position at the top of the stack.
     fn backward(&mut self) -> io::Result<Option<Row<'s>>> {
         loop {
             let Some((leaf, at)) = self.stack.last_mut() else { return self.end(State::Before) };
@@ -299,8 +303,8 @@ fn below(a: &[u8], b: &[u8]) -> bool {
     compare(a, b).is_lt()
 }
 
-/// The child of a branch under which `key` surely belongs, other than the one at `at`; `None` where the
-/// branch does not tell. Most of the time it is the next one.
+/// Returns the index of the child of `branch` that covers `key`, which is usually `at + 1`. Returns
+/// `None` if that child is `at`, or if `key` may lie outside the branch.
 fn beside(branch: &Page<'_>, at: usize, key: &[u8]) -> io::Result<Option<usize>> {
     let next = at + 1;
     if next + 1 < branch.count

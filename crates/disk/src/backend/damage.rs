@@ -1,5 +1,4 @@
-//! The error for damaged bytes, and the record of those that were found in a file. Not here: how they are found
-//! (`checksum`, `walk`), and what a member does then.
+//! The error type for database corruption, and the list of corruption found in a file.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -7,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
-/// The findings that are kept for one file.
+/// The maximum number of [`Damage`] records kept for one file.
 const FINDINGS_MAX: usize = 1000;
 
-/// A part of the database file is not what was written. It travels within an [`io::Error`].
+/// Corruption in the database file. It is returned wrapped in an [`io::Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The first page of the node.
+    /// The ID of the first page of the damaged node.
     pub page: u64,
-    /// What is wrong with it.
+    /// A description of the damage.
     pub why: String,
     /// Set if only the value of a revision is damaged, and the structure of its node is intact.
     pub row: Option<DamagedRow>,
@@ -37,13 +36,15 @@ impl Damage {
         inner.downcast_ref().or_else(|| Self::of(&inner.downcast_ref::<InFile>()?.error))
     }
 
-    /// A row keeps its key when a commit moves it to another page.
+    /// Returns whether both describe the same damage. Rows are compared by key, because a commit
+    /// can move a row to another page.
     fn is_same(&self, other: &Self) -> bool {
         self.row == other.row && (self.row.is_some() || self.page == other.page)
     }
 }
 
-/// Without the user's key: the text reaches clients that may not read it.
+/// Omits the user key, because the message reaches clients that may lack permission to read the
+/// key.
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "db page {}: {}", self.page, self.why)
@@ -81,7 +82,7 @@ pub fn in_file(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), InFile { path: path.into(), error })
 }
 
-/// Tells the users of a store about damage in the file that it serves now.
+/// Notifies the users of a backend of damage in its current file.
 #[derive(Default)]
 pub(super) struct Signal {
     pub is_damaged: AtomicBool,
@@ -94,7 +95,7 @@ impl Signal {
     }
 }
 
-/// The damage that was found in one file. All its roots share it.
+/// The damage found so far in one file, shared by all snapshots of the file.
 #[derive(Default)]
 pub(super) struct Findings(Mutex<Found>);
 
@@ -113,12 +114,12 @@ impl Findings {
         lock(&self.0).list.is_empty()
     }
 
-    /// Sends all further findings to this signal.
+    /// Makes `signal` report this file's damage from now on.
     pub fn connect(&self, signal: Arc<Signal>) {
         self.change(|found| found.signal = signal);
     }
 
-    /// Records the error of a result, if it is damage.
+    /// Records the error in `result` if it is a [`Damage`], and returns `result` unchanged.
     #[inline]
     pub fn note<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Some(damage) = result.as_ref().err().and_then(Damage::of) {
@@ -134,7 +135,8 @@ impl Findings {
             if list.iter().any(|known| known.is_same(&damage)) {
                 return;
             }
-            // Damage of the structure is the worse kind, and must not hide behind a full list.
+            // Structural damage is more serious than a damaged value, so record it even if the list
+            // is full.
             if list.len() < FINDINGS_MAX || damage.row.is_none() {
                 list.truncate(FINDINGS_MAX - 1);
                 list.push(damage);
@@ -144,7 +146,7 @@ impl Findings {
         listeners.iter().for_each(|listener| listener());
     }
 
-    /// Drops the findings in rows that are deleted.
+    /// Forgets the damage in rows that have been deleted.
     pub fn forget(&self, is_deleted: impl Fn(&[u8]) -> bool) {
         let stays = |damage: &Damage| !damage.row.as_ref().is_some_and(|row| is_deleted(&row.key));
         self.change(|found| found.list.retain(stays));

@@ -1,5 +1,7 @@
-//! Looks up several keys that lie far apart. In a large tree each step of a search waits for memory or the disk, so the
-//! searches take their steps in turns and wait together. Not here: keys that lie near each other (`cursor`).
+//! Batched lookup of keys that are far apart.
+//!
+//! In a large tree, each search step stalls on memory or the disk. The searches are interleaved so
+//! that their stalls overlap. For keys that are close together, use a cursor.
 
 use std::hint::select_unpredictable;
 use std::io;
@@ -7,9 +9,10 @@ use std::io;
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
 use crate::fs::prefetch;
 
-/// Keys that are looked up together: about as many as a processor fetches lines of memory at once.
+/// The maximum number of keys in a batched lookup. It is about the number of cache lines that a CPU
+/// can fetch concurrently.
 pub const AT_ONCE: usize = 16;
-/// Bytes of a page that are fetched before it is searched: its header, and a few elements.
+/// The number of bytes prefetched before a page is searched: the header and a few elements.
 const HEAD: usize = 128;
 
 /// The search for one key.
@@ -17,14 +20,16 @@ const HEAD: usize = 128;
 struct Search<'a, 'k> {
     key: &'k [u8],
     page: Page<'a>,
-    /// The last element of the page that is not above the key is among `left` elements from `at` on, if there is one.
+    /// The remaining range of the binary search is `at..at + left`. It contains the last element
+    /// that is not greater than the key, if there is one.
     at: usize,
     left: usize,
-    /// The key in the middle of those.
+    /// The key in the middle of the remaining range.
     middle: &'a [u8],
 }
 
-/// The values of at most [`AT_ONCE`] keys in the tree that begins with `start`, in the order of the keys.
+/// Looks up at most [`AT_ONCE`] keys in the tree rooted at `start`. Returns the values in the order
+/// of `keys`.
 pub(super) fn values<'a>(
     view: View<'a>,
     start: Page<'a>,
@@ -51,7 +56,7 @@ pub(super) fn values<'a>(
     Err(damaged(start.id, "branches nested too deep"))
 }
 
-/// One step of each binary search that is not over. False if all are.
+/// Advances each unfinished binary search by one step. Returns false if all were already finished.
 fn halve(searches: &mut [Search<'_, '_>]) -> io::Result<bool> {
     let mut any = false;
     for search in searches.iter_mut().filter(|search| search.left > 1) {
@@ -70,7 +75,7 @@ fn halve(searches: &mut [Search<'_, '_>]) -> io::Result<bool> {
     Ok(any)
 }
 
-/// Takes each search that is in a branch to the child that it has found.
+/// Moves each search that is on a branch page down to the child that it has found.
 fn descend<'a>(view: View<'a>, searches: &mut [Search<'a, '_>]) -> io::Result<()> {
     for search in searches.iter().filter(|search| !search.page.leaf) {
         let child = search.page.child(search.at)?;
@@ -86,13 +91,13 @@ fn descend<'a>(view: View<'a>, searches: &mut [Search<'a, '_>]) -> io::Result<()
 }
 
 impl<'a> Search<'a, '_> {
-    /// Has the processor fetch the row and its checksum.
+    /// Prefetches the row and its checksum into the CPU cache.
     fn prefetch_row(&self) {
         prefetch(self.page.entry(self.at).map_or(&[], |entry| entry.bytes));
         prefetch(&self.page.bytes[self.page.bytes.len() - 1..]);
     }
 
-    /// What it has found in its leaf.
+    /// Returns the value that the finished search has found in its leaf, if the key exists.
     fn value(&self, view: View<'a>) -> io::Result<Option<&'a [u8]>> {
         if self.page.count == 0 {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! The two meta pages, and which of them is valid. Not here: the tree below.
+//! Parses and encodes bbolt's two meta pages, and selects the current one.
 
 use std::io;
 
@@ -8,17 +8,17 @@ use crate::fs::File;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 const LEN: usize = 64;
-/// Follows the meta if each node has checksums, and is followed by the meta's checksum again. Other programs write zeros
-/// there.
+/// The marker of a *sealed* file, in which every node has checksums. It follows the meta fields,
+/// and is followed by a copy of the meta checksum. bbolt writes zeros there.
 const SEAL: &[u8; 8] = b"etchsum1";
 const SEAL_AT: std::ops::Range<usize> = HEADER + LEN..HEADER + LEN + 16;
 /// The page id that says "no free list in the file".
 pub(super) const NO_FREELIST: u64 = u64::MAX;
 const MIN_PAGE: usize = 1024;
-/// Larger ones could hold more elements than a page's header can count.
+/// The largest page size. A larger page could hold more elements than its header can count.
 const MAX_PAGE: usize = 1 << 20;
 
-/// What a meta page holds.
+/// The fields of a bbolt meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub page_size: usize,
@@ -26,7 +26,7 @@ pub(super) struct Meta {
     pub root: u64,
     pub sequence: u64,
     pub freelist: u64,
-    /// Pages from here on are not in use.
+    /// The high-water mark: pages with this ID or higher are not in use.
     pub high: u64,
     pub txid: u64,
     pub is_sealed: bool,
@@ -39,7 +39,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 }
 
 impl Meta {
-    /// The meta in a page's bytes; an error says why there is none.
+    /// Parses and validates a meta page.
     pub fn parse(page: &[u8]) -> Result<Self, &'static str> {
         let body = page.get(HEADER..HEADER + LEN).ok_or("cut short")?;
         let (u32_in, u64_in) =
@@ -69,7 +69,8 @@ impl Meta {
         meta.check().map(|()| meta)
     }
 
-    /// A right checksum says nothing about who wrote the numbers.
+    /// Checks that the fields are in range. A crafted file can have a valid checksum and invalid
+    /// fields.
     fn check(&self) -> Result<(), &'static str> {
         if !self.page_size.is_power_of_two() || !(MIN_PAGE..=MAX_PAGE).contains(&self.page_size) {
             return Err("a page size out of range");
@@ -94,7 +95,7 @@ impl Meta {
         self.high * self.page_size as u64
     }
 
-    /// The page, for slot `slot` (0 or 1).
+    /// Encodes the meta page for `slot`, which is 0 or 1.
     pub fn page(&self, slot: u64) -> Vec<u8> {
         let mut page = vec![0; self.page_size];
         page[..8].copy_from_slice(&slot.to_le_bytes());
@@ -116,10 +117,11 @@ impl Meta {
         page
     }
 
-    /// The meta that counts: the valid one with the higher transaction.
+    /// Reads the current meta page, which is the valid one with the higher transaction ID.
     pub fn read(file: &dyn File) -> io::Result<Self> {
         let first = Self::read_at(file, 0)?;
-        // Without the first page its size is not known: the second one lies at its own page size.
+        // If the first meta page is invalid, the page size is unknown. Look for the second meta
+        // page at every possible page size.
         let second = match first {
             Ok(meta) => Self::read_at(file, meta.page_size as u64)?,
             Err(_) => {

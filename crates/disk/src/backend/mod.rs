@@ -1,11 +1,12 @@
 //! The B+tree: etcd's `db` file, in bbolt's format, read and written in place.
 //!
-//! Here: buckets, batches, snapshots, commits, and cutting the file while it serves. One writer copies
-//! the pages that a batch changes to free pages and then turns to a new root; a [`Snapshot`] keeps an
-//! older root, and its pages, for as long as it lives. No read takes a lock or waits for a commit.
+//! This module provides buckets, batches, snapshots, commits and online shrinking. The tree is
+//! copy-on-write: the single writer writes changed pages to free pages, and then publishes a new
+//! *root*, which is a committed version of the whole tree. A [`Snapshot`] pins a root and its pages
+//! until it is dropped. No read takes a lock or waits for a commit.
 //!
-//! Not here: what the keys and values mean (`etch-state`), when to commit, and how the bytes reach a
-//! device ([`crate::fs`]). `docs/development/format.md` draws the file.
+//! `etch-state` defines the meaning of the keys and values. See `docs/development/format.md` for
+//! the file layout.
 
 mod backfill;
 mod batch;
@@ -51,47 +52,52 @@ pub use walk::KeyRows;
 
 /// A store of buckets: one writer at a time, and any number of readers that never wait for it.
 pub trait Backend: Send + Sync {
-    /// The newest committed root.
+    /// Returns a snapshot of the latest commit.
     fn snapshot(&self) -> Snapshot;
-    /// Writes a batch, makes it durable, and turns to the new root. All of it or nothing is there after a
-    /// crash. The batch comes back empty, its room kept; on an error it keeps its writes.
+    /// Commits a batch atomically and durably, and makes it visible to new snapshots. On success,
+    /// `batch` is cleared for reuse. On error, it keeps its writes.
     ///
-    /// An error of kind `StorageFull`, or of any write before the flush, leaves the store as it was. After a failed
-    /// flush the device's content is unknown: every later commit is refused.
+    /// A `StorageFull` error, or any write error before the sync, leaves the database unchanged.
+    /// After a failed sync the state of the file is unknown, so every later commit is refused.
     fn commit(&self, batch: &mut Batch) -> io::Result<Committed>;
-    /// Length in bytes of the newest root's file: what etcd calls the size of the database.
+    /// Returns the size of the database in bytes, including free pages, as etcd reports it.
     fn size(&self) -> u64;
-    /// The part of [`Backend::size`] that the newest root uses; the rest is free, or will be once no older root is read.
+    /// Returns the part of [`Backend::size`] that the latest commit uses. The rest is free, or
+    /// becomes free when older snapshots are dropped.
     fn size_in_use(&self) -> u64;
-    /// Moves up to `pages` pages from the end of the file to free pages further down, in a commit of its own, and cuts
-    /// the file if no reader uses its end, 16 MiB and more at a time and the rest with the last step. Readers go on.
-    /// Call it until there is no more.
+    /// Runs one step of online defragmentation, without blocking readers. Repeat the call while
+    /// [`Shrunk::more`] is true.
+    ///
+    /// A step is a separate commit that moves up to `pages` pages from the end of the file to
+    /// earlier free pages. The file is then truncated, unless a reader uses its end. Intermediate
+    /// steps truncate only by 16 MiB or more, and the last step removes the rest.
     fn shrink(&self, pages: usize) -> io::Result<Shrunk>;
-    /// Gives a received file the name `db`, durably, and makes this the store over it once the answer is published. All
-    /// users of this store see the new content from then on. Commits and shrinking are excluded meanwhile; a batch that
-    /// was made for the old content must not be committed afterwards.
+    /// Durably renames a received database file to `db`. All users of this backend switch to the
+    /// new file when [`Replacement::publish`] is called, and commits and shrinking wait until then.
+    /// A batch built for the old content must not be committed afterwards.
     fn replace<'a>(&'a self, received: &'a Received) -> io::Result<Replacement<'a>>;
 }
 
-/// What a commit did.
+/// Statistics about a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
-    /// Number of the transaction.
+    /// The transaction ID.
     pub txid: u64,
-    /// Pages written, the meta page apart.
+    /// The number of pages written, excluding the meta page.
     pub pages: u64,
-    /// Pages of the end of the file that were moved down on the way.
+    /// The number of pages that the commit relocated, to shrink the file or to add checksums.
     pub moved: u64,
 }
 
-/// What a step of shrinking did.
+/// The result of one [`Backend::shrink`] step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shrunk {
     /// Pages moved.
     pub moved: u64,
-    /// Whether another step can do more. Not where a reader of an older root holds the rest.
+    /// Whether another step can make progress now. False if an older snapshot pins the remaining
+    /// pages.
     pub more: bool,
-    /// Whether another step can do more once the readers of older roots have ended.
+    /// Whether another step can make progress once older snapshots are dropped.
     pub held: bool,
 }
 
@@ -136,7 +142,7 @@ impl Bucket {
         Bucket::AuthRoles,
     ];
 
-    /// The name in the file.
+    /// Returns the bucket's name in the database file.
     pub const fn name(self) -> &'static [u8] {
         match self {
             Bucket::Key => b"key",

@@ -1,4 +1,4 @@
-//! Finding the file: making a new one, checking an old one. Not here: what is done with it then.
+//! Creates a database file, or opens and verifies an existing one.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,26 +17,26 @@ use super::walk::{KeyRows, walk};
 use crate::fs::{Disk, File, Open};
 use crate::mutant;
 
-/// How the file is made, grows and is checked.
+/// Options for creating, growing and verifying the database file.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Page size of a new file, a power of two; an old one has its own.
+    /// The page size of a new file, a power of two. An existing file keeps its page size.
     pub page_size: usize,
-    /// By how many bytes more than it needs the file grows.
+    /// The number of extra bytes to allocate whenever the file must grow.
     pub grow: u64,
-    /// What a wrong checksum does.
+    /// How a checksum mismatch is handled.
     pub checks: Checks,
 }
 
-/// What a wrong checksum does. Checksums are written in any case.
+/// How a checksum mismatch is handled. Checksums are written in every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checks {
-    /// It fails the opening of the file, and each read.
+    /// A mismatch makes opening the file fail, as well as any read of the damaged data.
     Strict,
-    /// The file opens if only values of revisions are damaged. [`Bolt::open_reading`] passes on their first field, the
-    /// user's key. Reads of them fail.
+    /// The file can be opened if only values in the `key` bucket are damaged. Reads of those values
+    /// fail, and [`Bolt::open_reading`] reports only their first field, the user key.
     KeepDamagedValues,
-    /// Nothing.
+    /// Checksums are not verified.
     Off,
 }
 
@@ -47,17 +47,17 @@ impl Default for Options {
 }
 
 impl Bolt {
-    /// Opens a database and takes its lock; a new one is made if there is none. The whole file is walked:
-    /// that finds the free pages, which it does not list, and any damage.
+    /// Opens and locks a database, creating it if it does not exist. The whole tree is scanned to
+    /// detect damage and to find the free pages, because no free list is stored.
     ///
-    /// A file that another process holds, or replaces at this moment, is an error of kind `ResourceBusy`; a damaged one
-    /// gives [`Damage`](super::Damage).
+    /// Fails with `ResourceBusy` if another process has locked the file or is replacing it, and
+    /// with [`Damage`](super::Damage) if the file is corrupt.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, options: Options) -> io::Result<Arc<Self>> {
         Self::open_reading(disk, path, options, &mut |_, _| {})
     }
 
-    /// Like [`Bolt::open`], and passes the rows of the bucket `key` to `rows` on the way. A second pass over a file that
-    /// is larger than the memory would read all of it from the disk again.
+    /// Like [`Bolt::open`], but also calls `rows` for each row of the `key` bucket during the scan.
+    /// This saves a second pass, which would read a file larger than memory from the disk again.
     pub fn open_reading(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -84,8 +84,9 @@ impl Bolt {
             broken: None,
             buf: Vec::new(),
         };
-        // Free pages may lie behind the end, where a crash came between a cut and the next commit. They are
-        // given back to the file, so that all pages below the high-water mark can be read.
+        // After a crash between a truncation and the next commit, free pages may lie past the end
+        // of the file. The file is extended below, so that all pages under the high-water mark are
+        // readable.
         let map = file.map(file_len.min(meta.len()))?;
         let mut is_checked = options.checks != Checks::Off;
         let source = Source::new(&file, is_checked);
@@ -108,8 +109,8 @@ impl Bolt {
     }
 }
 
-/// Opens a database that no process writes, for tools, without a lock. Only what is read is checked;
-/// [`Snapshot::check`] checks all.
+/// Opens a database read-only and without a lock, for offline tools. No process may be writing to
+/// it. Only data that is read is verified; [`Snapshot::check`] verifies the whole file.
 pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     let file = disk.open(path, Open::Read)?;
     let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
@@ -119,15 +120,15 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     Ok(Snapshot::new(Arc::new(root)))
 }
 
-/// A killed process may have left a meta page that is only in the page cache. The next commit overwrites pages of the
-/// root before it, so that meta page must be durable first.
+/// Syncs the file at startup. A killed process may have left its last meta page only in the page
+/// cache. That page must be durable before the next commit overwrites pages of the previous root.
 fn sync_root(file: &dyn File) -> io::Result<()> {
     mutant!(UnsyncedRootAtStart, return Ok(()));
     file.sync()
 }
 
-/// Takes the lock. The name may have gone to another file since this one was opened, and what is written would be lost:
-/// that counts as in use. A file system that does not answer is no reason to refuse.
+/// Locks the file. Also fails with `ResourceBusy` if `path` now refers to another file, because
+/// writes to the old file would be lost. An I/O error in that check is ignored.
 fn lock(file: &dyn File, path: &Path) -> io::Result<()> {
     if file.try_lock()? && !matches!(file.is_at(path), Ok(false)) {
         return Ok(());
@@ -136,7 +137,7 @@ fn lock(file: &dyn File, path: &Path) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::ResourceBusy, why))
 }
 
-/// A new database with all buckets, empty. It gets its name when it is whole.
+/// Creates a database with empty buckets. The file is renamed to `path` only once it is complete.
 fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn File>> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
@@ -155,7 +156,8 @@ fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn
     Ok(file)
 }
 
-/// Two metas, a page that is free, and the root with an empty inline leaf for each bucket.
+/// Returns the content of a new database: two meta pages, a free page, and a root page with an
+/// empty inline leaf for each bucket.
 fn first_pages(page_size: usize) -> io::Result<Vec<u8>> {
     let meta = |txid| Meta {
         page_size,

@@ -1,5 +1,4 @@
-//! What a commit writes: pages serialized one behind the other, and written in as few calls as their
-//! places allow. Not here: which pages, and in what order they become durable.
+//! Serializes the pages of a commit, and writes adjacent pages with a single system call.
 
 use std::io;
 
@@ -8,12 +7,13 @@ use super::page::{self, ELEMENT, HEADER};
 use super::space::Space;
 use crate::fs::File;
 
-/// Buffered bytes that are written at once, early: small enough to stay in the processor's cache.
+/// The buffer is written out when it reaches this size, so that it stays in the CPU cache.
 const FLUSH: usize = 1 << 20;
-/// The bytes of a node without items.
+/// The size of an empty node.
 pub(super) const OVERHEAD: usize = HEADER + TRAILER;
 
-/// Something that goes on a page: for a leaf its flags, key and value; for a branch the child and key.
+/// An element of a node that is being written. `word` holds the flags in a leaf, and the child's
+/// page ID in a branch.
 #[derive(Clone, Copy)]
 pub(super) struct Item<'a> {
     pub key: &'a [u8],
@@ -24,7 +24,7 @@ pub(super) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// The item of a branch.
+    /// Creates a branch element that points to `page`.
     pub fn child(key: &'a [u8], page: u64) -> Self {
         Self { key, value: &[], word: page, sum: None }
     }
@@ -40,7 +40,7 @@ pub(super) fn node_size(leaf: bool, items: &[Item<'_>]) -> usize {
     OVERHEAD + items.iter().map(|item| item.size(leaf)).sum::<usize>()
 }
 
-/// The pages of one commit on their way to the file.
+/// A buffered writer for the pages of one commit.
 pub(super) struct Output<'w> {
     pub space: &'w mut Space,
     pub page_size: usize,
@@ -49,7 +49,7 @@ pub(super) struct Output<'w> {
     pub file_len: u64,
     grow: u64,
     buf: &'w mut Vec<u8>,
-    /// Place in the file of the start of `buf`, and of what would follow its end.
+    /// The file offset of the start of `buf`. `next` is the offset just past its end.
     start: u64,
     next: u64,
     pub pages: u64,
@@ -68,7 +68,7 @@ impl<'w> Output<'w> {
         Self { space, page_size, file, file_len, grow, buf, start: 0, next: 0, pages: 0 }
     }
 
-    /// Puts a page on its way and says where it will be.
+    /// Allocates pages for a node and buffers it for writing. Returns the ID of its first page.
     pub fn page(&mut self, leaf: bool, items: &[Item<'_>]) -> io::Result<u64> {
         let pages = node_size(leaf, items).div_ceil(self.page_size);
         let id = self.space.take(pages as u64);
@@ -89,12 +89,12 @@ impl<'w> Output<'w> {
         Ok(id)
     }
 
-    /// Gives up a page that older roots use.
+    /// Frees a node's pages. They become reusable once no snapshot can read them.
     pub fn give(&mut self, page: &page::Page<'_>) {
         self.space.give(page.id, page.pages());
     }
 
-    /// Writes what is buffered, after making room for it.
+    /// Writes the buffered pages, growing the file first if necessary. Does not sync.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.buf.is_empty() {
             return Ok(());
@@ -105,7 +105,7 @@ impl<'w> Output<'w> {
         Ok(())
     }
 
-    /// Sees to it that the file has `len` bytes, and a step more if it has to grow and there is room for that.
+    /// Grows the file to at least `len` bytes. Allocates `grow` extra bytes if the disk has room.
     pub fn make_room(&mut self, len: u64) -> io::Result<()> {
         if len <= self.file_len {
             return Ok(());
@@ -113,7 +113,7 @@ impl<'w> Output<'w> {
         let with_step = len + self.grow;
         self.file_len = match self.file.allocate(self.file_len, with_step) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                // The step only saves calls. What is needed may still fit.
+                // The extra bytes are only an optimization, so retry with the exact size.
                 self.file.allocate(self.file_len, len)?;
                 len
             }

@@ -1,5 +1,5 @@
-//! One page as it is in the file: the header and the elements of branches and leaves. Every number is checked
-//! before it is used. Not here: meta pages, finding and writing pages.
+//! The on-disk format of branch and leaf pages. Every offset and length is bounds-checked before
+//! use.
 
 use std::cmp::Ordering;
 use std::io;
@@ -16,7 +16,7 @@ pub(super) const HEADER: usize = 16;
 pub(super) const ELEMENT: usize = 16;
 /// Length of the head of a bucket's value: root page and sequence.
 pub(super) const BUCKET_HEAD: usize = 16;
-/// How many branches may lie above a leaf. A tree of real pages stays far below it; a cycle does not.
+/// The maximum depth of a tree. Valid trees are far shallower, so the limit detects cycles.
 pub(super) const MAX_DEPTH: usize = 48;
 
 pub(super) const BRANCH: u16 = 1;
@@ -43,18 +43,18 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// What becomes of a page that is not in the page cache.
+/// How a read handles a page that is not in the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Miss {
-    /// A page fault, with which the kernel also reads the neighbourhood in the file: for scans.
+    /// Take a page fault, so that the kernel also reads ahead. Best for scans.
     Fault,
-    /// Only this page is read: for lookups, which would otherwise read a hundred times what they need.
+    /// Read only this page. Best for lookups, where read-ahead would read a hundred times too much.
     Fetch,
-    /// An error of the kind `WouldBlock`.
+    /// Fail with `WouldBlock`.
     Refuse,
 }
 
-/// The part of a file that a root may use.
+/// Read access to the mapped pages of one committed version of the tree.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     map: &'a dyn Mapping,
@@ -64,7 +64,7 @@ pub(super) struct View<'a> {
     checks_structure: bool,
     pub bytes: &'a [u8],
     pub page_size: usize,
-    /// Pages from here on do not belong to this root.
+    /// The high-water mark: pages with this ID or higher are not part of the view.
     pub high: u64,
 }
 
@@ -79,7 +79,7 @@ impl<'a> View<'a> {
         Self { map, miss, require, checks_structure: true, bytes: map.bytes(), page_size, high }
     }
 
-    /// A view that checks only the rows that are taken from it.
+    /// Returns a view that verifies the checksums of rows, but not of the nodes' structure.
     pub fn rows_only(self) -> Self {
         Self { checks_structure: false, ..self }
     }
@@ -98,7 +98,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Comes before these pages are read.
+    /// Applies the [`Miss`] policy to these pages. Call this before reading them.
     #[inline]
     fn load(self, pages: Range<u64>) -> io::Result<()> {
         match self.miss {
@@ -117,7 +117,7 @@ impl<'a> View<'a> {
         Some(u64::from(u32_at(header, 12)?) + 1)
     }
 
-    /// Has the processor fetch the first `len` bytes of page `id`, if there is such a page.
+    /// Prefetches the first `len` bytes of page `id` into the CPU cache, if the page exists.
     #[inline]
     pub fn prefetch(self, id: u64, len: usize) {
         let at = (id as usize).saturating_mul(self.page_size);
@@ -149,7 +149,8 @@ impl<'a> View<'a> {
     }
 }
 
-/// The number of further pages of the node `id`, which begins with `bytes` and ends before the page `end`.
+/// Returns the number of overflow pages of node `id`, whose data starts at `bytes`. Fails unless
+/// the node ends before page `end`.
 #[inline]
 pub(super) fn overflow_of(bytes: &[u8], id: u64, end: u64) -> io::Result<u32> {
     let (Some(own), Some(overflow)) = (u64_at(bytes, 0), u32_at(bytes, 12)) else {
@@ -181,7 +182,7 @@ pub(super) struct Entry<'a> {
     pub flags: u32,
     pub key: &'a [u8],
     pub value: &'a [u8],
-    /// The key and the value.
+    /// The key followed by the value, as one slice.
     pub bytes: &'a [u8],
 }
 
@@ -203,7 +204,8 @@ impl<'a> Page<'a> {
         Ok(Self { bytes, id, overflow, leaf, is_inline: false, count })
     }
 
-    /// The page inside a bucket's value; `owner` is the page that holds the value.
+    /// Parses the page embedded in an inline bucket's value. `owner` is the page that holds the
+    /// value.
     pub fn inline(bytes: &'a [u8], owner: u64) -> io::Result<Self> {
         if bytes.len() < HEADER {
             return Err(damaged(owner, "an inline bucket is cut short"));
@@ -215,7 +217,7 @@ impl<'a> Page<'a> {
         Ok(Self { is_inline: true, ..page })
     }
 
-    /// The header and the elements.
+    /// Returns the bytes of the page header and the element table, without keys and values.
     pub fn table(&self) -> &'a [u8] {
         &self.bytes[..HEADER + self.count * ELEMENT]
     }
@@ -227,7 +229,7 @@ impl<'a> Page<'a> {
         Ok(last.as_ptr_range().end.addr() - self.bytes.as_ptr().addr())
     }
 
-    /// How many pages it takes.
+    /// Returns the number of pages that the node occupies, including overflow pages.
     pub fn pages(&self) -> u64 {
         u64::from(self.overflow) + 1
     }
@@ -250,7 +252,7 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Has the processor fetch element `i`, without its key.
+    /// Prefetches element `i`, but not its key, into the CPU cache.
     #[inline]
     pub fn prefetch_element(&self, i: usize) {
         let at = HEADER + i * ELEMENT;
@@ -283,7 +285,8 @@ impl<'a> Page<'a> {
         Ok(u64::from_le_bytes([e[8], e[9], e[10], e[11], e[12], e[13], e[14], e[15]]))
     }
 
-    /// The first element at or after `from` whose key is not below `key`, and whether it is that key.
+    /// Returns the index of the first element at or after `from` whose key is at least `key`, and
+    /// whether the match is exact.
     #[inline]
     pub fn search(&self, key: &[u8], from: usize) -> io::Result<(usize, bool)> {
         let (mut low, mut high) = (from, self.count);
@@ -305,8 +308,8 @@ impl<'a> Page<'a> {
         Ok(if exact { at } else { at.saturating_sub(1).max(from) })
     }
 
-    /// Checks what [`Page::key`] leaves to luck: that keys are in order, that none is empty or lies in
-    /// the table of elements. With it a page may be trusted whole.
+    /// Validates what [`Page::key`] does not: that the keys are sorted, not empty, and outside the
+    /// element table.
     pub fn check(&self) -> io::Result<()> {
         let mut last: &[u8] = &[];
         for i in 0..self.count {
@@ -324,8 +327,8 @@ impl<'a> Page<'a> {
     }
 }
 
-/// The order of two keys. Revisions differ in their first sixteen bytes, if at all: two comparisons of numbers, where the
-/// one of slices is a call.
+/// Compares two keys lexicographically, eight bytes at a time. Revision keys nearly always differ
+/// in their first 16 bytes, so two integer comparisons replace a call to `memcmp`.
 #[inline]
 pub(super) fn compare(a: &[u8], b: &[u8]) -> Ordering {
     let (mut a, mut b) = (a, b);
@@ -371,8 +374,8 @@ where
             e[8..].copy_from_slice(&word.to_le_bytes());
         }
         out.extend_from_slice(&e);
-        // Positions count from the element itself. Values of nearly 4 GiB do not come here: the commit
-        // bounds them, and a page holds one such value.
+        // `pos` is relative to its own element. It fits into 32 bits, because the commit limits the
+        // size of values, and a node holds only one huge value.
         pos = pos.wrapping_add((key.len() + value.len()) as u32).wrapping_sub(ELEMENT as u32);
     }
     for (_, key, value) in items {
@@ -381,16 +384,17 @@ where
     }
 }
 
-/// What a bucket's value says.
+/// The location of a bucket's content.
 #[derive(Clone, Copy)]
 pub(super) enum BucketRoot<'a> {
-    /// Root of a tree of its own.
+    /// The bucket has its own tree, rooted at this page.
     Tree(u64),
-    /// A leaf inside the value.
+    /// The bucket is a single leaf, embedded in its value in the parent bucket.
     Inline(Page<'a>),
 }
 
-/// Reads a bucket's value in page `owner`: where it lies, and its sequence.
+/// Parses a bucket's value, which is stored in page `owner`. Returns the bucket's root and its
+/// sequence number.
 pub(super) fn bucket_place<'a>(value: &'a [u8], owner: u64) -> io::Result<(BucketRoot<'a>, u64)> {
     let (Some(root), Some(sequence)) = (u64_at(value, 0), u64_at(value, 8)) else {
         return Err(damaged(owner, "a bucket's value is cut short"));

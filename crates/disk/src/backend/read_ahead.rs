@@ -1,16 +1,17 @@
-//! Read-ahead in key order. The kernel's own follows the order of the file, which is another one once compactions have
-//! freed pages. Not here: reading the rows (`cursor`).
+//! Read-ahead in key order. The kernel reads ahead in file order, which differs from key order once
+//! pages freed by compactions have been reused.
 
 use std::io;
 use std::ops::Range;
 
 use super::page::{MAX_DEPTH, Page, View, damaged};
 
-/// A leaf whose header is not cached has an unknown length. If the next leaf begins at most this far behind it, the
-/// pages between them are taken to be its own.
+/// The length of a leaf is unknown while its header is not cached. If the next leaf starts within
+/// this many pages, the gap is assumed to be overflow pages and is read too.
 const GAP_PAGES: u64 = 8;
 
-/// Starts to read about `bytes` of leaves, from that of `key` on. It waits only for branches and the first leaf.
+/// Starts reading about `bytes` of leaves, beginning with the leaf for `key`. Blocks only on branch
+/// pages and the first leaf.
 pub(super) fn leaves_from(
     view: View<'_>,
     start: Page<'_>,
@@ -35,7 +36,7 @@ pub(super) fn leaves_from(
 struct Leaves<'a> {
     view: View<'a>,
     run: Range<u64>,
-    /// The pages that are still to be added.
+    /// The number of pages left in the read-ahead budget.
     left: u64,
 }
 

@@ -1,5 +1,4 @@
-//! Reading the whole database file as it was after one commit, to send it somewhere. Not here: where it goes, and how
-//! fast it is taken there.
+//! Streams a consistent copy of the whole database file, for sending to a peer or a client.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,46 +8,48 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{Backend, Bolt, Snapshot};
 use crate::fs::{Disk, File, Open};
 
-/// Bytes of pages that would be free but for readers of older roots, from which on the rest of the file is better
-/// copied. A store at rest may be read for as long as it likes without a copy.
+/// When readers pin more than this many bytes of freed pages, the unread part of the snapshot
+/// should be copied to a temporary file. An idle database frees no pages, so it never needs the
+/// copy.
 const HELD: u64 = 32 << 20;
-/// The held pages must also exceed the rest divided by this. A large store is read for minutes, and a copy of it would
-/// take far more space and writes than it saves.
+/// The pinned bytes must also exceed the unread bytes divided by this number. Sending a large
+/// database takes minutes, and copying it would cost far more space and I/O than it saves.
 const HELD_SHARE: u64 = 4;
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
-/// Reads a database file from its beginning to its end, while commits go on. What it reads is a whole database that
-/// holds just the newest root as of the beginning.
+/// Reads the database sequentially while commits continue. The bytes form a complete database file
+/// with the state at the time when the reader was created.
 ///
-/// That root keeps its pages from being used again, so the file that is served grows while this is read. Where it comes
-/// to [much](Self::holds_space), [`copy_rest`](Self::copy_rest) lets go of the root.
+/// The reader's snapshot keeps pages from being reused, so the live file grows in the meantime.
+/// When [`holds_space`](Self::holds_space) returns true, call [`copy_rest`](Self::copy_rest) to
+/// release the snapshot.
 pub struct DatabaseReader {
     bolt: Arc<Bolt>,
-    /// None once the rest of it is copied.
+    /// The snapshot being read, or `None` once its unread part has been copied to a temporary file.
     root: Option<Snapshot>,
     copied: Option<Copied>,
     at: u64,
     len: u64,
 }
 
-/// What was left of the root from an offset on, in a file without a name.
+/// An unlinked temporary file that holds the snapshot's bytes starting at the offset `from`.
 struct Copied {
     file: Arc<dyn File>,
     from: u64,
-    /// So far it is there.
+    /// The offset in the snapshot up to which the bytes have been copied.
     to: u64,
     buf: Vec<u8>,
 }
 
 impl DatabaseReader {
-    /// Begins to read what is committed now.
+    /// Creates a reader for the latest commit.
     pub fn new(bolt: Arc<Bolt>) -> Self {
         let root = bolt.snapshot();
         Self { bolt, at: 0, len: root.size(), root: Some(root), copied: None }
     }
 
-    /// The root that is read, until the rest of it is copied.
+    /// Returns the snapshot being read, or `None` once its unread part has been copied.
     pub fn root(&self) -> Option<&Snapshot> {
         self.root.as_ref()
     }
@@ -63,7 +64,7 @@ impl DatabaseReader {
         self.len - self.at
     }
 
-    /// Reads the next bytes and says how many: 0 at the end alone.
+    /// Reads the next bytes into `buf`, and returns their number. Returns 0 only at the end.
     pub fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = match (&self.root, &self.copied) {
             (Some(root), _) => root.read_at(self.at, buf)?,
@@ -77,21 +78,22 @@ impl DatabaseReader {
         Ok(read)
     }
 
-    /// Whether this keeps so much of the file from being used again that the rest is better copied. Ask it from time to
-    /// time, also while the reader of the bytes keeps this waiting.
+    /// Returns whether so many pages are pinned that the unread part should be copied. Poll this
+    /// periodically, even while the receiver of the bytes is stalled.
     pub fn holds_space(&self) -> bool {
         self.root.is_some() && self.bolt.held_bytes() > HELD.max(self.remaining() / HELD_SHARE)
     }
 
-    /// Whether a copy of the rest takes less room than this keeps, or has begun: for a reader that copies only where
-    /// the file would grow beyond any bound.
+    /// Returns whether the pinned pages take more space than a copy of the unread part would, or a
+    /// copy is in progress. This is stricter than [`Self::holds_space`], for callers that copy only
+    /// to prevent unbounded growth.
     pub fn holds_more_than_rest(&self) -> bool {
         let has_begun = self.copied.is_some() && self.root.is_some();
         has_begun || self.holds_space() && self.bolt.held_bytes() > self.remaining()
     }
 
-    /// Copies what is still to be read into a file without a name in this directory, and lets go of the root. An error
-    /// changes nothing: there may be no room for a copy.
+    /// Copies the unread part to an unlinked temporary file in `dir`, and releases the snapshot.
+    /// After an error, such as a full disk, the reader continues to use the snapshot.
     pub fn copy_rest(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         while self.root.is_some() {
             self.copy_piece(disk, dir)?;
@@ -99,7 +101,8 @@ impl DatabaseReader {
         Ok(())
     }
 
-    /// The same in pieces, for a reader that must not pause for so long: it can read on between two of them.
+    /// Like [`Self::copy_rest`], but copies at most 1 MiB per call, so that the caller can keep
+    /// reading in between.
     pub fn copy_piece(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let Some(root) = &self.root else { return Ok(()) };
         let mut copied = match self.copied.take() {
@@ -109,7 +112,7 @@ impl DatabaseReader {
                 Copied { file, from: self.at, to: self.at, buf }
             }
         };
-        // What was read meanwhile is not needed any more.
+        // Skip the bytes that the caller has read since the last call.
         copied.to = copied.to.max(self.at);
         if copied.to < self.len {
             let read = root.read_at(copied.to, &mut copied.buf)?;
@@ -128,12 +131,12 @@ impl DatabaseReader {
     }
 }
 
-/// A new file whose room is given back with the last handle.
+/// Creates and unlinks a file, so that its space is freed when the last handle is closed.
 fn nameless(disk: &dyn Disk, dir: &Path) -> io::Result<Arc<dyn File>> {
-    /// Tells the files of two copies apart in the moment in which they have names.
+    /// Keeps the file names of concurrent copies distinct until they are unlinked.
     static NUMBER: AtomicUsize = AtomicUsize::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    // A start removes what begins with `tmp`, should the process end before the next line.
+    // If the process dies before the unlink, the next startup removes files that begin with `tmp`.
     let path: PathBuf = dir.join(format!("tmp.snapshot.{}.{number}", std::process::id()));
     let file = disk.open(&path, Open::Create)?;
     disk.remove(&path)?;

@@ -1,5 +1,4 @@
-//! A database file from another member that takes the place of the one that is served. Not here: how it came, and
-//! what it means (`etch-state`).
+//! Replaces the live database with a file received from another member.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,8 +10,10 @@ use super::{Backend, Checks, KeyRows, Options, Snapshot};
 use crate::fs::Disk;
 use crate::snap;
 
-/// A received database file, opened and checked. Once it has taken the place of another one, this holds what was
-/// there: dropping it closes a file without a name, which takes long where the file is large.
+/// A received database file, opened and verified.
+///
+/// After [`Replacement::publish`], this value holds the old database instead. Dropping it then
+/// closes an unlinked file, which is slow if the file is large.
 pub struct Received {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -20,7 +21,8 @@ pub struct Received {
 }
 
 impl Received {
-    /// Opens the file, takes its lock and walks all of it, as [`Bolt::open_reading`] does. Damaged values are never kept.
+    /// Opens, locks and scans the file, as [`Bolt::open_reading`] does.
+    /// [`Checks::KeepDamagedValues`] is treated as [`Checks::Strict`].
     pub fn open(
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -38,14 +40,14 @@ impl Received {
         Ok(Self { disk: Arc::clone(disk), path: path.into(), bolt })
     }
 
-    /// Its root.
+    /// Returns a snapshot of the received database.
     pub fn snapshot(&self) -> Snapshot {
         self.bolt.snapshot()
     }
 }
 
-/// A replacement that is under way: the new file has the name of the old one, readers still see the old one, and
-/// commits and steps of shrinking wait.
+/// A database replacement in progress. The new file is already named `db`, but readers still see
+/// the old file. Commits and shrinking are blocked.
 #[must_use = "readers see the old file until `publish`"]
 pub struct Replacement<'a> {
     bolt: &'a Bolt,
@@ -54,10 +56,10 @@ pub struct Replacement<'a> {
 }
 
 impl<'a> Replacement<'a> {
-    /// Waits for the commit or the step of shrinking that is under way, and renames the file to `db` in its directory.
+    /// Waits for any running commit or shrink step, and renames the received file to `db`.
     ///
-    /// If the rename fails, nothing has changed. If the directory cannot be flushed, it is unknown which file a crash
-    /// leaves under the name: `bolt` takes no more commits.
+    /// If the rename fails, nothing has changed. If the directory sync fails, either file may be
+    /// `db` after a crash, so `bolt` refuses further commits.
     pub(super) fn begin(bolt: &'a Bolt, received: &'a Received) -> io::Result<Self> {
         let mut writer = bolt.lock()?;
         let Received { disk, path, .. } = received;
@@ -67,13 +69,14 @@ impl<'a> Replacement<'a> {
         Ok(Self { bolt, writer, received })
     }
 
-    /// Turns to the new file. Readers that have a root of the old one finish on it. Quick: two pointers change.
+    /// Switches the backend to the new file. This is fast and does no I/O. Existing snapshots
+    /// continue to read the old file.
     pub fn publish(mut self) {
         let other = &*self.received.bolt;
         let mut writer = other.lock().expect("only this thread uses the received file");
         std::mem::swap(&mut *self.writer, &mut *writer);
         std::mem::swap(&mut *self.bolt.current(), &mut *other.current());
-        // What readers still find in the old file says nothing about the new one.
+        // Damage that remaining readers find in the old file must not be reported for the new file.
         other.root().source.findings.connect(Arc::clone(&other.signal));
         self.bolt.root().source.findings.connect(Arc::clone(&self.bolt.signal));
         self.bolt.held.store(0, Ordering::Relaxed);

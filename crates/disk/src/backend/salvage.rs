@@ -1,4 +1,4 @@
-//! Reads what is left of a damaged bucket. Not here: what the rows mean, and ordinary reads, which fail (`cursor`).
+//! Reads the intact rows of a damaged bucket, where an ordinary cursor would fail.
 
 use std::io;
 
@@ -11,7 +11,8 @@ use super::snapshot::Snapshot;
 type Visit<'v, 's> = &'v mut dyn FnMut(Result<Row<'s>, Damage>) -> io::Result<()>;
 
 impl Snapshot {
-    /// Visits the intact rows of a bucket in order, and the damage in each place where rows may be missing.
+    /// Calls `visit` with each intact row of a bucket in key order, and with a [`Damage`] wherever
+    /// rows may be missing.
     pub fn salvage<'s>(&'s self, bucket: Bucket, visit: Visit<'_, 's>) -> io::Result<()> {
         let view = self.root.view();
         let Some(start) = self.root.start(view.rows_only(), bucket)? else { return Ok(()) };
@@ -21,9 +22,9 @@ impl Snapshot {
 
 struct Salvage<'v, 's> {
     view: View<'s>,
-    /// The key of the last row.
+    /// The key of the last row visited.
     last: Option<&'s [u8]>,
-    /// Damaged branches can form a cycle.
+    /// How many more nodes may be visited. This bounds the scan if damaged branches form a cycle.
     nodes_left: u64,
     visit: Visit<'v, 's>,
 }
@@ -54,7 +55,8 @@ impl<'s> Salvage<'_, 's> {
         checked.or_else(|error| self.report(error))
     }
 
-    /// One changed byte in a branch must not cost all rows below it. An element is intact if its key is the child's first.
+    /// Returns child `i` of `branch`. In a damaged branch, an element is still trusted if its key
+    /// equals the child's first key, so that one bad byte does not lose the whole subtree.
     fn child(&self, branch: &Page<'s>, i: usize, is_intact: bool) -> io::Result<Page<'s>> {
         let child = self.view.rows_only().page(branch.child(i)?)?;
         if !is_intact

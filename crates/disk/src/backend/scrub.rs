@@ -1,5 +1,4 @@
-//! Scrubbing: reads the nodes in use from the device, in the order of the file, and checks them. Not here: when, and at
-//! which rate.
+//! Scrubbing: reads all live nodes from the device in file order, and verifies their checksums.
 
 use std::io;
 use std::ops::Range;
@@ -9,8 +8,8 @@ use super::damage::Damage;
 use super::page::{Page, damaged, overflow_of};
 use super::snapshot::Root;
 
-/// The position of a scrubber. It holds no root, so commits go on between its steps. What they move behind it is
-/// checked by the commit.
+/// The position of a scrub pass. It pins no snapshot between steps. A node that a commit moves into
+/// the already scrubbed part is verified by that commit.
 pub struct Scrub {
     seed: u64,
     /// The page at which the pass began.
@@ -27,8 +26,8 @@ impl Scrub {
 }
 
 impl Bolt {
-    /// Checks about `bytes` of the file. True if that completes a pass; the next call begins another one. Damage is no
-    /// error here: it goes to [`Bolt::damage`].
+    /// Verifies about `bytes` of the file. Returns true if this completes a pass, and the next call
+    /// then starts a new pass. Corruption is reported through [`Bolt::damage`], not as an error.
     pub fn scrub(&self, scrub: &mut Scrub, bytes: usize) -> io::Result<bool> {
         let root = self.root();
         let high = root.meta.high;
@@ -55,7 +54,8 @@ fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
     if pages.is_empty() {
         return Ok(());
     }
-    // A bad sector may lie in a free page, so after an error each node is read alone.
+    // If the bulk read fails, each node is read separately, because the bad sector may be in a free
+    // page.
     let window = read(root, pages.clone()).unwrap_or_default();
     for id in root.census.heads.within(pages.clone()) {
         let bytes = window.get((id - pages.start) as usize * root.meta.page_size..);
@@ -67,7 +67,8 @@ fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks a node, of which `bytes` are read already.
+/// Verifies node `id`. `bytes` is the data already read from its start, and any missing part is
+/// read here.
 fn check_node(root: &Root, id: u64, bytes: &[u8]) -> io::Result<()> {
     if bytes.is_empty() {
         return check_node(root, id, &read(root, id..id + 1)?);

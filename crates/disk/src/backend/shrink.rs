@@ -1,5 +1,5 @@
-//! Shrinks the file while the server runs: live pages at its end are moved to the front, then the end is cut.
-//! Not here: moving a page, which is a write like any other (`Act::Move` in `tree`).
+//! Shrinks the file while the server runs, by moving live pages from its end to earlier free pages
+//! and then truncating it.
 
 use std::io;
 
@@ -9,25 +9,29 @@ use super::page::{BucketRoot, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, da
 use super::snapshot::Root;
 use super::tree::{Act, Op};
 
-/// Fewer free pages than this are not worth a write.
+/// A file with at most this many free pages is not worth shrinking.
 const FEW: u64 = 64;
-/// Pages that any commit may move, whatever its size.
+/// The number of pages that even the smallest commit may move.
 const PER_COMMIT: u64 = 8;
-/// Free pages from which commits start to move pages by themselves: 16 MiB of 4 KiB pages.
+/// The number of free pages at which ordinary commits start to shrink the file: 16 MiB of 4 KiB
+/// pages.
 const WORTH_IT: u64 = 4096;
-/// Between two steps of an explicit shrinking the file is cut by this much or not at all: a cut is a transaction
-/// of the file system, and where it tells the disk what came free it holds up all flushes for tens of milliseconds.
+/// The minimum truncation between two steps of a defragmentation. A truncation is a file system
+/// transaction, and with online discard it stalls all syncs for tens of milliseconds.
 pub const CUT: u64 = 16 << 20;
-/// How many pages at the end a commit may skip because there is no room for them further down.
+/// How many large nodes at the end of the file a commit may skip because they fit into no earlier
+/// free run.
 const PASSED_OVER: u32 = 64;
 
 impl Writer {
-    /// Chooses pages at the end of the file and adds their moves to the work. `asked` is the bound of an
-    /// explicit step; without it, a commit that writes about `expected` pages moves a tenth of that, and
-    /// only where a quarter of the file is free. How many pages will move.
+    /// Selects pages at the end of the file, adds their moves to `work`, and returns their number.
     ///
-    /// A long value goes with a commit only when it has room further down, and when as many pages as it has
-    /// were saved up by commits before: it would move to and fro otherwise, with every small write.
+    /// `asked` is the page limit of an explicit shrink step. If it is `None`, a commit that writes
+    /// about `expected` pages moves a tenth as many, and only if a quarter of the file is free.
+    ///
+    /// An ordinary commit moves a multi-page node only if the node fits earlier in the file and
+    /// earlier commits have saved up enough budget. Otherwise every small write would move it back
+    /// and forth.
     pub fn plan_moves<'a>(
         &mut self,
         base: &'a Root,
@@ -43,7 +47,7 @@ impl Writer {
             }
             None => 0,
         };
-        // The path to a page is written anew with it, and needs room below too.
+        // Moving a page also rewrites its ancestors, so leave free pages for them.
         budget = if free <= self.space.settled_share() { 0 } else { budget.min(free / 4) };
         let (view, mut before, mut moved) = (base.view(), high, 0);
         let (mut passed_over, mut room) = (0, 0);
@@ -57,7 +61,7 @@ impl Writer {
             let page = view.page(head)?;
             if asked.is_none() && page.pages() > 1 {
                 match self.space.run_from(room, page.pages()).filter(|run| *run < head) {
-                    // The next one needs room of its own.
+                    // Reserve this run, so that the next large node looks for a different one.
                     Some(run) => room = run + page.pages(),
                     None => {
                         passed_over += 1;
@@ -69,7 +73,7 @@ impl Writer {
                     break;
                 }
             }
-            // A page below a nested bucket has no path that we write: it stays, and the file with it.
+            // Pages of nested buckets cannot be moved, so the file cannot shrink past such a page.
             let Some(path) = owner(view, base.meta.root, &page)? else { break };
             add_move(work, path.bucket, path.key);
             moved += page.pages();
@@ -82,7 +86,8 @@ impl Writer {
         Ok(moved)
     }
 
-    /// Cuts the file down to what roots that are read need, if that takes `least` bytes and more off it.
+    /// Truncates the file to the size that the live snapshots need, if that frees at least `least`
+    /// bytes.
     pub fn cut(&mut self, least: u64) -> io::Result<()> {
         let (_, high) = self.readers();
         let need = high.max(self.space.high()) * self.page_size as u64;
@@ -93,7 +98,7 @@ impl Writer {
         Ok(())
     }
 
-    /// After a commit: cuts a spare end that is more than what growing leaves there.
+    /// Truncates unused space at the end of the file after a commit, leaving one growth step.
     pub fn cut_spare(&mut self) {
         let (_, high) = self.readers();
         let need = high.max(self.space.high()) * self.page_size as u64 + self.grow;
@@ -105,7 +110,8 @@ impl Writer {
 }
 
 impl super::space::Space {
-    /// So few free or waiting pages that the file counts as packed: a fiftieth of it.
+    /// Returns the number of unused pages up to which the file counts as fully shrunk: 2% of its
+    /// pages, but at least `FEW`.
     pub fn settled_share(&self) -> u64 {
         FEW.max(self.high() / 50)
     }
@@ -119,24 +125,24 @@ pub(super) fn add_move<'a>(work: &mut Vec<BucketOps<'a>>, name: &'a [u8], key: &
     }
 }
 
-/// The way to a page.
+/// Describes how to reach a page from the root of the tree.
 pub(super) struct Path<'a> {
-    /// The top-level bucket in whose tree it lies.
+    /// The name of the top-level bucket that contains the page.
     pub bucket: &'a [u8],
-    /// A key whose path leads through it.
+    /// A key whose lookup passes through the page.
     pub key: &'a [u8],
-    /// The branch above it in that tree.
+    /// The page's parent branch in the bucket's tree.
     pub parent: Option<Page<'a>>,
 }
 
-/// Finds the way to a page.
+/// Finds the bucket and key that lead to `page`. Returns `None` if the page is in a nested bucket.
 pub(super) fn owner<'a>(
     view: View<'a>,
     root: u64,
     page: &Page<'a>,
 ) -> io::Result<Option<Path<'a>>> {
     let key = if page.count > 0 { page.key(0)? } else { &[] };
-    // The move checks the path that it takes.
+    // Skip structure checksums here, because the move verifies the nodes that it rewrites.
     let view = view.rows_only();
     let mut leaves = vec![(root, 0)];
     while let Some((id, depth)) = leaves.pop() {
@@ -169,7 +175,8 @@ pub(super) fn owner<'a>(
     Ok(None)
 }
 
-/// The way to a page of the root bucket's own tree: a bucket whose entry lies below it, written anew.
+/// Returns the path for a page of the root bucket's own tree. The path names the first bucket
+/// stored under that page, because rewriting the bucket also rewrites the page.
 fn first_bucket<'a>(view: View<'a>, mut page: Page<'a>) -> io::Result<Option<Path<'a>>> {
     for _ in 0..MAX_DEPTH {
         if page.leaf {
@@ -188,7 +195,8 @@ fn first_bucket<'a>(view: View<'a>, mut page: Page<'a>) -> io::Result<Option<Pat
     Err(damaged(page.id, "branches nested too deep"))
 }
 
-/// Follows a key from the page `id` down, as far as the page `wanted`.
+/// Descends from page `id` towards `path.key`. Returns the path if the descent reaches page
+/// `wanted`.
 fn follow<'a>(
     view: View<'a>,
     mut id: u64,

@@ -1,5 +1,4 @@
-//! Read access: a root of the tree that stays unchanged as long as it is in use. Not here: writing
-//! (`commit`).
+//! Read access to the database through immutable snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -17,9 +16,10 @@ use super::{read_ahead, walk};
 use crate::fs::{File, Mapping};
 use crate::mutant;
 
-/// The file that roots are in.
+/// The per-file state that all roots of a database file share.
 pub(super) struct Source {
-    /// Weak, so that the file's lock ends with its store.
+    /// A weak reference, so that snapshots do not keep the file locked after the backend is
+    /// dropped.
     pub file: std::sync::Weak<dyn File>,
     pub findings: Findings,
     is_checked: bool,
@@ -31,18 +31,18 @@ impl Source {
     }
 }
 
-/// A committed root.
+/// One committed version of the whole tree.
 pub(super) struct Root {
     map: Arc<dyn Mapping>,
     pub meta: Meta,
     /// Where each bucket of [`Bucket::ALL`] starts.
     buckets: [Start; Bucket::ALL.len()],
     pub source: Arc<Source>,
-    /// Empty if the file was opened only for reading.
+    /// The page usage of this root. Empty if the file was opened read-only.
     pub census: Census,
 }
 
-/// Where a bucket starts; an inline one by the row that holds it.
+/// The location of a bucket's root: a page, or the row that holds an inline bucket.
 #[derive(Clone, Copy)]
 enum Start {
     Missing,
@@ -85,7 +85,7 @@ impl Root {
         &self.map
     }
 
-    /// The first page of a bucket; `None` if the file has no such bucket.
+    /// The root page of a bucket; `None` if the file has no such bucket.
     #[inline]
     pub fn start<'v>(&self, view: View<'v>, bucket: Bucket) -> io::Result<Option<Page<'v>>> {
         match self.buckets[bucket as usize] {
@@ -148,30 +148,31 @@ fn bucket_names_below(
     Ok(())
 }
 
-/// What a check of a whole file has counted.
+/// Statistics from [`Snapshot::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// Keys that are not buckets.
+    /// The number of keys, excluding the names of buckets.
     pub keys: u64,
-    /// Bytes of the pages that the root reaches.
+    /// The total size in bytes of the pages in use.
     pub in_use: u64,
-    /// Branches and leaves.
+    /// The number of branch and leaf nodes.
     pub nodes: u64,
-    /// Those of them that have no checksums.
+    /// The number of nodes without checksums.
     pub bare_nodes: u64,
 }
 
 /// What a read does if a page is not in the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Paging {
-    /// It waits for the disk.
+    /// The read blocks until the page is loaded from the disk.
     Wait,
-    /// It fails with an error of the kind `WouldBlock`, so that it can be repeated on a thread that may wait.
+    /// The read fails with `WouldBlock`, so that it can be retried on a thread that may block.
     Refuse,
 }
 
-/// A committed root, and a hold on its pages: they are not written again before the last clone is
-/// dropped. Cheap to clone, and to read from many threads. Held for long, it makes the file grow.
+/// A consistent read-only view of one commit. Its pages are not reused until the last clone is
+/// dropped, so a long-lived snapshot makes the file grow. It is cheap to clone, and can be read
+/// from many threads.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) root: Arc<Root>,
@@ -183,17 +184,19 @@ impl Snapshot {
         Self { root, paging: Paging::Wait }
     }
 
-    /// Sets what lookups and cursors do from now on. A new snapshot waits.
+    /// Sets how lookups and cursors handle uncached pages. The default is [`Paging::Wait`].
     pub fn set_paging(&mut self, paging: Paging) {
         self.paging = paging;
     }
 
-    /// Tells the file's mapping the time, about once a second, so that evictions from the page cache are noticed.
+    /// Passes the current time to the file's mapping. Call this about once a second, so that
+    /// evictions from the page cache are noticed.
     pub fn set_time(&self, now_s: u64) {
         self.root.map.set_time(now_s);
     }
 
-    /// `waiting` is the way to wait for a page, if that is allowed.
+    /// Returns a view of the pages. `waiting` is the policy for uncached pages if this snapshot may
+    /// block.
     fn view(&self, waiting: Miss) -> View<'_> {
         let miss = if self.paging == Paging::Wait { waiting } else { Miss::Refuse };
         let mut is_checked = self.root.source.is_checked;
@@ -210,13 +213,15 @@ impl Snapshot {
         !self.findings().list().is_empty()
     }
 
-    /// Records damage that only the caller can see, as a row that is missing, and returns its error.
+    /// Records damage that only the caller can detect, such as a missing row, and returns it as an
+    /// error.
     pub fn report(&self, damage: Damage) -> io::Error {
         self.findings().add(damage.clone());
         damage.into()
     }
 
-    /// Starts to read about `bytes` of a bucket from the disk, from a key on, for a cursor that will come there.
+    /// Starts loading about `bytes` of a bucket into the page cache, beginning at `key`, ahead of a
+    /// cursor.
     pub fn read_ahead(&self, bucket: Bucket, key: &[u8], bytes: usize) -> io::Result<()> {
         let view = self.view(Miss::Fetch).rows_only();
         let Some(start) = self.start(view, bucket)? else { return Ok(()) };
@@ -228,8 +233,11 @@ impl Snapshot {
         self.findings().note(self.root.start(view, bucket))
     }
 
-    /// The view for a first attempt at a lookup. A revision never changes, so a row with its key and a valid checksum is
-    /// right, whichever path has led to it. That a key is absent must be confirmed on a checked path.
+    /// Returns the view for the first attempt at a lookup, which skips structure checksums in the
+    /// `key` bucket.
+    ///
+    /// A revision never changes, so a row with the right key and a valid checksum is correct
+    /// however it was reached. A miss must be confirmed with all checks.
     fn lookup_view(&self, waiting: Miss, bucket: Bucket) -> View<'_> {
         let view = self.view(waiting);
         if bucket == Bucket::Key { view.rows_only() } else { view }
@@ -248,7 +256,8 @@ impl Snapshot {
         Ok((entry.flags & IS_BUCKET == 0).then_some(entry.value))
     }
 
-    /// Repeats an attempt that has not found its key, with all checks. So damage is blamed on the node that has it.
+    /// Repeats a lookup with all checksums verified if `attempt` missed or found damage. This
+    /// attributes any damage to the right node.
     #[inline]
     fn confirm<'s>(
         &'s self,
@@ -263,7 +272,8 @@ impl Snapshot {
         }
     }
 
-    /// The value of a key. As with each read, [`Damage`] is an error, and is recorded.
+    /// Returns the value of `key`. As in all reads, [`Damage`] is recorded and returned as an
+    /// error.
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
         self.confirm(self.lookup(self.lookup_view(Miss::Fetch, bucket), bucket, key), bucket, key)
     }
@@ -287,7 +297,7 @@ impl Snapshot {
         Ok(values)
     }
 
-    /// For lookups of revisions that lie near each other.
+    /// Returns a reader that is optimized for looking up revisions that are close together.
     pub fn revisions(&self) -> io::Result<Revisions<'_>> {
         let view = self.lookup_view(Miss::Fault, Bucket::Key);
         Ok(Revisions {
@@ -335,18 +345,18 @@ impl Snapshot {
         Ok(Some(Position::new(view, Some(start))))
     }
 
-    /// Length in bytes of this root's file: what etcd calls the size of the database.
+    /// Returns the size of the database in bytes, including free pages, as etcd reports it.
     pub fn size(&self) -> u64 {
         self.root.meta.len()
     }
 
-    /// The part of [`Snapshot::size`] that this root uses.
+    /// Returns [`Snapshot::size`] without the free pages.
     pub fn size_in_use(&self) -> u64 {
         self.size() - self.root.census.free * self.root.meta.page_size as u64
     }
 
-    /// Checks the whole file as this root sees it: each page used once, all keys in order, every number
-    /// in bounds, all checksums. The first damage found is the error.
+    /// Verifies the whole snapshot: no page is used twice, keys are sorted, offsets are in bounds,
+    /// and checksums match. Returns the first damage found as an error.
     pub fn check(&self) -> io::Result<Checked> {
         let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, None, &mut |_, _| {});
         let reached = self.findings().note(reached)?;
@@ -356,7 +366,8 @@ impl Snapshot {
     }
 }
 
-/// Looks up revisions as [`Cursor::get`] does, but checks only the rows that it finds.
+/// Looks up revisions as [`Cursor::get`] does, but verifies only the checksums of the rows that it
+/// finds.
 pub struct Revisions<'s> {
     snapshot: &'s Snapshot,
     position: Position<'s>,

@@ -1,34 +1,36 @@
-//! Free pages, and released pages that readers can still see. Not here: writing pages.
+//! The page allocator. It tracks free pages, and freed pages that readers can still see.
 
 use std::collections::VecDeque;
 
 use super::bits::Bits;
 
-/// Below this many pages a run is passed over at first by commits that need many.
+/// Large commits prefer runs of at least this many free pages.
 const GOOD_RUN: u64 = 8;
-/// Commits of fewer pages take the lowest holes, however small.
+/// A commit of fewer pages than this uses the lowest free pages, however short their runs are.
 const MANY: u64 = 64;
 
-/// The pages of one root.
+/// The page usage of one committed version of the tree.
 #[derive(Default)]
 pub(super) struct Census {
-    /// The pages at which its nodes start.
+    /// The first page of each node.
     pub heads: Bits,
-    /// The number of its nodes without checksums.
+    /// The number of nodes without checksums.
     pub bare: u64,
-    /// The number of pages that it does not use.
+    /// The number of unused pages.
     pub free: u64,
 }
 
-/// The file's pages. A page is in use, free, or waiting for readers of older roots.
+/// The page allocator. Each page is in use, free, or *waiting*: freed, but possibly still visible
+/// to an older snapshot.
 pub(super) struct Space {
     free: Bits,
     /// Pages in use at which a branch or a leaf starts.
     heads: Bits,
-    /// Those of them whose node has no checksums.
+    /// The first pages of the nodes that have no checksums.
     bare: Bits,
     high: u64,
-    /// Given up by these transactions, oldest first: (transaction, runs of pages).
+    /// Freed pages that are not yet reusable, oldest first: the ID of the freeing transaction, and
+    /// its runs as `(start, length)`.
     waiting: VecDeque<(u64, Vec<(u64, u64)>)>,
     waiting_pages: u64,
     taken: Vec<(u64, u64)>,
@@ -36,12 +38,13 @@ pub(super) struct Space {
     high_before: u64,
     run: (u64, u64),
     min_run: u64,
-    /// For each power of two: no free run of that length starts before this page.
+    /// The page at which the search for a free run resumes, indexed by the base-2 logarithm of the
+    /// wanted length.
     from: [u64; 64],
 }
 
 impl Space {
-    /// From a walk: what is not used is free.
+    /// Creates the allocator from a scan of the tree. Every page that is not in `used` is free.
     pub fn new(used: &Bits, heads: Bits, bare: Bits) -> Self {
         let high = used.len();
         let mut free = Bits::new(high);
@@ -66,7 +69,8 @@ impl Space {
         }
     }
 
-    /// The pages of the newest root. What waits for readers of older roots is not in use there.
+    /// Returns the page usage of the latest commit. Pages pinned only by older snapshots count as
+    /// free.
     pub fn census(&self) -> Census {
         let free = self.free_pages() + self.waiting_pages;
         Census { heads: self.heads.clone(), bare: self.bare.ones(), free }
@@ -76,13 +80,13 @@ impl Space {
         &self.bare
     }
 
-    /// Whether each node has checksums if the transaction ends now.
+    /// Returns whether every node would have checksums if the transaction committed now.
     pub fn can_seal(&self) -> bool {
         let given = self.given.iter().filter(|(start, _)| self.bare.get(*start));
         given.count() as u64 == self.bare.ones()
     }
 
-    /// Free pages, without those that wait.
+    /// Returns the number of reusable pages, which excludes pages pinned by older snapshots.
     pub fn free_pages(&self) -> u64 {
         self.free.ones()
     }
@@ -95,8 +99,9 @@ impl Space {
         self.high
     }
 
-    /// Starts a transaction that will write about `expected` pages. `oldest` is the oldest root
-    /// with a reader: pages released after it cannot be reused yet.
+    /// Starts a transaction that will write about `expected` pages. `oldest` is the oldest
+    /// transaction ID that has a reader, so pages freed after it cannot be reused yet. `low`
+    /// prefers low pages to long runs.
     pub fn begin(&mut self, oldest: u64, expected: u64, low: bool) {
         while let Some((txid, _)) = self.waiting.front()
             && *txid <= oldest
@@ -113,7 +118,8 @@ impl Space {
         self.min_run = if expected >= MANY && !low { GOOD_RUN } else { 1 };
     }
 
-    /// The first page of a new run of `pages` pages, low in the file where there is room.
+    /// Allocates `pages` contiguous pages and returns the first. Prefers free pages near the start
+    /// of the file to growing it.
     pub fn take(&mut self, pages: u64) -> u64 {
         loop {
             if self.run.1 >= pages {
@@ -158,7 +164,7 @@ impl Space {
         None
     }
 
-    /// The first free run of at least `pages` from a page on.
+    /// Returns the start of the first run of at least `pages` free pages, at or after page `at`.
     pub fn run_from(&self, at: u64, pages: u64) -> Option<u64> {
         let mut at = at.max(self.from[pages.ilog2() as usize]);
         while let Some(start) = self.free.next_set(at) {
@@ -171,7 +177,7 @@ impl Space {
         None
     }
 
-    /// Gives up pages that roots before this transaction's use.
+    /// Frees pages that earlier commits use. They become reusable once no snapshot can read them.
     pub fn give(&mut self, start: u64, pages: u64) {
         self.given.push((start, pages));
     }
@@ -181,7 +187,7 @@ impl Space {
         self.free.tail()
     }
 
-    /// Takes the transaction as done.
+    /// Commits the transaction's allocations and frees.
     pub fn commit(&mut self, txid: u64) {
         let given = std::mem::take(&mut self.given);
         for (start, pages) in &given {
@@ -200,7 +206,7 @@ impl Space {
         self.heads.resize(self.high);
     }
 
-    /// Takes the transaction back.
+    /// Undoes the transaction's allocations and frees.
     pub fn rollback(&mut self) {
         for (start, pages) in std::mem::take(&mut self.taken) {
             self.heads.clear(start);

@@ -1,4 +1,5 @@
-//! The store against a plain map, through crashes, damage, shrinking and bbolt's own check.
+//! Tests the backend against a `BTreeMap` model, including crashes, corruption, shrinking and
+//! `bbolt check`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +30,7 @@ fn open(disk: &MemDisk) -> Arc<Bolt> {
     Bolt::open(Arc::new(disk.clone()), db(), OPTIONS).unwrap()
 }
 
-/// Numbers from a seed.
+/// A seeded pseudo-random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -50,7 +51,8 @@ impl Dice {
     }
 }
 
-/// A batch of random writes, done to the model too. `spread` is how many keys there may be.
+/// Returns a batch of random writes, and applies them to `model`. `spread` is the size of the key
+/// space.
 fn random_batch(dice: &mut Dice, model: &mut Model, spread: u64) -> Batch {
     let mut batch = Batch::new();
     let puts = dice.roll(10);
@@ -67,7 +69,7 @@ fn random_batch(dice: &mut Dice, model: &mut Model, spread: u64) -> Batch {
             model.remove(&(bucket, key));
         }
     }
-    // And some that come in order at the end, as revisions do.
+    // Also append keys in ascending order, like revisions.
     let last = model.range(..(Bucket::Meta, vec![])).next_back();
     let last = last.map_or(0, |((_, k), _)| {
         k.get(1..10).map_or(0, |d| String::from_utf8_lossy(d).parse().unwrap_or(0))
@@ -77,7 +79,7 @@ fn random_batch(dice: &mut Dice, model: &mut Model, spread: u64) -> Batch {
         batch.put(Bucket::Key, &key[..], Bytes::from(value.clone()));
         model.insert((Bucket::Key, key), value);
     }
-    // A run goes, as in a compaction.
+    // Sometimes delete a run of keys, like a compaction.
     if dice.roll(3) == 0 {
         let keys: Vec<_> = model
             .keys()
@@ -146,7 +148,7 @@ fn lookups_and_cursors_agree_with_a_map() {
     let snapshot = bolt.snapshot();
     let mut near = snapshot.cursor(Bucket::Lease).unwrap();
     for i in 0..4_000 {
-        // Runs of near keys, and jumps.
+        // Mix sequential lookups with random ones.
         let n = if i % 3 == 0 { dice.roll(2_000) } else { i / 2 };
         let mut key = format!("k{n:06}").into_bytes();
         key.resize(7 + (key[6] as usize % 5) * 20, b'x');
@@ -192,7 +194,7 @@ fn gets_one_after_the_other_agree_with_a_map() {
             let want = model.get(&id).map(|v| &v[..]);
             assert_eq!(alone.get(&key).unwrap(), want, "{n} by {step}");
             assert_eq!(moved.get(&key).unwrap(), want, "{n} by {step}");
-            // It stands on the key, or on the one after its place.
+            // The cursor is now on the key, or on the following key if the key is missing.
             let before = model.range((Bucket::Lease, vec![])..id).next_back();
             assert_eq!(moved.prev().unwrap(), before.map(|((_, k), v)| (&k[..], &v[..])));
         }
@@ -203,7 +205,7 @@ fn gets_one_after_the_other_agree_with_a_map() {
 fn many_gets_at_once_agree_with_a_map() {
     let (disk, mut dice, mut model) = (MemDisk::new(), Dice(29), Model::new());
     let bolt = open(&disk);
-    // From buckets that are empty to trees of three levels.
+    // The buckets grow from empty to trees of three levels.
     for _ in 0..60 {
         let snapshot = bolt.snapshot();
         for bucket in Bucket::ALL {
@@ -233,7 +235,8 @@ fn readers_keep_their_root_while_commits_go_on() {
     let mut held = Vec::new();
     for round in 0..80 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 400)).unwrap();
-        // The double's views are copies: what is on the disk under the old root is what must not change.
+        // `MemDisk` mappings are copies, so map the file again below to check that the pages of old
+        // snapshots were not overwritten.
         let snapshot = bolt.snapshot();
         held.push((snapshot, model.clone()));
         if round % 7 == 6 {
@@ -263,7 +266,8 @@ fn readers_keep_their_root_while_commits_go_on() {
     assert!(bolt.size() <= size, "pages come free when readers go");
 }
 
-/// i14685, i13766: a crash at any write or flush leaves the old root or the new one, whole.
+/// i14685, i13766: a crash at any write or sync leaves either the complete old state or the
+/// complete new state.
 #[test]
 fn i13766_a_crash_at_every_step_leaves_the_old_root_or_the_new() {
     let (mut dice, mut model) = (Dice(77), Model::new());
@@ -299,8 +303,8 @@ fn i13766_a_crash_at_every_step_leaves_the_old_root_or_the_new() {
     }
 }
 
-/// A meta page that a killed process wrote and did not flush is in the kernel alone. The next process reads its root,
-/// and must not write over the one before as long as a power failure may bring that back.
+/// A killed process can leave an unsynced meta page in the page cache. The next process uses that
+/// root, and must not overwrite the previous root while a power failure could still revert to it.
 #[test]
 fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
     let (mut dice, mut model) = (Dice(78), Model::new());
@@ -314,7 +318,8 @@ fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
         models.push(model.clone());
         batch
     });
-    // The process dies at each call of a commit, and the machine at each call of the next process's.
+    // Kill the process at each disk call of one commit, then cut the power at each disk call of the
+    // next process's commit.
     for killed_at in 0.. {
         let mut done = false;
         for power_fails_at in 0.. {
@@ -328,7 +333,7 @@ fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
                 let found = open(&disk.crash(how)).snapshot();
                 found.check().unwrap();
                 let found = content(&found);
-                // Where the first batch was lost, the second has gone over what was there before it.
+                // If the first batch was lost, the second batch was applied to the initial state.
                 let new = found == models[2] || seen == models[0] && found != seen;
                 assert!(new || found == seen && !written, "{killed_at}, {power_fails_at}, {how:?}");
             }
@@ -342,7 +347,8 @@ fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
     }
 }
 
-/// Opens and commits on a disk where all calls fail from the commit's nth on; says whether it was done.
+/// Opens the database and commits `batch`, failing every disk call from the commit's call number
+/// `call` on. Returns whether the commit succeeded.
 fn commit_until(disk: &MemDisk, batch: &Batch, call: u64) -> bool {
     let bolt = open(disk);
     let call = disk.calls() + call;
@@ -369,7 +375,8 @@ fn a_full_disk_is_an_error_and_no_harm() {
     assert_eq!(bolt.snapshot().check().unwrap().keys, model.len() as u64 + 200);
 }
 
-/// File systems want room for all that an allocation names, also where there is some already.
+/// Some file systems need free space for the whole range of an `fallocate`, even for the part that
+/// is already allocated.
 #[test]
 fn a_file_may_be_larger_than_the_room_that_is_left() {
     let (disk, mut dice, mut model) = (MemDisk::new(), Dice(5), Model::new());
@@ -387,7 +394,8 @@ fn a_file_may_be_larger_than_the_room_that_is_left() {
     assert!(disk.used() > used, "the file had to grow");
 }
 
-/// The file grows by more than it needs, but only where there is room for that.
+/// The file normally grows by an extra step, but must still grow if the step does not fit on the
+/// disk.
 #[test]
 fn room_for_less_than_a_step_is_used() {
     let disk = MemDisk::new();
@@ -472,7 +480,7 @@ fn a_snapshot_streams_as_a_file_of_its_root() {
         let copy = MemDisk::new();
         copy.open(db(), Open::Create).unwrap().write_at(&bytes, 0).unwrap();
         assert_same(&open_read_only(&copy, db()).unwrap(), &before);
-        // It can be written too, whichever slot the next meta goes to.
+        // The copy accepts commits, whichever slot the next meta page goes to.
         let again = open(&copy);
         let mut after = before;
         again.commit(&mut random_batch(&mut dice, &mut after, 300)).unwrap();

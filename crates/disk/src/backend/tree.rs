@@ -1,10 +1,10 @@
-//! Merges sorted writes into one bucket's tree. Each page on their path is read once and written once, to a
-//! new place. Not here: where new pages are (`space`), the order of syncs.
+//! Merges sorted writes into one bucket's tree. Each affected page is read once, and written once
+//! to a new location.
 //!
-//! A merge goes down with the writes and returns nodes. The leaves below one branch are finished together:
-//! small ones are merged with a neighbour, then split into pages and written. Branches stay in memory until
-//! the whole tree is finished, because one that has lost its children may have to be merged, and a branch
-//! with a single child must not be written.
+//! A merge descends recursively with the writes, and returns the modified nodes. The leaves below
+//! one branch are finished together: small ones are merged with a neighbour, then split into pages
+//! and written. Branches stay in memory until the whole tree is finished, because a branch that has
+//! lost its children may have to be merged, and a branch with a single child must not be written.
 
 use std::io;
 
@@ -14,14 +14,14 @@ use super::output::{Item, OVERHEAD, Output, node_size};
 use super::page::{ELEMENT, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
 use crate::mutant;
 
-/// What is done to a key.
+/// An operation on a key.
 #[derive(Clone, Copy)]
 pub(super) enum Act<'a> {
-    /// Set it, with the element's flags.
+    /// Sets the key to this value, with these element flags.
     Put(u32, &'a [u8]),
-    /// Remove it.
+    /// Removes the key.
     Delete,
-    /// Write the pages on the way to it again, elsewhere.
+    /// Rewrites the pages on the path to the key at new locations, without changing their content.
     Move,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Op<'a> {
     pub act: Act<'a>,
 }
 
-/// Where a tree starts.
+/// The root of a bucket's tree before a merge.
 #[derive(Clone, Copy)]
 pub(super) enum Root<'a> {
     Page(u64),
@@ -40,7 +40,7 @@ pub(super) enum Root<'a> {
     Missing,
 }
 
-/// Where it starts now.
+/// The root of a bucket's tree after a merge.
 pub(super) enum NewRoot {
     /// Nothing changed.
     Same,
@@ -49,7 +49,7 @@ pub(super) enum NewRoot {
     Inline(Vec<u8>),
 }
 
-/// A child of a branch: as it lies in the file, or changed.
+/// A child of a branch: either a page that is already written, or a modified node in memory.
 enum Child<'a> {
     Kept(Item<'a>),
     New(Node<'a>),
@@ -58,19 +58,20 @@ enum Child<'a> {
 /// A changed page, not written yet.
 struct Node<'a> {
     body: Body<'a>,
-    /// It has lost something: see whether it is too small now.
+    /// Whether the node has lost elements, and so may need merging with a sibling.
     shrunk: bool,
     fit: Fit,
 }
 
-/// How a node is cut into pages. A leaf that only gets its checksums must not take much more room than before.
+/// How a node is split into pages. A leaf that is rewritten only to add checksums must not take
+/// much more space than before.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fit {
-    /// By the bucket's fill.
+    /// Split at the bucket's fill target.
     Usual,
-    /// Not at all: the trailer fits into the pages that it had.
+    /// Do not split, because the checksums fit into the leaf's existing pages.
     Whole,
-    /// Together with the next leaf, since the trailer does not fit.
+    /// Merge with the next leaf before splitting, because the checksums do not fit.
     Overfull,
 }
 
@@ -118,12 +119,12 @@ pub(super) struct Merge<'a, 'o, 'w> {
     pub view: View<'a>,
     pub findings: &'a Findings,
     pub out: &'o mut Output<'w>,
-    /// How many bytes of a page are filled when there is more than a page of them.
+    /// How many bytes to put in each page when a node is split.
     pub fill: usize,
 }
 
 impl<'a> Merge<'a, '_, '_> {
-    /// Does `ops`, which are sorted by key, to the tree at `root`.
+    /// Applies `ops`, which must be sorted by key, to the tree at `root`.
     pub fn run(&mut self, root: Root<'a>, ops: &[Op<'a>], may_inline: bool) -> io::Result<NewRoot> {
         let page = match root {
             Root::Page(id) => Some(self.view.page(id)?),
@@ -140,7 +141,7 @@ impl<'a> Merge<'a, '_, '_> {
         if let (Some(page), Root::Page(_)) = (&page, root) {
             self.out.give(page);
         }
-        // A root with one child is not needed.
+        // Replace a root that has a single child with that child.
         loop {
             match &mut node.body {
                 Body::Branch(children) if children.len() == 1 => match children.pop() {
@@ -163,7 +164,7 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(NewRoot::Page(refs[0].word))
     }
 
-    /// The node as an inline page, if it is small and plain enough.
+    /// Encodes the node as an inline page, if it is a small leaf without nested buckets.
     fn inline(&self, node: &Node<'a>) -> Option<Vec<u8>> {
         let Body::Leaf(items) = &node.body else { return None };
         let plain = items.iter().all(|item| item.word & u64::from(IS_BUCKET) == 0);
@@ -175,8 +176,8 @@ impl<'a> Merge<'a, '_, '_> {
         Some(bytes)
     }
 
-    /// The page with the writes done to it; `None` if they change nothing. Giving the page up is left to
-    /// the caller.
+    /// Applies `ops` to the subtree at `page`, and returns the new node, or `None` if nothing
+    /// changed. The caller must free `page`.
     fn merge(
         &mut self,
         page: Page<'a>,
@@ -245,7 +246,7 @@ impl<'a> Merge<'a, '_, '_> {
             }
             loop {
                 match (done.last(), &child) {
-                    // Both are written anew in any case: pack them well.
+                    // Both nodes are rewritten anyway, so merge them more eagerly.
                     (Some(Child::New(a)), Child::New(_)) if a.fit == Fit::Overfull => {}
                     (Some(Child::New(a)), Child::New(b)) if self.sparse(a) || self.sparse(b) => {}
                     (Some(Child::New(a)), Child::Kept(_)) if self.too_small(a) => {}
@@ -272,7 +273,8 @@ impl<'a> Merge<'a, '_, '_> {
         self.too_small(node) || (node.shrunk && node.size() <= self.fill / 5 * 4)
     }
 
-    /// The child as a node; one that lies in the file is given up there.
+    /// Returns the child as a modifiable node. A child that is on disk is loaded, and its pages are
+    /// freed.
     fn open(&mut self, child: Child<'a>) -> io::Result<Node<'a>> {
         let item = match child {
             Child::New(node) => return Ok(node),
@@ -290,7 +292,7 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(Node::new(body, false))
     }
 
-    /// Two neighbours as one. Where their border shows a branch that is still too small, it is settled.
+    /// Merges two adjacent nodes. For branches, undersized children are then merged as well.
     fn join(&mut self, left: Node<'a>, right: Node<'a>) -> io::Result<Node<'a>> {
         let shrunk = left.shrunk || right.shrunk;
         let fit = if left.fit == Fit::Overfull { Fit::Overfull } else { Fit::Usual };
@@ -308,7 +310,7 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(Node { body, shrunk, fit })
     }
 
-    /// Writes the children that are leaves: nothing can ask for them to be joined again.
+    /// Writes the children that are modified leaves, since they need no further merging.
     fn write_leaves(&mut self, children: Vec<Child<'a>>) -> io::Result<Vec<Child<'a>>> {
         let leaf =
             |child: &Child<'a>| matches!(child, Child::New(Node { body: Body::Leaf(_), .. }));
@@ -327,7 +329,8 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(written)
     }
 
-    /// Writes a node and all below it that is not written, as one page or several.
+    /// Writes a node and its modified descendants, splitting them as needed. Returns the elements
+    /// for the parent.
     fn write(&mut self, node: Node<'a>) -> io::Result<Vec<Item<'a>>> {
         let mut refs = Vec::new();
         match node.body {
@@ -347,8 +350,9 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(refs)
     }
 
-    /// Cuts items into pages. All in one page if they fit; otherwise each is filled to the bucket's mark,
-    /// and the last one takes the rest.
+    /// Writes `items` as one or more nodes, and appends their parent elements to `refs`. If the
+    /// items do not fit into one page, each node is filled to `fill`, and the last node gets the
+    /// rest.
     fn cut(&mut self, leaf: bool, items: &[Item<'a>], refs: &mut Vec<Item<'a>>) -> io::Result<()> {
         let page_size = self.out.page_size;
         let least = if leaf { 1 } else { 2 };
@@ -359,7 +363,8 @@ impl<'a> Merge<'a, '_, '_> {
             if left > page_size && rest.len() >= 2 * least {
                 let mut size = OVERHEAD;
                 for (i, item) in rest.iter().enumerate() {
-                    // A page with overflow is filled to its end: that room is there already.
+                    // Once a node exceeds the fill target, fill its last page, which is allocated
+                    // anyway.
                     let full = if size <= self.fill {
                         self.fill
                     } else {
@@ -387,7 +392,8 @@ impl<'a> Merge<'a, '_, '_> {
         Ok(Item::child(items.first().map_or(&[], |item| item.key), self.out.page(leaf, items)?))
     }
 
-    /// A leaf with the writes done to it: its items, whether anything changed, and whether it lost any.
+    /// Applies `ops` to a leaf. Returns the new items, whether anything changed, and whether any
+    /// item was deleted.
     fn merge_leaf(
         &self,
         page: Option<Page<'a>>,
@@ -432,8 +438,8 @@ impl<'a> Merge<'a, '_, '_> {
         Ok((items, changed, shrunk))
     }
 
-    /// Takes rows of a leaf as they are. A damaged value of a revision is recorded, and stays damaged: it must not stop
-    /// the writes of a member that has no other copy.
+    /// Copies rows of a leaf unchanged. A damaged value in the `key` bucket is recorded and copied
+    /// with its old checksum, because it must not block writes on a member that has no other copy.
     fn take(
         &self,
         page: &Page<'a>,
@@ -456,7 +462,7 @@ impl<'a> Merge<'a, '_, '_> {
     }
 }
 
-/// Takes children of a branch as they are.
+/// Copies a range of a branch's children unchanged.
 fn keep<'a>(
     page: &Page<'a>,
     range: std::ops::Range<usize>,

@@ -1,5 +1,5 @@
-//! Visits everything that a root reaches. This finds the free pages of a file that does not list them, and
-//! checks the structure and all checksums. It needs three bits of memory a page.
+//! Scans every page that is reachable from a root. The scan finds the free pages, and verifies the
+//! structure and all checksums. It needs three bits of memory per page.
 
 use std::io;
 
@@ -15,23 +15,24 @@ use super::page::{
 
 const FREELIST: u16 = 16;
 
-/// Gets the key and value of each row of the bucket `key`, in order.
+/// A callback that receives the key and value of each row of the `key` bucket, in order.
 pub type KeyRows<'r> = &'r mut dyn FnMut(&[u8], &[u8]);
 
-/// What was found.
+/// The result of scanning the whole tree.
 pub(super) struct Reached {
-    /// Pages in use, those of the meta and of overflow included.
+    /// The pages in use, including meta pages and overflow pages.
     pub used: Bits,
     /// Pages in use at which a branch or a leaf starts.
     pub heads: Bits,
-    /// Those of them whose node has no checksums.
+    /// The first pages of the nodes that have no checksums.
     pub bare: Bits,
-    /// Keys that are not buckets.
+    /// The number of keys, excluding the names of buckets.
     pub keys: u64,
 }
 
-/// Walks all buckets, checking each page and the order of all keys. With `tolerated`, damaged values of revisions
-/// are recorded there, and `rows` gets only their first field.
+/// Scans all buckets, verifying each page and the order of all keys. If `tolerated` is set, damaged
+/// values in the `key` bucket are recorded there instead of failing the scan, and `rows` receives
+/// only their first field.
 pub(super) fn walk(
     view: View<'_>,
     meta: &Meta,
@@ -62,7 +63,8 @@ pub(super) fn walk(
     Ok(walker.reached)
 }
 
-/// How many pages the written free list takes. Its content is not used: the walk knows better.
+/// Returns the number of pages that a stored free list occupies. Its content is ignored, because
+/// the scan finds the free pages.
 pub(super) fn freelist_pages(view: View<'_>, id: u64) -> io::Result<u64> {
     let bytes = view.bytes.get(id as usize * view.page_size..).unwrap_or_default();
     let head = (u64_at(bytes, 0), u16_at(bytes, 8), u32_at(bytes, 12));
@@ -84,15 +86,15 @@ struct Walker<'a, 'r> {
     rows: KeyRows<'r>,
 }
 
-/// The place of a bucket among the others.
+/// A bucket's position in the hierarchy of nested buckets.
 #[derive(Clone, Copy)]
 struct Nesting {
     depth: usize,
-    /// It is the bucket `key`.
+    /// Whether this is the top-level `key` bucket.
     is_key: bool,
 }
 
-/// A page to look at, and the keys that its keys must lie between: not below the first, below the second.
+/// A page to visit. Its keys must be at least `low` and less than `high`.
 struct Step<'a> {
     page: u64,
     depth: usize,
@@ -111,7 +113,8 @@ impl<'a> Walker<'a, '_> {
         Ok(())
     }
 
-    /// All pages of one bucket, with a stack of our own: no file can make it deep.
+    /// Visits all pages of one bucket. Uses an explicit stack, so that a corrupt file cannot
+    /// overflow the call stack.
     fn tree(&mut self, root: u64, nesting: Nesting) -> io::Result<()> {
         let mut leaf_depth = None;
         let mut steps = vec![Step { page: root, depth: 0, low: &[], high: None }];
@@ -183,7 +186,8 @@ impl<'a> Walker<'a, '_> {
         Ok(())
     }
 
-    /// The intact part of a row that has this error.
+    /// If `error` is a damaged value that the scan tolerates, records it and returns the intact
+    /// part of the row. Otherwise returns `error`.
     fn tolerate(&self, error: io::Error, entry: Entry<'a>) -> io::Result<Entry<'a>> {
         let damage = Damage::of(&error).filter(|damage| damage.row.is_some()).cloned();
         let (findings, damage) = self.tolerated.zip(damage).ok_or(error)?;

@@ -1,6 +1,5 @@
-//! The memory mapping of a real file, and what the kernel and the processor are asked about it. Safe Rust has neither.
-//!
-//! Not here: what is read through it. A reader checks every offset against the view's length.
+//! The memory mapping of a real file, page cache queries (`mincore`) and CPU prefetching. All three
+//! need `unsafe`.
 
 use std::fs::File;
 use std::io;
@@ -11,15 +10,16 @@ use memmap2::{Advice, Mmap, MmapOptions};
 use super::Mapping;
 use super::residency::{GROUP_PAGES, Residency};
 
-/// Linux reads no more than the device's read-ahead for one request, and this is the usual one.
+/// The maximum size of one `MADV_WILLNEED` request. Linux caps a request at the device's read-ahead
+/// size, which usually has this value.
 const FETCH_BYTES_MAX: usize = 128 << 10;
 
 /// A read-only mapping of a file's beginning.
 pub(super) struct RealMapping {
     map: Option<Mmap>,
-    /// Only the mapping of a file that is served has it.
+    /// Tracks which pages are in the page cache. Set only for the mapping of a writable database.
     residency: Option<Residency>,
-    /// The logarithm of the system's page size.
+    /// The base-2 logarithm of the system's page size.
     page_shift: u32,
 }
 
@@ -48,12 +48,14 @@ impl RealMapping {
         if len == 0 {
             return Ok(Self { map: None, residency: None, page_shift });
         }
-        // SAFETY: the mapping is read-only and private to `Mmap`, which unmaps it once. Two things could
-        // still break a `&[u8]` into it. (1) A read past the end of the file faults: `new` checks the length,
-        // `File::map_ahead` binds its callers to read only what the file has reached, the file is held by
-        // an exclusive flock, and `File::map` binds its callers never to cut what a live view reads. (2) Bytes change under a shared reference: the
-        // formats are copy on write, a page that a reader can reach is not written again until that
-        // reader has let go, and `File::map` binds callers to read only what was written before it.
+        // SAFETY: the mapping is read-only and owned by `Mmap`, which unmaps it once. Two things
+        // could still invalidate a `&[u8]` into it.
+        // (1) A read past the end of the file faults. `new` checks the length, callers of
+        // `File::map_ahead` must read only within the file, the file is held by an exclusive flock,
+        // and callers of `File::map` must not truncate a part that is still being read.
+        // (2) Bytes could change under a shared reference. The formats are copy-on-write, so a page
+        // is not overwritten while a reader can reach it, and callers of `File::map` must read only
+        // bytes written before the call.
         #[allow(unsafe_code)]
         let map = unsafe { MmapOptions::new().len(len).map(file)? };
         Ok(Self { map: Some(map), residency: None, page_shift })
@@ -65,7 +67,8 @@ impl RealMapping {
         bytes.start >> self.page_shift..last >> self.page_shift
     }
 
-    /// A bit for each page of a group that is in the page cache; all bits if the kernel does not tell.
+    /// Returns a bitmask of the pages in `group` that are in the page cache. All bits are set if
+    /// `mincore` fails.
     #[cold]
     fn cached_pages(&self, group: usize) -> u32 {
         let group_bytes = GROUP_PAGES << self.page_shift;
@@ -97,7 +100,7 @@ impl Mapping for RealMapping {
         let Some(map) = &self.map else { return };
         let end = bytes.end.min(map.len());
         for start in (bytes.start..end).step_by(FETCH_BYTES_MAX) {
-            // If this fails, the page fault reads them.
+            // Ignore errors, because a page fault loads the pages anyway.
             let _ = map.advise_range(Advice::WillNeed, start, FETCH_BYTES_MAX.min(end - start));
         }
     }
@@ -109,13 +112,13 @@ impl Mapping for RealMapping {
     }
 }
 
-/// Bytes that are fetched ahead at the most: a page of the usual size.
+/// The maximum number of bytes that `prefetch` requests: one typical page.
 const AHEAD: usize = 4096;
-/// Bytes that processors fetch at once.
+/// The size of a CPU cache line.
 const LINE: usize = 64;
 
-/// Asks the processor to fetch the beginning of something that is about to be used into its caches. It goes on meanwhile,
-/// where a read would wait for memory line after line; on processors that we know no such request for, this does nothing.
+/// Asks the CPU to load the first 4 KiB of `items` into its cache, without waiting for the loads.
+/// Does nothing on architectures other than x86-64.
 #[inline]
 pub fn prefetch<T>(items: &[T]) {
     for offset in (0..size_of_val(items).min(AHEAD)).step_by(LINE) {

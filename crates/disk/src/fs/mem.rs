@@ -1,13 +1,15 @@
-//! The double of a disk: a file system in memory that knows what a crash may take.
+//! An in-memory file system for tests, with fault injection and simulated crashes.
 //!
-//! Here: [`MemDisk`], its faults and its crashes. Below: `image`, one file's bytes with what is not durable yet.
-//! Not here: time, threads and chance. The same calls and the same seed give the same bytes.
+//! [`MemDisk`] is deterministic: the same calls and the same seed produce the same bytes.
 //!
-//! The model, harsher than most real systems: a file's sectors of 512 bytes written since its last sync survive
-//! each by its own coin, in any version they had since; so does its length. A name created, renamed or removed
-//! survives by its own coin until the directory is synced, also when the file was synced; one rename is one
-//! coin. A sync that fails drops what it had to make durable, and the next one does not bring it back; where all
-//! calls fail from some point on, the caller is gone, and what it wrote is left as it is.
+//! The crash model is harsher than most real systems:
+//!
+//! - Each 512-byte sector written since the file's last sync independently survives in any version
+//!   that it has had since then. A change of the file's length is kept or lost independently too.
+//! - Each create, rename or remove is independently kept or lost until the directory is synced,
+//!   even if the file was synced. A rename is atomic.
+//! - After a failed sync, the affected writes are not made durable by a later sync. The exception
+//!   is a permanent fault, which models the death of the process and leaves its writes pending.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,40 +26,41 @@ mod tests;
 use cache::{Cache, MemMapping};
 use image::{Coin, Image};
 
-/// A file or a directory, whatever its name is by now.
+/// Identifies a file or directory independently of its name, like an inode number.
 type Id = u64;
 
-/// The directory that everything is in. Paths are taken from here, whether they start with `/` or not.
+/// The root directory. Both absolute and relative paths are resolved from here.
 const ROOT: Id = 0;
 
-/// What a device writes as a whole.
+/// The sector size: the unit that a device writes atomically.
 const SECTOR: u64 = 512;
 
-/// What a crash takes of what is not durable.
+/// Which unsynced changes a simulated crash loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// All: the power failed before anything was written back.
+    /// All unsynced changes are lost, as in a power failure before any writeback.
     LoseAll,
-    /// Nothing: the process was killed, the kernel lives.
+    /// Nothing is lost, as when only the process is killed.
     KeepAll,
-    /// What a coin says, for each sector, length and name; the same seed throws the same coins.
+    /// Each sector, file length and directory change is kept or lost at random, determined by this
+    /// seed.
     Seed(u64),
-    /// Unit `i` of [`MemDisk::unsynced`] is kept where bit `i` is set, and lost otherwise.
+    /// Of the changes that [`MemDisk::unsynced`] counts, change `i` is kept only if bit `i` is set.
     Subset(u64),
 }
 
-/// A fault to come: the call with this number, as [`MemDisk::calls`] counts them, fails.
+/// An injected fault, which makes one future disk call fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// Number of the call; the first one has 0.
+    /// The zero-based number of the failing call, as [`MemDisk::calls`] counts them.
     pub call: u64,
-    /// The error that it answers.
+    /// The kind of error that the call returns.
     pub kind: io::ErrorKind,
-    /// Whether all calls after it fail too, as when the power is gone.
+    /// Whether all later calls fail too, as after a power failure.
     pub forever: bool,
 }
 
-/// A file system in memory. Clones are the same one.
+/// An in-memory file system. Clones share the same state.
 #[derive(Clone)]
 pub struct MemDisk {
     inner: Arc<Mutex<Inner>>,
@@ -66,7 +69,7 @@ pub struct MemDisk {
 #[derive(Default)]
 struct Inner {
     nodes: BTreeMap<Id, Node>,
-    /// Changes of names that are not durable, oldest first.
+    /// The directory changes that are not yet durable, oldest first.
     pending: Vec<Rename>,
     last_id: Id,
     calls: u64,
@@ -75,14 +78,16 @@ struct Inner {
     cache: Arc<Cache>,
 }
 
-/// A file, or a directory's names: as they are, and as a crash finds them.
+/// A file or a directory. A directory has its current entries, and the entries that survive a
+/// crash.
 #[derive(Clone)]
 enum Node {
     File { image: Image, locked: bool, handles: usize },
     Dir { now: BTreeMap<String, Id>, durable: BTreeMap<String, Id> },
 }
 
-/// One change of names: in this directory, this name is now that, all at once.
+/// One atomic directory change, as a list of `(directory, name, new target)`. A target of `None`
+/// removes the name.
 #[derive(Clone)]
 struct Rename(Vec<(Id, String, Option<Id>)>);
 
@@ -93,8 +98,10 @@ impl MemDisk {
         Self { inner: Arc::new(Mutex::new(Inner { nodes, ..Inner::default() })) }
     }
 
-    /// The disk as a machine finds it that starts again after a crash now. This one goes on unharmed, so
-    /// that many crashes can be tried from one moment, and late calls of the dead touch nothing that lives.
+    /// Returns a new disk with the content that a restart would find after a crash now.
+    ///
+    /// `self` is unchanged, so many crashes can be tried from one state, and late calls by the
+    /// crashed process do not affect the new disk.
     pub fn crash(&self, how: Crash) -> MemDisk {
         let inner = self.lock();
         let mut coin = Coin::new(how);
@@ -119,7 +126,8 @@ impl MemDisk {
         MemDisk { inner: Arc::new(Mutex::new(after)) }
     }
 
-    /// How many units, each kept or lost by itself, a crash now would decide on.
+    /// Returns the number of unsynced changes (sectors, file lengths and directory changes) that a
+    /// crash would keep or lose independently.
     pub fn unsynced(&self) -> usize {
         let inner = self.lock();
         let files = inner.nodes.values().map(|n| match n {
@@ -129,17 +137,17 @@ impl MemDisk {
         inner.pending.len() + files.sum::<usize>()
     }
 
-    /// How many calls that change or flush something were made. Reading does not count.
+    /// Returns the number of modifying calls and syncs so far. Reads are not counted.
     pub fn calls(&self) -> u64 {
         self.lock().calls
     }
 
-    /// Sets the fault to come, or none.
+    /// Sets or clears the injected fault.
     pub fn set_fault(&self, fault: Option<Fault>) {
         self.lock().fault = fault;
     }
 
-    /// Sets how many bytes fit, allocated ones included; more is `StorageFull`.
+    /// Sets the disk's capacity in bytes. Writes and allocations beyond it fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
@@ -150,7 +158,7 @@ impl MemDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A test that panics on another thread leaves a state that is still good to look at.
+        // Ignore poisoning: the state is still usable after another test thread has panicked.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -167,7 +175,7 @@ impl Node {
     }
 }
 
-/// Makes one change of names survive.
+/// Applies a directory change to the entries that survive a crash.
 fn make_durable(nodes: &mut BTreeMap<Id, Node>, Rename(changes): &Rename) {
     for (dir, name, id) in changes {
         if let Some(Node::Dir { durable, .. }) = nodes.get_mut(dir) {
@@ -179,7 +187,7 @@ fn make_durable(nodes: &mut BTreeMap<Id, Node>, Rename(changes): &Rename) {
     }
 }
 
-/// What names lead to.
+/// Returns the IDs of all files and directories that are reachable from the root.
 fn reachable(nodes: &BTreeMap<Id, Node>) -> BTreeSet<Id> {
     let mut live = BTreeSet::from([ROOT]);
     let mut next = vec![ROOT];
@@ -192,7 +200,7 @@ fn reachable(nodes: &BTreeMap<Id, Node>) -> BTreeSet<Id> {
 }
 
 impl Inner {
-    /// Counts a call, and fails it where a fault says so.
+    /// Counts a disk call, and returns an error if the injected fault applies to it.
     fn call(&mut self) -> io::Result<()> {
         let number = self.calls;
         self.calls += 1;
@@ -210,7 +218,7 @@ impl Inner {
         reachable(&self.nodes).iter().map(size).sum()
     }
 
-    /// Refuses what would take more room than there is. `more` is by how much a file would grow.
+    /// Fails with `StorageFull` if `more` additional bytes would exceed the capacity.
     fn room(&self, more: u64) -> io::Result<()> {
         match self.capacity {
             Some(capacity) if more > 0 && self.used() + more > capacity => {
@@ -236,7 +244,7 @@ impl Inner {
         Ok(at)
     }
 
-    /// The directory that a path's last part is in, and that part.
+    /// Returns the parent directory of `path`, and the last component of `path`.
     fn parent(&self, path: &Path) -> io::Result<(Id, String)> {
         let mut names = parts(path)?;
         let name = names.pop().ok_or(io::ErrorKind::InvalidInput)?;
@@ -251,7 +259,7 @@ impl Inner {
         self.last_id
     }
 
-    /// Changes names now; a crash may undo it until the directory is synced.
+    /// Applies a directory change. A crash may undo the change until the directory is synced.
     fn apply(&mut self, change: Rename) {
         for (dir, name, id) in &change.0 {
             if let Some(Node::Dir { now, .. }) = self.nodes.get_mut(dir) {
@@ -302,7 +310,7 @@ impl Inner {
     }
 }
 
-/// The names that a path is made of.
+/// Splits a path into its components.
 fn parts(path: &Path) -> io::Result<Vec<String>> {
     let mut parts = Vec::new();
     for part in path.components() {
@@ -416,7 +424,7 @@ impl Disk for MemDisk {
     }
 }
 
-/// An open file. It stays itself when its name changes.
+/// An open file handle, which stays valid if the file is renamed or removed.
 struct MemFile {
     disk: MemDisk,
     id: Id,
@@ -426,7 +434,7 @@ struct MemFile {
 }
 
 impl MemFile {
-    /// Runs a call that changes something.
+    /// Runs a modifying operation, or fails if the handle is read-only.
     fn change<T>(&self, run: impl FnOnce(&mut Inner) -> io::Result<T>) -> io::Result<T> {
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -446,7 +454,8 @@ impl File for MemFile {
             let size = inner.image(self.id)?.footprint();
             inner.room(end.saturating_sub(size))?;
             let fails = inner.call();
-            // A write that fails has done some of its work, up to the border of a sector.
+            // A failed write is partial: it writes about half of the bytes, up to a sector
+            // boundary.
             let half = (offset + buf.len() as u64 / 2) / SECTOR * SECTOR;
             let done = if fails.is_ok() { buf.len() } else { half.saturating_sub(offset) as usize };
             inner.image(self.id)?.write(&buf[..done], offset);
@@ -455,7 +464,7 @@ impl File for MemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // A handle for reading may flush as well.
+        // Syncing is allowed on a read-only handle too.
         let mut inner = self.disk.lock();
         let fails = inner.call();
         let gone = inner.fault.is_some_and(|fault| fault.forever);
@@ -482,7 +491,8 @@ impl File for MemFile {
 
     fn allocate(&self, from: u64, to: u64) -> io::Result<()> {
         self.change(|inner| {
-            // As XFS does it: whether there are blocks in the range already is looked at afterwards.
+            // Like XFS, require free space for the whole range, even if part of it is already
+            // allocated.
             inner.room(to.saturating_sub(from))?;
             inner.call()?;
             inner.image(self.id)?.allocate(to);

@@ -1,7 +1,7 @@
 //! The real file system: files of the operating system, locked by `flock`, made durable by `fdatasync`; on macOS
 //! the standard library uses `F_FULLFSYNC` instead, which also flushes the drive's cache.
 //!
-//! Not here: retries. An error of a write or a flush goes to the caller as it is, who must not try again.
+//! A failed write or sync is returned to the caller, and must not be retried.
 
 use std::fs::{DirBuilder, File as StdFile, OpenOptions, TryLockError};
 use std::io;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::map::RealMapping;
 use super::{Disk, File, Mapping, Open};
 
-/// How often signals may interrupt an allocation before it is left to the writes.
+/// How often `fallocate` is retried after `EINTR` before preallocation is skipped.
 const INTERRUPTIONS: u32 = 10;
 
 /// The file system of this machine.
@@ -25,12 +25,12 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// A disk whose flushes reach the device.
+    /// Creates a disk whose syncs reach the device.
     pub fn new() -> Self {
         Self { flush: true }
     }
 
-    /// A disk that leaves flushing to the kernel: a crash of the machine may lose or tear anything.
+    /// Creates a disk that ignores syncs. A crash of the machine may lose or tear any write.
     pub fn without_flush() -> Self {
         Self { flush: false }
     }
@@ -56,7 +56,8 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // A name that is no UTF-8 is none of ours; shown as well as it can be, it is passed over.
+            // A lossy conversion is fine: etch creates only UTF-8 names, and callers skip unknown
+            // names.
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
         names.sort();
@@ -76,7 +77,7 @@ impl Disk for RealDisk {
     }
 
     fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // Unlike `RENAME_NOREPLACE`, a link is exclusive on NFS too.
+        // Unlike `RENAME_NOREPLACE`, a hard link also works on NFS, and fails if the target exists.
         std::fs::hard_link(from, to)?;
         std::fs::remove_file(from)
     }
@@ -101,8 +102,8 @@ pub fn free_space(path: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Gives two files or directories each other's name in one step: neither name is ever without a file. Where the file
-/// system cannot do that, nothing is changed, and the error is of the kind `Unsupported`.
+/// Atomically swaps two files or directories. Fails with `Unsupported`, and changes nothing, if the
+/// file system cannot do that.
 pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     match rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
         Err(e @ (Errno::INVAL | Errno::NOSYS | Errno::NOTSUP)) => {
@@ -187,8 +188,9 @@ impl File for RealFile {
             return Ok(());
         }
         let error = io::Error::last_os_error();
-        // Without flags it does nothing, and fails only where a sandbox refuses the call. Any other error counts: the
-        // kernel reports a failed write only once, so a later sync would succeed.
+        // Ignore the error if the system call is unavailable. A call without flags is a no-op, so
+        // it fails only if a sandbox blocks it. Any other error must be returned: the kernel
+        // reports a failed write only once, so a later sync would succeed.
         if error.kind() == io::ErrorKind::Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
     }
 
@@ -207,15 +209,16 @@ impl File for RealFile {
         let flags = FallocateFlags::empty();
         let mut tries = 0;
         loop {
-            // On macOS the call would also cut a longer file.
+            // On macOS, `fallocate` would also truncate a longer file.
             if !cfg!(target_os = "linux") {
                 break;
             }
             match rustix::fs::fallocate(&self.file, flags, from, to - from) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) if tries < INTERRUPTIONS => tries += 1,
-                // A file system without the call, or one that gives up at each signal (tmpfs, FUSE and network file
-                // systems, under a profiler): the file still gets its length, the blocks come with the writes.
+                // The file system lacks `fallocate`, or aborts it at every signal (tmpfs, FUSE and
+                // network file systems under a profiler). Only set the length, and let the writes
+                // allocate blocks.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => break,
                 Err(e) => return Err(e.into()),
             }

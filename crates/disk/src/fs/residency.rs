@@ -1,36 +1,38 @@
-//! Which pages of a mapping are in the page cache. Asking the kernel takes about as long as a whole cached read, so its
-//! answers are kept for a few seconds. Not here: the system calls (`map`), and what a reader does about a missing page
-//! (`backend`).
+//! Tracks which pages of a mapping are in the page cache. A `mincore` call takes about as long as a
+//! whole cached read, so its results are cached for a few seconds.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// The pages about which the kernel is asked at once.
+/// The number of pages that one `mincore` call queries.
 pub(super) const GROUP_PAGES: usize = 32;
-/// How long an answer is trusted. A page that is evicted meanwhile costs its reader one page fault.
+/// How long a `mincore` result is trusted. A page that is evicted meanwhile costs its reader one
+/// page fault.
 const EPOCH_SECONDS: u64 = 4;
 
-/// The kernel's last answers.
+/// A cache of `mincore` results for one mapping.
 pub(super) struct Residency {
-    /// For each group: the epoch of its answer in the upper half, and a bit for each cached page in the lower.
+    /// One word per group of pages. The upper 32 bits hold the epoch of the last query, and the
+    /// lower 32 bits mark the cached pages.
     groups: Box<[AtomicU64]>,
     epoch: AtomicU32,
 }
 
 impl Residency {
-    /// For this number of pages, of which none is known to be cached.
+    /// Creates a tracker for `pages` pages, none of which is known to be cached.
     pub fn new(pages: usize) -> Self {
         let groups = (0..pages.div_ceil(GROUP_PAGES)).map(|_| AtomicU64::new(0)).collect();
         Self { groups, epoch: AtomicU32::new(0) }
     }
 
-    /// Lets older answers expire.
+    /// Sets the current time, which expires the results from earlier epochs.
     pub fn set_time(&self, now_s: u64) {
         self.epoch.store((now_s / EPOCH_SECONDS) as u32, Ordering::Relaxed);
     }
 
-    /// Whether all these pages are cached. `ask` gets the number of a group, and gives its bits. That a page is missing
-    /// is never remembered, since it is about to be read.
+    /// Returns whether all of `pages` are in the page cache. `ask` queries the kernel for the
+    /// bitmask of a group. A page recorded as missing is always queried again, because it has
+    /// probably been read since.
     #[inline]
     pub fn contains(&self, pages: Range<usize>, ask: impl Fn(usize) -> u32) -> bool {
         let epoch = u64::from(self.epoch.load(Ordering::Relaxed));

@@ -1,8 +1,8 @@
-//! Raft's snapshots as files: `<term>-<index>.snap`, the cluster's membership at that point of the log.
+//! Raft snapshot files, named `<term>-<index>.snap`. They hold the cluster membership at that point
+//! of the log. The keys are in the `db` file.
 //!
-//! Here: saving so that a crash leaves a whole file or none, loading the newest that is whole and that the log
-//! knows of, and clearing up. Below: `v2`, the tree inside. Not here: the key space, which is in `db`, nor when
-//! a snapshot is due.
+//! This module saves snapshot files atomically, loads the newest intact file that the WAL has a
+//! record of, and removes old files.
 
 use std::fmt;
 use std::io;
@@ -27,7 +27,7 @@ pub const KEEP: usize = 5;
 /// The name of the database in the directory of snapshots.
 pub const DATABASE: &str = "db";
 
-/// What the member's directory is called until a restore has made it whole.
+/// The temporary name of the `member` directory until a restore is complete.
 pub const RESTORING: &str = "member.restoring";
 
 /// Whether there is a database that the leader sent for this index.
@@ -35,8 +35,11 @@ pub fn was_sent(disk: &dyn Disk, snap_dir: &Path, index: u64) -> bool {
     disk.exists(&snap_dir.join(database_name(index)))
 }
 
-/// Gives a database that the leader sent for this index the place of `db`, durably, if it is there. For a start that
-/// finds a note of a snapshot in the log and a `db` that is behind it: the member stopped between the two.
+/// Durably renames the database that the leader sent for `index` to `db`. Returns false if there is
+/// no such file.
+///
+/// Startup needs this if the member stopped after recording the snapshot in the WAL, but before
+/// replacing `db`.
 pub fn adopt_database(disk: &dyn Disk, snap_dir: &Path, index: u64) -> io::Result<bool> {
     let sent = snap_dir.join(database_name(index));
     if !disk.exists(&sent) {
@@ -54,18 +57,18 @@ fn database_name(index: u64) -> String {
 /// An error with a snapshot file.
 #[derive(Debug)]
 pub enum SnapError {
-    /// The disk refused.
+    /// An I/O operation failed.
     Io {
-        /// What was touched.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying error.
         error: io::Error,
     },
-    /// The file is not what was written.
+    /// The snapshot file is corrupt.
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: &'static str,
     },
 }
@@ -88,7 +91,7 @@ impl std::error::Error for SnapError {
     }
 }
 
-/// A snapshot that was loaded, and what was passed over on the way to it.
+/// The result of [`Snapshotter::find`]: a snapshot, and the corrupt files that were skipped.
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
     /// The snapshot, if there is one.
@@ -97,7 +100,7 @@ pub struct Loaded {
     pub broken: Vec<PathBuf>,
 }
 
-/// The directory of snapshot files.
+/// Manages the snapshot files in one directory.
 #[derive(Clone)]
 pub struct Snapshotter {
     disk: Arc<dyn Disk>,
@@ -105,12 +108,13 @@ pub struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Over a directory that exists.
+    /// Creates a snapshotter for `dir`, which must exist.
     pub fn new(disk: Arc<dyn Disk>, dir: &Path) -> Self {
         Self { disk, dir: dir.into() }
     }
 
-    /// Writes a snapshot, durably. The log's note of it may be written after this, and not before.
+    /// Durably writes a snapshot file. Write the WAL's snapshot record only after this has
+    /// succeeded.
     pub fn save(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapError> {
         let path = self.dir.join(file_name(snapshot));
         let tmp = self.dir.join(format!("{}.tmp", file_name(snapshot)));
@@ -129,15 +133,16 @@ impl Snapshotter {
         match write() {
             Ok(()) => Ok(path),
             Err(error) => {
-                // Half a file is of no use, and the room may be what is missing.
+                // Remove the partial file, especially since the disk may be full.
                 let _ = self.disk.remove(&tmp);
                 Err(SnapError::Io { path, error })
             }
         }
     }
 
-    /// Removes what a save leaves when it is cut short, and a defragmentation by etcd: a file as large as the database.
-    /// Only for the process that has the database's lock.
+    /// Removes the temporary files left by an interrupted save, or by an interrupted etcd
+    /// defragmentation, whose file is as large as the database. The caller must hold the database's
+    /// lock.
     pub fn remove_unfinished(&self) -> Result<Vec<PathBuf>, SnapError> {
         let unfinished = |n: &&String| n.ends_with(".snap.tmp") || n.starts_with("db.tmp");
         self.list()?.iter().filter(unfinished).map(|name| self.remove(name)).collect()
@@ -175,28 +180,30 @@ impl Snapshotter {
         names[..surplus].iter().map(|name| self.remove(name)).collect()
     }
 
-    /// Index of the oldest snapshot there is: what the log must still reach back to.
+    /// Returns the index of the oldest snapshot file. The WAL must be kept back to this index.
     pub fn oldest_index(&self) -> Result<Option<u64>, SnapError> {
         let names = self.snapshots()?;
         Ok(names.iter().filter_map(|n| parse_name(n)).map(|(_, index)| index).min())
     }
 
-    /// The directory.
+    /// Returns the directory of the snapshot files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Where the database is.
+    /// Returns the path of the `db` file.
     pub fn database(&self) -> PathBuf {
         self.dir.join(DATABASE)
     }
 
-    /// Where a database that the leader sends for this index is kept until it is taken into use.
+    /// Returns the path at which a database that the leader sends for `index` is stored until it is
+    /// installed.
     pub fn db_path(&self, index: u64) -> PathBuf {
         self.dir.join(database_name(index))
     }
 
-    /// Removes databases that were sent for an index before this one and are of no use any more.
+    /// Removes the received databases (`*.snap.db`) whose index is below `index`, and returns their
+    /// paths.
     pub fn release_dbs(&self, index: u64) -> Result<Vec<PathBuf>, SnapError> {
         let stale = |name: &String| {
             let sent = name.strip_suffix(".snap.db").and_then(hex);
@@ -231,7 +238,7 @@ pub fn file_name(snapshot: &Snapshot) -> String {
     format!("{term:016x}-{index:016x}.snap")
 }
 
-/// The content of a snapshot's file.
+/// Encodes a snapshot as the content of a `.snap` file.
 pub fn encode(snapshot: &Snapshot) -> Vec<u8> {
     let data = snapshot.encode_to_vec();
     snappb::Snapshot::of(crc32c(&data), data.into()).encode_to_vec()
@@ -244,7 +251,7 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Snapshot, SnapError> {
     decode(&bytes).map_err(|what| SnapError::Corrupt { path: path.into(), what })
 }
 
-/// A snapshot out of its file's content.
+/// Decodes the content of a `.snap` file, and verifies its checksum.
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, &'static str> {
     if bytes.is_empty() {
         return Err("the file is empty");
@@ -260,12 +267,12 @@ pub fn decode(bytes: &[u8]) -> Result<Snapshot, &'static str> {
     Snapshot::decode(data).map_err(|_| "not a snapshot")
 }
 
-/// Index and term.
+/// Returns the snapshot's index and term.
 fn position(snapshot: &Snapshot) -> (u64, u64) {
     snapshot.metadata.as_ref().map_or((0, 0), |m| (m.index(), m.term()))
 }
 
-/// Term and index out of a file's name.
+/// Parses the term and index from the name of a snapshot file.
 fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
     Some((hex(term)?, hex(index)?))

@@ -1,4 +1,4 @@
-//! Snapshot files against a file of etcd's own, against damage, and against crashes.
+//! Tests for snapshot files: compatibility with etcd, corruption and crashes.
 
 use super::*;
 use crate::fs::mem::{Crash, Fault, MemDisk};
@@ -85,7 +85,8 @@ fn the_tree_says_what_was_put_into_it() {
     assert_eq!(bare, MembersV2::default());
 }
 
-/// It travels before the database, and who takes that in has five seconds for it (3568).
+/// The snapshot message is sent before the database, and the receiver has five seconds to read it
+/// (etcd 3568).
 #[test]
 fn i16377_the_tree_is_small_however_many_members_there_were() {
     let member = |id| MemberRecord {
@@ -117,7 +118,7 @@ fn the_newest_that_the_log_knows_of() {
     assert!(snaps.purge(0).unwrap().is_empty());
 }
 
-/// A flipped bit anywhere, and a cut anywhere, is found, and an older snapshot is taken.
+/// Any bit flip or truncation is detected, and an older snapshot is used instead.
 #[test]
 fn i14102_damage_is_found_and_skipped() {
     let (disk, snaps) = disk();
@@ -130,7 +131,7 @@ fn i14102_damage_is_found_and_skipped() {
     });
     let cut = (0..whole.len()).map(|n| whole[..n].to_vec());
     for bytes in broken.chain(cut) {
-        // The highest byte of the checksum's varint has bits that mean nothing.
+        // A flip can be harmless, because the last byte of the checksum's varint has unused bits.
         assert!(decode(&bytes).map_or(true, |s| s == snapshot(1, 11)), "{bytes:x?}");
     }
     let path = snaps.save(&snapshot(1, 11)).unwrap();

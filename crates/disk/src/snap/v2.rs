@@ -1,41 +1,42 @@
-//! The data inside a snapshot file: JSON of etcd's old key space (version 2), which now holds only the
-//! members.
+//! The payload of a snapshot file: the JSON of etcd's v2 store, which now holds only the
+//! membership.
 //!
-//! What lives here: writing it as etcd does, and reading what any etcd has written. What does not: other
-//! features of that store.
+//! This module writes the membership as etcd does, and reads it as any etcd release wrote it. Other
+//! content of the v2 store is ignored.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A member as the tree knows it.
+/// A cluster member as recorded in the v2 store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberRecord {
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Where its peers reach it.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
-    /// Whether it only learns.
+    /// Whether the member is a learner.
     pub is_learner: bool,
-    /// Its name; empty as long as it has not started.
+    /// The member's name. Empty until the member has started.
     pub name: String,
-    /// Where clients reach it.
+    /// The member's client URLs.
     pub client_urls: Vec<String>,
 }
 
-/// What the tree says.
+/// The cluster membership recorded in the v2 store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembersV2 {
-    /// The members, by id.
+    /// The members, sorted by ID.
     pub members: Vec<MemberRecord>,
-    /// Ids that were members and must never be again.
+    /// The IDs of removed members, which must never be reused.
     pub removed: Vec<u64>,
     /// The cluster's version.
     pub version: Option<String>,
 }
 
-/// A node of the tree, with its fields in etcd's order. A file has no children, a directory has some or `{}`.
+/// A node of the v2 store, with its fields in etcd's order. `children` is `None` for a key, and a
+/// possibly empty map for a directory.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node {
@@ -52,7 +53,8 @@ struct Node {
     children: Option<BTreeMap<String, Node>>,
 }
 
-/// The store around the tree. Its history of events is left out: a reader keeps its own, empty one.
+/// The top-level JSON object of the v2 store. The event history is omitted, so etcd keeps an empty
+/// history when it loads the store.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Store {
@@ -84,12 +86,12 @@ struct Attributes {
     client_urls: Vec<String>,
 }
 
-/// Go writes a list that was never made as `null`.
+/// Deserializes `null`, which is how Go encodes a nil slice, as an empty vector.
 fn none_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-/// Writes the tree. The same members give the same bytes, in whatever order they come.
+/// Encodes the membership as v2 store JSON. The output does not depend on the order of the input.
 pub fn encode_v2(members: &[MemberRecord], removed: &[u64], version: Option<&str>) -> Bytes {
     let mut tree = Tree { index: 0 };
     let mut cluster = BTreeMap::new();
@@ -121,7 +123,8 @@ pub fn encode_v2(members: &[MemberRecord], removed: &[u64], version: Option<&str
     json(&Store { root: dir("/", 0, top), current_index: tree.index, current_version: 2 }).into()
 }
 
-/// Reads a tree. Nodes that say nothing of members are passed over; `None` if it is no tree at all.
+/// Decodes the membership from v2 store JSON, ignoring other nodes. Returns `None` if `data` is not
+/// a v2 store.
 pub fn decode_v2(data: &[u8]) -> Option<MembersV2> {
     let store: Store = serde_json::from_slice(data).ok()?;
     let mut top = store.root.children.unwrap_or_default();
@@ -137,7 +140,8 @@ pub fn decode_v2(data: &[u8]) -> Option<MembersV2> {
     Some(MembersV2 { members, removed: removed.keys().filter_map(id).collect(), version })
 }
 
-/// A member out of its directory, if it has the attributes that make it one.
+/// Parses a member from its v2 directory. Returns `None` if the ID or `raftAttributes` is missing
+/// or invalid.
 fn member(id: &str, node: Node) -> Option<MemberRecord> {
     let mut files = node.children?;
     let raft: RaftAttributes = serde_json::from_str(&files.remove("raftAttributes")?.value).ok()?;
@@ -153,7 +157,7 @@ fn member(id: &str, node: Node) -> Option<MemberRecord> {
     })
 }
 
-/// Numbers the nodes as the store numbered its changes.
+/// Builds v2 nodes with increasing indexes, as the v2 store would assign them.
 struct Tree {
     index: u64,
 }
@@ -187,7 +191,7 @@ fn dir(path: &str, index: u64, children: BTreeMap<String, Node>) -> Node {
         path: path.into(),
         created_index: index,
         modified_index: index,
-        // The zero of Go's clock: it does not expire.
+        // Go's zero time, which means that the node never expires.
         expire_time: "0001-01-01T00:00:00Z".into(),
         value: String::new(),
         children: Some(children),
@@ -195,6 +199,6 @@ fn dir(path: &str, index: u64, children: BTreeMap<String, Node>) -> Node {
 }
 
 fn json(value: &impl Serialize) -> String {
-    // Strings, numbers and maps with string keys: none of it can fail to be written.
+    // Serializing strings, numbers and maps with string keys cannot fail.
     serde_json::to_string(value).unwrap_or_default()
 }

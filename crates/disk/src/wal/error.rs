@@ -1,49 +1,49 @@
-//! Errors of the log, with the file and the offset for the operator. Not here: the reaction to them.
+//! WAL errors, which name the file and offset for the operator.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// An error of the log.
+/// An error from reading or writing the WAL.
 #[derive(Debug)]
 pub enum WalError {
-    /// The disk refused. After one of a write or a flush the log is poisoned.
+    /// An I/O operation failed. A failed write or sync poisons the WAL.
     Io {
-        /// What was touched.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying error.
         error: io::Error,
     },
     /// Bytes that were once durable cannot be read. Nothing was changed.
     Corrupt {
-        /// The segment.
+        /// The path of the corrupt segment.
         path: PathBuf,
-        /// Where in it.
+        /// The byte offset of the corruption in the segment.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: &'static str,
     },
     /// No segment in the directory, or none old enough for the snapshot.
     NotFound {
-        /// The directory.
+        /// The WAL directory.
         dir: PathBuf,
         /// The snapshot's index.
         index: u64,
     },
-    /// There is a log already.
+    /// The directory already contains a WAL.
     Exists(PathBuf),
-    /// Another process holds this segment.
+    /// Another process has locked this segment.
     Locked(PathBuf),
     /// Segments are missing before this one.
     MissingSegment(PathBuf),
-    /// The log holds no note of the snapshot it was opened at.
+    /// The WAL has no record of the snapshot at which it was opened.
     SnapshotNotFound {
         /// The snapshot's index.
         index: u64,
         /// The snapshot's term.
         term: u64,
     },
-    /// The log's note of the snapshot has another term.
+    /// The WAL's record of the snapshot has a different term.
     SnapshotMismatch {
         /// The snapshot's index.
         index: u64,

@@ -1,11 +1,11 @@
-//! The write-ahead log, in etcd's own files: what raft must remember before it may speak.
+//! The write-ahead log (WAL), in etcd's file format. It stores the raft entries and hard state.
 //!
-//! Here: [`Wal`], the writer, which appends batches to the last segment and goes on to the next one.
-//! Below: `record` (one record's bytes), `segment` (files), `read` (what the bytes
-//! of a segment say, and the rule of torn tails), `open` (recovery, and reading without touching), `tail`
-//! (following a log that is being written). Not here:
-//! threads, and when to flush: the caller appends as many batches as are waiting and then calls
-//! [`Wal::sync`] once. The format and the rule of torn tails are drawn in `docs/development/format.md`.
+//! [`Wal`] appends batches to the last segment file, and starts a new segment when that is full.
+//! The caller decides when to sync: it appends all waiting batches, and then calls [`Wal::sync`]
+//! once. [`Tail`] follows a WAL that is being written.
+//!
+//! See `docs/development/format.md` for the format, and for how a torn write is told from
+//! corruption.
 
 use std::collections::VecDeque;
 use std::io;
@@ -40,24 +40,27 @@ pub use segment::{SegmentName, segments};
 pub use tail::Tail;
 use zero_fill::{FILL_BYTES, ZeroFill};
 
-/// A segment is cut once it has reached this many bytes.
+/// The size at which a segment is closed and a new one is started.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
 
-/// The buffer is written out when it has grown this large, so that no memory is held for a long stretch of
-/// batches without a flush.
+/// The write buffer is written out at this size, which bounds its memory if many batches are
+/// appended without a sync.
 const BUFFER: usize = 1 << 20;
 
-/// Zeros are written by pages, and so is the page that a write ends in: the kernel then keeps it as one page. What
-/// comes in one long write it may keep as one long folio, all of which counts as dirty, and as written, with each
-/// later write into it.
+/// The page size. Zero padding is written page by page, and the last partial page of a write is
+/// written separately.
+///
+/// The kernel may cache one long write as one large folio. Every later append to that folio would
+/// mark all of it as dirty, and count all of it as written.
 const PAGE: usize = 4096;
 
-/// How a log is written.
+/// Options for writing the WAL.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Length at which a segment is cut, and to which it is allocated.
+    /// The size to which a segment is preallocated, and at which a new segment is started.
     pub segment_bytes: u64,
-    /// A small write into blocks that were never written is followed by zeros up to the next multiple of this; 0: never.
+    /// A small write into never-written blocks is padded with zeros up to the next multiple of this
+    /// size, which speeds up later syncs. 0 disables the padding.
     pub fill: u64,
 }
 
@@ -67,19 +70,20 @@ impl Default for Options {
     }
 }
 
-/// What becomes durable together: entries, and the hard state after them.
+/// Entries and a hard state that are appended to the WAL together.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// Entries in order. One with an index that is there already replaces it and all after it.
+    /// The entries, in order. An entry with an existing index replaces that entry and all later
+    /// entries.
     pub entries: Vec<Entry>,
-    /// The hard state, where it has changed.
+    /// The hard state, if it has changed.
     pub hard_state: Option<HardState>,
 }
 
-/// A kind of record, for those who look at a log record by record.
+/// The type of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKind {
-    /// Whose log it is (`etcdserverpb.Metadata`).
+    /// The member ID and cluster ID (`etcdserverpb.Metadata`).
     Metadata,
     /// `raftpb.Entry`.
     Entry,
@@ -91,7 +95,7 @@ pub enum RecordKind {
     Snapshot,
 }
 
-/// A segment that this log holds: open and locked.
+/// An open segment file. The WAL writer also holds its lock.
 struct Held {
     name: SegmentName,
     file: Arc<dyn File>,
@@ -99,8 +103,9 @@ struct Held {
 
 /// The log, open for writing.
 ///
-/// After an error of a write or a flush every later call answers [`WalError::Poisoned`]: the kernel may have
-/// dropped the pages that it could not write, and a second flush would call them durable.
+/// After a failed write or sync, every later write returns [`WalError::Poisoned`]. The kernel may
+/// have dropped the pages that it could not write, so a second sync could succeed although the data
+/// is lost.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -110,11 +115,12 @@ pub struct Wal {
     state: HardState,
     /// The last index appended, which names the next segment.
     last_index: u64,
-    /// Index of the last snapshot noted.
+    /// The index of the last snapshot recorded since the WAL was opened.
     noted: u64,
-    /// Segments from the one that the oldest needed snapshot is in; the last one is written to.
+    /// The open segments, starting with the one that contains the oldest needed snapshot. Appends
+    /// go to the last segment.
     held: VecDeque<Held>,
-    /// Where in the last segment the buffer goes.
+    /// The offset in the last segment at which `buf` will be written.
     offset: u64,
     zero_fill: ZeroFill,
     /// The checksum after the last record in the buffer.
@@ -124,8 +130,9 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Makes a new log in `dir`, all or nothing: it is built as `<dir>.tmp` and renamed. `metadata` is
-    /// repeated in each segment. What `dir` held is removed, unless it is a log.
+    /// Atomically creates a WAL in `dir`, by building it in `<dir>.tmp` and renaming that.
+    /// `metadata` is repeated in each segment. Fails if `dir` already has a WAL, and removes any
+    /// other content of `dir`.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -136,7 +143,8 @@ impl Wal {
         if exists(disk.as_ref(), dir) {
             return Err(WalError::Exists(dir.into()));
         }
-        // Without a slash at the end: it would lie inside of what is removed below.
+        // Strip a trailing slash. Otherwise the temporary directory would be inside `dir`, which is
+        // removed below.
         let mut tmp = dir.components().collect::<PathBuf>().into_os_string();
         tmp.push(".tmp");
         let tmp = PathBuf::from(tmp);
@@ -181,9 +189,11 @@ impl Wal {
         .with_empty_buffer())
     }
 
-    /// Opens the log at a snapshot that it has a note of ([`valid_snapshots`]), or at index 0, term 0, and reads
-    /// what came after. A torn tail is cut off and flushed before this returns; anything else that cannot be
-    /// read is an error, and nothing is changed.
+    /// Opens the WAL for writing, and reads the entries after the snapshot `at`. `at` must be one
+    /// of [`valid_snapshots`], or have index 0 and term 0.
+    ///
+    /// A torn tail is durably removed before this returns. Any other unreadable data is an error,
+    /// and leaves the files unchanged.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -195,7 +205,7 @@ impl Wal {
         Ok((wal, Recovered { entries, ..recovered }))
     }
 
-    /// The same, but the entries go to `entries` and are not held.
+    /// Like [`Wal::open`], but streams the entries to `entries` instead of collecting them.
     pub fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -206,12 +216,14 @@ impl Wal {
         open::open(disk, dir, at, options, entries)
     }
 
-    /// Appends a batch: encodes it behind what waits in the buffer. It is on disk after [`Wal::flush`], and
-    /// survives after [`Wal::sync`]. Where the segment is full, this writes, flushes and goes on to the next.
+    /// Appends a batch to the write buffer. The batch is in the file after [`Wal::flush`], and
+    /// durable after [`Wal::sync`]. If the segment is full, this call syncs it and starts the next
+    /// segment.
     pub fn append(&mut self, batch: &Batch) -> Result<(), WalError> {
         self.guard(|wal| {
-            // A snapshot from the leader counts once a state commits it, and entries behind it have no place without it.
-            // A crash may keep a batch's entries and lose the state at its end, so that state comes first here.
+            // A snapshot from the leader is valid only once a hard state commits it, and the
+            // entries after it are unusable without it. A crash could keep this batch's entries but
+            // lose its final hard state, so first write a hard state that commits the snapshot.
             if let Some(state) = &batch.hard_state
                 && !batch.entries.is_empty()
                 && wal.state.commit() < wal.noted
@@ -235,12 +247,13 @@ impl Wal {
         })
     }
 
-    /// Writes out what waits in the buffer, without making it durable.
+    /// Writes the buffered records to the file, without syncing.
     pub fn flush(&mut self) -> Result<(), WalError> {
         self.guard(Self::write_out)
     }
 
-    /// Makes all that was appended durable: one write, one fdatasync.
+    /// Writes the buffered records, and makes everything appended so far durable with one
+    /// `fdatasync`.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.guard(|wal| {
             wal.write_out()?;
@@ -248,7 +261,7 @@ impl Wal {
         })
     }
 
-    /// Notes, durably, that a snapshot at this index exists. The snapshot itself must be durable by then.
+    /// Appends and syncs a snapshot record. The snapshot itself must already be durable.
     pub fn save_snapshot(
         &mut self,
         index: u64,
@@ -275,8 +288,9 @@ impl Wal {
         self.held.drain(..needed).count()
     }
 
-    /// Removes the oldest segments until `max` are left, those that are held excepted; 0 keeps all. Each
-    /// removal is made durable before the next, so that no gap can open. Returns what was removed.
+    /// Removes the oldest released segments until at most `max` segments are left, and returns
+    /// their paths. A `max` of 0 keeps all segments. Each removal is synced before the next, so
+    /// that a crash leaves no gap.
     pub fn purge(&mut self, max: usize) -> Result<Vec<PathBuf>, WalError> {
         let mut removed = Vec::new();
         if max == 0 {
@@ -308,24 +322,24 @@ impl Wal {
         self.tail().name.seq
     }
 
-    /// Whether the name of the segment that is written to still leads to it: not where the directory was removed
-    /// or replaced. Cheap.
+    /// Returns whether the current segment's path still refers to the open file. It does not if the
+    /// directory was removed or replaced. The check is cheap.
     pub fn is_in_place(&self) -> io::Result<bool> {
         let Held { name, file } = self.tail();
         file.is_at(&name.path)
     }
 
-    /// The segment that is written to.
+    /// Returns the path of the segment that is being written.
     pub fn tail_path(&self) -> &Path {
         &self.tail().name.path
     }
 
-    /// Makes all durable. Merely dropped, a log loses what was not synced.
+    /// Syncs and closes the WAL. Dropping a `Wal` instead may lose unsynced records.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()
     }
 
-    /// Runs a step that writes: never after one has failed.
+    /// Runs a write operation, unless the WAL is poisoned. A failure poisons the WAL.
     fn guard(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<(), WalError>,
@@ -333,7 +347,7 @@ impl Wal {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
-        // Set first: a step that panics half way leaves it so.
+        // Poison the WAL in advance, so that it stays poisoned if `step` panics.
         self.poisoned = true;
         let result = step(self);
         self.poisoned = result.is_err();
@@ -370,7 +384,7 @@ impl Wal {
         write().map_err(in_file(name.path.clone()))?;
         self.offset = end;
         self.buf.clear();
-        // One large batch must not hold its memory for good.
+        // Release the extra capacity left by an unusually large batch.
         self.buf.shrink_to(2 * BUFFER);
         Ok(())
     }
@@ -380,15 +394,15 @@ impl Wal {
         file.sync().map_err(in_file(name.path.clone()))
     }
 
-    /// Goes on to the next segment. The order is what makes it safe: the old one is durable before the new
-    /// one can be seen, and the new one's head is durable before it gets its name.
+    /// Starts the next segment. For crash safety, both the old segment and the new segment's header
+    /// records are synced before the new segment is renamed into place.
     fn roll(&mut self) -> Result<(), WalError> {
         self.write_out()?;
         let Held { name, file } = self.tail();
         let path = name.path.clone();
         let seq = name.seq + 1;
-        // Also where the records end behind what was allocated: XFS has allocated ahead of them by then, and keeps
-        // that until the file is cut.
+        // Truncate even if the records extend past the preallocated size. XFS then has
+        // speculatively allocated more blocks, and keeps them until a truncation.
         file.set_len(self.offset).map_err(in_file(path))?;
         self.sync_tail()?;
 
@@ -418,7 +432,7 @@ impl Wal {
     }
 
     fn tail(&self) -> &Held {
-        // A log always holds the segment that it writes to: release_to keeps the last one.
+        // `held` is never empty, because `release_to` always keeps the last segment.
         &self.held[self.held.len() - 1]
     }
 
@@ -433,7 +447,7 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
     segments(disk, dir).is_ok_and(|s| !s.is_empty())
 }
 
-/// As raft means it: nothing was ever voted for, seen or committed.
+/// Returns whether this is raft's empty hard state, with no term, vote or commit index.
 fn is_empty(state: &HardState) -> bool {
     state.term() == 0 && state.vote() == 0 && state.commit() == 0
 }

@@ -1,7 +1,7 @@
 //! Recovery: finds the segments after a snapshot and reads their records.
 //!
-//! What lives here: opening for writing, which cuts a torn tail; reading without changes, for tools and for
-//! the list of snapshots. What does not: the rule for torn tails (`read`).
+//! Opening the WAL for writing removes a torn tail. The other functions only read, and serve tools
+//! and the search for snapshot records.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -18,37 +18,38 @@ use super::{Held, Options, RecordKind, Wal, WalError, in_file, record};
 use crate::fs::{Disk, Open};
 use crate::mutant;
 
-/// Segments that a reader opens before it reads the first one.
+/// The number of segments that a reader opens in advance, so that a concurrent purge cannot remove
+/// them.
 const OPEN_AHEAD: usize = 256;
 
-/// What the log says about the time after a snapshot.
+/// The raft state recovered from the WAL, starting at a snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// What the log was created with.
+    /// The metadata that was passed to [`Wal::create`].
     pub metadata: Bytes,
     /// The last hard state.
     pub hard_state: HardState,
-    /// The entries after the snapshot, without those that later ones replaced. They may go beyond the hard
-    /// state's commit, and then may still be replaced.
+    /// The entries after the snapshot, excluding overwritten entries. Entries beyond the hard
+    /// state's commit index may still be replaced.
     pub entries: Vec<Entry>,
-    /// The configuration noted with the snapshot.
+    /// The raft configuration stored in the snapshot record.
     pub conf_state: Option<ConfState>,
-    /// Index of the last entry, or the snapshot's.
+    /// The index of the last entry, or of the snapshot if there are no entries.
     pub last_index: u64,
-    /// The tail that was cut off ([`Wal::open`]) or passed over ([`read`]).
+    /// The torn tail, if any, that [`Wal::open`] removed or [`read`] skipped.
     pub torn: Option<Torn>,
 }
 
-/// Bytes at the end of the log that were never acknowledged.
+/// A torn tail: an incomplete, never acknowledged write at the end of the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// The segment.
+    /// The path of the last segment.
     pub path: PathBuf,
-    /// Where it ends now.
+    /// The offset at which the valid records end.
     pub offset: u64,
-    /// How many bytes after that were not all zero.
+    /// The number of bytes from `offset` through the last nonzero byte.
     pub bytes: u64,
-    /// What they looked like.
+    /// A description of how the write is incomplete.
     pub what: &'static str,
 }
 
@@ -59,19 +60,19 @@ struct End {
     torn: Option<Torn>,
     /// Length of the last segment's file.
     len: u64,
-    /// Where its last byte that is not zero ends.
+    /// The offset just past the last nonzero byte of the last segment.
     written: usize,
 }
 
-/// Takes the entries after a snapshot, one by one.
+/// A sink for the entries that are replayed from the WAL.
 pub trait Entries {
-    /// Only the first `count` of those taken stay.
+    /// Discards all but the first `count` entries received so far.
     fn truncate(&mut self, count: u64);
 
-    /// The next one. Its index is that of the one before and one.
+    /// Receives the next entry. Entries have consecutive indexes.
     fn push(&mut self, entry: Entry);
 
-    /// A hard state says that entries up to this index are committed.
+    /// Called for each hard state record, with its commit index.
     fn committed(&mut self, _index: u64) {}
 }
 
@@ -92,16 +93,17 @@ impl Entries for () {
     fn push(&mut self, _: Entry) {}
 }
 
-/// Gathers what [`Recovered`] says, record by record.
+/// Builds a [`Recovered`] from the WAL's records.
 struct Replay<'e> {
     at: walpb::Snapshot,
     entries: &'e mut dyn Entries,
-    /// How many there are.
+    /// The number of entries currently in `entries`.
     count: u64,
     matched: bool,
-    /// The term of the entry that the snapshot ends at, as last read.
+    /// The term of the most recently read entry at the snapshot's index.
     term_at: Option<u64>,
-    /// The last entry's index, or that of a snapshot beyond it: what the next segment is named after.
+    /// The index of the last entry, or of a later snapshot. It determines the name of the next
+    /// segment.
     tail_index: u64,
     metadata: Option<Bytes>,
     out: Recovered,
@@ -128,13 +130,14 @@ pub(super) fn open(
     })?;
     let (recovered, tail_index) = replay.finish(end.torn.clone())?;
 
-    // All is read and good: from here on things may be changed.
+    // The whole WAL is valid, so files may be modified from here on.
     let tail = &held[held.len() - 1];
     cut(disk.as_ref(), dir, tail, &end)?;
     sync_end(disk.as_ref(), dir, tail)?;
     let mut filled_to = 0;
     if end.len < options.segment_bytes {
-        // A log that was copied, or cut by another program. Without room it can still be read and served.
+        // Preallocate a segment that another program has copied or truncated. A full disk is not an
+        // error here, because the WAL can still be read.
         match tail.file.allocate(end.len, options.segment_bytes) {
             Ok(()) => {}
             Err(e) if e.kind() == std::io::ErrorKind::StorageFull => filled_to = u64::MAX,
@@ -164,15 +167,15 @@ pub(super) fn open(
     Ok((wal, recovered))
 }
 
-/// What [`Wal::open`] would recover, without a lock and without a change: for tools, also while a server
-/// runs. A torn tail is passed over.
+/// Returns what [`Wal::open`] would recover, without locking or changing any file. Tools can call
+/// this while a server runs. A torn tail is skipped.
 pub fn read(disk: &dyn Disk, dir: &Path, at: &walpb::Snapshot) -> Result<Recovered, WalError> {
     let mut entries = Vec::new();
     let recovered = replay(disk, dir, at, &mut entries)?;
     Ok(Recovered { entries, ..recovered })
 }
 
-/// As [`read`], but the entries go to `entries` and are not held.
+/// Like [`read`], but streams the entries to `entries` instead of collecting them.
 pub fn replay(
     disk: &dyn Disk,
     dir: &Path,
@@ -185,8 +188,9 @@ pub fn replay(
     Ok(replay.finish(end.torn)?.0)
 }
 
-/// Every record from the segment on that `index` lies in, or from the oldest one that is still there: kind, content,
-/// place. Without a lock and without a change. Tells of a torn tail.
+/// Calls `visit` with the position, type and payload of every record, and returns the torn tail, if
+/// any. Starts at the segment that contains `index`, or at the oldest remaining segment. Does not
+/// lock or change any file.
 pub fn records(
     disk: &dyn Disk,
     dir: &Path,
@@ -204,9 +208,11 @@ pub fn records(
     Ok(end.torn)
 }
 
-/// The snapshots that the log has notes of, by index, save those beyond what is committed: the log may
-/// be opened at any of them whose segment is still there. The note of a member's own snapshot can come behind that of a
-/// later one that its leader has sent meanwhile.
+/// Returns the WAL's snapshot records up to the commit index, sorted by index. The WAL can be
+/// opened at any of them whose segment still exists.
+///
+/// File order can differ from index order: a local snapshot can be recorded after a newer snapshot
+/// from the leader.
 pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<walpb::Snapshot>, WalError> {
     let mut notes = Vec::new();
     let commit = scan_notes(disk, dir, |note| notes.push(note))?;
@@ -215,7 +221,8 @@ pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<walpb::Snapsho
     Ok(notes)
 }
 
-/// The last hard state in the last segment. It is empty if that has none, even if an earlier segment has one.
+/// Returns the last hard state in the last segment, or an empty hard state if that segment has
+/// none. Earlier segments are not read.
 pub fn last_hard_state(disk: &dyn Disk, dir: &Path) -> Result<HardState, WalError> {
     let mut state = HardState::default();
     scan(files(disk, select(disk, dir, u64::MAX)?), |at, kind, data| {
@@ -227,7 +234,8 @@ pub fn last_hard_state(disk: &dyn Disk, dir: &Path) -> Result<HardState, WalErro
     Ok(state)
 }
 
-/// The last of [`valid_snapshots`], found by reading twice what is not held.
+/// Returns the last of [`valid_snapshots`]. Reads the WAL twice instead of keeping all snapshot
+/// records in memory.
 pub fn newest_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Option<walpb::Snapshot>, WalError> {
     let commit = scan_notes(disk, dir, drop)?;
     let mut newest: Option<walpb::Snapshot> = None;
@@ -240,9 +248,11 @@ pub fn newest_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Option<walpb::Snap
     Ok(newest)
 }
 
-/// Whether a snapshot was recorded and never installed, and the log has reached its entry without it.
+/// Returns whether `snapshot` came from the leader and was recorded but never installed, and the
+/// log later reached the snapshot's index through ordinary entries.
 ///
-/// A member's own snapshot is committed before it is recorded, and an installed one replaces a log that lacks its entry.
+/// A local snapshot is recognized by being committed before it is recorded. An installed snapshot
+/// is recognized by the log lacking the entry at its index.
 pub fn is_abandoned(
     disk: &dyn Disk,
     dir: &Path,
@@ -269,7 +279,8 @@ pub fn is_abandoned(
     Ok(is_from_leader && has_entry)
 }
 
-/// Shows the notes of snapshots that the log can be opened at, whatever is committed. The last commit.
+/// Calls `f` with each snapshot record at which the WAL can be opened, whether committed or not.
+/// Returns the last commit index.
 fn scan_notes(
     disk: &dyn Disk,
     dir: &Path,
@@ -278,8 +289,9 @@ fn scan_notes(
     let mut commit = 0;
     let names = all_segments(disk, dir)?;
     let begins: Vec<(u64, u64)> = names.iter().map(|name| (name.seq, name.index)).collect();
-    // A crash may leave of a leader's snapshot the note alone. The old log goes on behind it, and the segment from
-    // which on it would be read can then be a later one, without the note.
+    // After a crash, only the record of a leader's snapshot may remain, and the old log continues
+    // after it. Skip such a record if opening the WAL at its index would start in a later segment,
+    // which lacks the record.
     let is_passed = |note: &walpb::Snapshot, seq: u64| {
         begins.iter().any(|(later, index)| *later > seq && *index <= note.index())
     };
@@ -308,7 +320,7 @@ fn all_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalErro
     Ok(names)
 }
 
-/// The segments from the one on that holds what came after `index`.
+/// Returns the segments needed to read the entries after `index`.
 fn select(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, WalError> {
     let mut names = segments(disk, dir)?;
     let Some(first) = names.iter().rposition(|s| s.index <= index) else {
@@ -331,8 +343,9 @@ fn open_file(disk: &dyn Disk, name: SegmentName, how: Open) -> Result<Held, WalE
     Ok(Held { name, file })
 }
 
-/// The segments one after another, open while they are read: the first ones from now on, so that a server that
-/// purges does not take them away, but not more than a process may have open.
+/// Returns the number of segments, and an iterator over the opened files. The first `OPEN_AHEAD`
+/// files are opened immediately, so that a running server's purge cannot remove them. The rest are
+/// opened lazily, to stay within the file descriptor limit.
 fn files(
     disk: &dyn Disk,
     names: Vec<SegmentName>,
@@ -350,7 +363,7 @@ impl Held {
     }
 }
 
-/// The place of the record that is being looked at.
+/// The location of the current record, for error messages.
 struct At<'a> {
     name: &'a SegmentName,
     offset: u64,
@@ -382,7 +395,8 @@ fn scan(
         loop {
             let here = At { name: &name, offset: at as u64 };
             let found = window.record(at, running).map_err(unreadable)?;
-            // A segment gets its name when its head is durable: without one, it is not torn but damaged.
+            // A segment is renamed into place only after its header records are synced, so a
+            // missing header is corruption and not a torn write.
             if let Some(head) = heads.next()
                 && !matches!(&found, Some(Step::Record { kind, .. }) if kind == head)
             {
@@ -404,21 +418,21 @@ fn scan(
             return Ok(End { offset, crc: running.unwrap_or_default(), torn, len, written });
         }
     }
-    // select and valid_snapshots hand over one segment at least.
+    // Not reached, because `select` and `all_segments` return at least one segment.
     Err(WalError::Invalid("no segment to read"))
 }
 
-/// A killed process may have left the end of the log, and the name of a new segment, only in the page cache. After the
-/// start both count as durable.
+/// Syncs the last segment and the directory. A killed process may have left their last changes only
+/// in the page cache, but after startup they are assumed to be durable.
 fn sync_end(disk: &dyn Disk, dir: &Path, tail: &Held) -> Result<(), WalError> {
     mutant!(UnsyncedLogAtStart, return Ok(()));
     tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
     disk.sync_dir(dir).map_err(in_file(dir.into()))
 }
 
-/// Cuts off a torn tail: keeps a copy of the damaged segment, as etcd does, if there is room, puts zeros in its place, and makes
-/// that durable before anything is written over it. A crash half way leaves a tail that is torn at the same
-/// place.
+/// Removes a torn tail by overwriting it with zeros, which are synced before any new record is
+/// written. Like etcd, first saves a `.broken` copy of the segment, if there is room. A crash in
+/// between leaves a tail that is torn at the same offset.
 fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalError> {
     mutant!(TornTailKept, return Ok(()));
     if end.torn.is_none() {
@@ -442,13 +456,13 @@ fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalErr
         disk.sync_dir(dir)
     };
     match keep() {
-        // The copy is for people to look at: a start does not fail for want of room for it.
+        // The copy is only for diagnosis, so a full disk must not prevent startup.
         Err(e) if e.kind() == std::io::ErrorKind::StorageFull => {
             let _ = disk.remove(&copy);
         }
         kept => kept.map_err(in_file(copy))?,
     }
-    // The file may end inside of a frame: the zeros go up to a whole one.
+    // The file may end inside a frame, so round up to the frame alignment of 8 bytes.
     let to = (end.written as u64).next_multiple_of(8);
     segment::zero(tail.file.as_ref(), end.offset, to)
         .and_then(|()| tail.file.sync())
@@ -482,7 +496,8 @@ impl<'e> Replay<'e> {
             RecordKind::State => {
                 self.out.hard_state = at.good(record::state(data))?;
                 let commit = self.out.hard_state.commit();
-                // The leader's snapshot is in force: a second note of it, by a repair, does not end the log again.
+                // The snapshot is now committed. If a repair records it a second time, that record
+                // must not discard the entries after it.
                 if self.matched && commit >= self.at.index() {
                     self.term_at = Some(self.at.term());
                 }
@@ -527,8 +542,8 @@ impl<'e> Replay<'e> {
         }
         self.matched = true;
         self.out.conf_state = note.conf_state.clone();
-        // A snapshot of our own ends at an entry of the log. One that the leader sent does not: it took the
-        // place of the whole log, and what was there before must not come back behind it.
+        // A local snapshot matches an entry in the log. A snapshot from the leader does not, and
+        // replaces the whole log, so discard the entries read so far.
         if note.index() > 0 && self.term_at != Some(note.term()) {
             self.truncate(0);
             self.tail_index = note.index();

@@ -4,8 +4,6 @@
 //! completely, in any order, and a sector that was not written reads as zeros, because a segment contains
 //! zeros after its tail. So a torn write shows as zeros from the start of a sector; anything else is
 //! corruption. Only the last segment can be torn, as only it has bytes that were never acknowledged.
-//!
-//! Not here: opening files, the meaning of records.
 
 use super::RecordKind;
 use super::record::{self, FRAME, Raw, SECTOR};
@@ -14,25 +12,25 @@ use crate::mutant;
 const PAST_THE_END: &str = "a record goes on past the end of the file";
 const MISSING_SECTOR: &str = "a sector of a record is missing";
 
-/// Where a record lies.
+/// The location of a record in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     /// Sequence number of the segment.
     pub seq: u64,
-    /// Offset of the frame in it.
+    /// The byte offset of the record's frame in the segment.
     pub offset: u64,
 }
 
-/// What lies at some offset of a segment.
+/// The result of reading at one offset of a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// A good record; the next one starts at `next`.
+    /// A valid record. The next record starts at the offset `next`.
     Record { kind: RecordKind, data: &'a [u8], crc: u32, next: usize },
     /// The end of what was written. Bytes that were never acknowledged may follow.
     End,
     /// A record that was being written when the machine stopped.
     Torn(&'static str),
-    /// A record that was whole once.
+    /// A record that was written completely and has been corrupted since.
     Corrupt(&'static str),
 }
 
@@ -44,7 +42,8 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
         return if is_zero(rest) { Step::End } else { torn(last, "a frame header is cut off") };
     };
     if *header == [0; FRAME] {
-        // Header and body in one sector: they are written together or not at all.
+        // A zero header before a valid body is a torn write only if a sector boundary separates
+        // them. Within one sector, both are written atomically.
         let apart = at % SECTOR == SECTOR - FRAME;
         return match whole(body, crc) {
             Some(_) if !apart => Step::Corrupt("a frame header is gone"),
@@ -61,8 +60,8 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
     if let Some(found) = body.get(..len + pad).and_then(|b| good(&b[..len], crc)) {
         return found.into_step(next);
     }
-    // A header lies whole in one sector. Where a whole record follows it that is of another length, it is
-    // the header that is wrong, and no tear makes it so.
+    // A header never spans sectors, so it cannot be torn. If a valid record of a different length
+    // follows, the header is corrupt.
     if whole(body, crc).is_some_and(|raw| raw.len != len) {
         return Step::Corrupt("a frame header states a wrong length");
     }
@@ -82,7 +81,8 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
     }
 }
 
-/// For a mutant: the record, whatever its checksum.
+/// Parses a record without verifying its checksum. Only used to inject the `TornRecordAccepted`
+/// bug.
 fn unverified(record: &[u8], next: usize) -> Option<Step<'_>> {
     record::parse(record).map(|raw| Good { crc: raw.crc, raw }.into_step(next))
 }
@@ -110,39 +110,41 @@ impl<'a> Good<'a> {
     }
 }
 
-/// The record that fills `bytes`, if it is good.
+/// Returns the record in `bytes` if its checksum is valid and it spans all of `bytes`.
 fn good(bytes: &[u8], crc: Option<u32>) -> Option<Good<'_>> {
     let raw = whole(bytes, crc)?;
     (raw.len == bytes.len()).then_some(Good { crc: raw.crc, raw })
 }
 
-/// The good record at the start of `bytes`, whatever its frame says.
+/// Returns the record at the start of `bytes` if its checksum is valid, ignoring the length in the
+/// frame header.
 fn whole(bytes: &[u8], crc: Option<u32>) -> Option<Raw<'_>> {
     let raw = record::parse(bytes)?;
     match crc {
-        // A crc record in the midst of a log states what the log already has.
+        // A CRC record in the middle of the WAL must equal the running checksum.
         Some(crc) if raw.kind == record::CRC && raw.crc != crc => None,
         Some(crc) => record::verify(&raw, crc).map(|_| raw),
         None => (raw.kind == record::CRC).then_some(raw),
     }
 }
 
-/// True if some sector holds nothing of a record that ought to have bytes in it.
+/// Returns whether the record's bytes in any one sector are all zero, which indicates a torn write.
 fn misses_sector(record: &[u8], offset: usize) -> bool {
     let first = (SECTOR - offset % SECTOR).min(record.len());
     let (head, tail) = record.split_at(first);
-    // A record that starts right behind a border has no part in the sector before it.
+    // `head` is the part of the record in its first sector. An empty part is not a missing sector.
     (!head.is_empty() && is_zero(head)) || tail.chunks(SECTOR).any(is_zero)
 }
 
 /// True if there are only zeros.
 pub fn is_zero(bytes: &[u8]) -> bool {
-    // In blocks, which compare as words: this runs over whole segments.
+    // Compare whole blocks instead of single bytes for speed, because this runs over entire
+    // segments.
     let mut blocks = bytes.chunks_exact(SECTOR);
     blocks.all(|b| b == [0; SECTOR]) && blocks.remainder().iter().all(|b| *b == 0)
 }
 
-/// Where the last byte that is not zero ends.
+/// Returns the offset just past the last nonzero byte.
 pub fn written_end(bytes: &[u8]) -> usize {
     let mut end = bytes.len();
     while end > 0 {
@@ -162,7 +164,8 @@ mod tests {
     use bytes::Bytes;
     use etch_api::pb::raftpb::Entry;
 
-    /// A log of a crc record and entries with these data; the bytes, and where each record starts.
+    /// Encodes a CRC record followed by entries with these payload sizes. Returns the bytes and the
+    /// offset of each record.
     fn log(sizes: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut buf, mut crc, mut starts) = (Vec::new(), 0, vec![0]);
         record::put_crc(&mut buf, crc);
@@ -174,7 +177,8 @@ mod tests {
         (buf, starts)
     }
 
-    /// Reads to the end: how many records, where it ended, and how.
+    /// Reads all valid records. Returns their number, the offset after them, and the reason for
+    /// stopping.
     fn read(bytes: &[u8], last: bool) -> (usize, usize, Step<'_>) {
         let (mut at, mut crc, mut n) = (0, None, 0);
         loop {
@@ -192,7 +196,8 @@ mod tests {
         bytes[512..1024].fill(0);
         assert!(matches!(read(&bytes, true), (2, at, Step::Torn(_)) if at == starts[2]));
         assert!(matches!(read(&bytes, false), (2, at, Step::Corrupt(_)) if at == starts[2]));
-        // The sector with the record's head: the log just ends there, whatever comes after.
+        // If the sector with the frame header is lost, the log ends cleanly there, whatever
+        // follows.
         let (mut bytes, starts) = log(&[600, 600]);
         bytes.resize(4096, 0);
         bytes[starts[2]..1024].fill(0);
@@ -214,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_header_in_its_sector_and_the_record_in_the_next() {
-        // The crc record takes 16 bytes; make the entry end where the next header is the last of its sector.
+        // Choose the first entry's size so that the next frame header takes the last 8 bytes of a
+        // sector.
         let size = (0..512).find(|n| log(&[*n, 50]).1[2] == 504).unwrap();
         let (mut bytes, starts) = log(&[size, 50]);
         bytes.resize(2048, 0);

@@ -1,5 +1,5 @@
-//! One record of the log as bytes: the frame, the record, and the checksum that continues over all records.
-//! Not here: files, unreadable records (`read`).
+//! Encodes and decodes WAL records, including their frames and the running checksum over all
+//! records.
 
 use crc32c::crc32c_append;
 use etch_api::pb::raftpb::{Entry, HardState};
@@ -8,26 +8,27 @@ use prost::Message;
 
 use crate::mutant;
 
-/// Metadata: whose log it is.
+/// The record type for metadata: the member ID and cluster ID.
 pub const METADATA: u8 = 1;
-/// A raft entry.
+/// The record type for a raft entry.
 pub const ENTRY: u8 = 2;
-/// Raft's hard state.
+/// The record type for raft's hard state.
 pub const STATE: u8 = 3;
-/// The running checksum, at the head of each segment.
+/// The record type for the running checksum at the start of each segment.
 pub const CRC: u8 = 4;
-/// A note that a snapshot exists.
+/// The record type that marks the position of a snapshot.
 pub const SNAPSHOT: u8 = 5;
 
 /// Length of a frame's header.
 pub const FRAME: usize = 8;
-/// The least that a device writes as a whole.
+/// The sector size: the unit that a device writes atomically.
 pub const SECTOR: usize = 512;
 
-/// More than the head of any record: frame, type, checksum, tag and length, and an entry's own head.
+/// An upper bound for the bytes before a record's payload: the frame header, type, checksum, tag
+/// and length, and an entry's own header fields.
 const HEAD: usize = 96;
 
-/// Bytes gathered on the stack before they go into the buffer at once.
+/// A small stack buffer for encoding header fields.
 struct Small {
     bytes: [u8; HEAD],
     len: usize,
@@ -63,10 +64,10 @@ impl Small {
     }
 }
 
-/// Appends an entry's record. `crc` is the checksum of the log so far, and is moved on.
+/// Appends an entry record to `buf`, and updates the running checksum `crc`.
 pub fn put_entry(buf: &mut Vec<u8>, crc: &mut u32, entry: &Entry) {
     let mut head = Small::new();
-    // A type that is set is written as int32 is: a negative one in ten bytes.
+    // The type is a protobuf `int32`, so a negative value is sign-extended to ten bytes.
     head.field(0x08, entry.r#type.map(|t| i64::from(t) as u64));
     head.field(0x10, entry.term);
     head.field(0x18, entry.index);
@@ -97,13 +98,14 @@ pub fn put_metadata(buf: &mut Vec<u8>, crc: &mut u32, metadata: &[u8]) {
     put(buf, crc, METADATA, &[], metadata);
 }
 
-/// Appends the record that opens a segment; it states the checksum and does not move it.
+/// Appends the CRC record that starts a segment. It stores the running checksum without changing
+/// it.
 pub fn put_crc(buf: &mut Vec<u8>, crc: u32) {
     let mut crc = crc;
     put(buf, &mut crc, CRC, &[], &[]);
 }
 
-/// Appends one frame whose data is `head` and `tail` in a row, with one pass of the checksum over them.
+/// Appends one framed record whose payload is `head` followed by `tail`, and updates `crc`.
 fn put(buf: &mut Vec<u8>, crc: &mut u32, kind: u8, head: &[u8], tail: &[u8]) {
     let size = head.len() + tail.len();
     *crc = crc32c_append(crc32c_append(*crc, head), tail);
@@ -131,12 +133,13 @@ fn put(buf: &mut Vec<u8>, crc: &mut u32, kind: u8, head: &[u8], tail: &[u8]) {
     buf.extend_from_slice(&[0; 8][..pad]);
 }
 
-/// Bytes that fill a record up to a multiple of eight, so that no header ever spans two sectors.
+/// Returns the padding that aligns a record to 8 bytes, so that no frame header spans two sectors.
 fn padding(record: usize) -> usize {
     record.wrapping_neg() % 8
 }
 
-/// What a frame header says: bytes of the record, and bytes of padding. `None` if no writer writes such a one.
+/// Decodes a frame header into the lengths of the record and its padding. Returns `None` if the
+/// header is invalid.
 pub fn frame(header: u64) -> Option<(usize, usize)> {
     let len = usize::try_from(header & (u64::MAX >> 8)).ok()?;
     let pad = padding(len);
@@ -144,21 +147,21 @@ pub fn frame(header: u64) -> Option<(usize, usize)> {
     (len > 0 && header >> 56 == top).then_some((len, pad))
 }
 
-/// A record taken apart.
+/// A parsed record whose payload is not yet decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Raw<'a> {
     /// One of [`METADATA`] to [`SNAPSHOT`].
     pub kind: u8,
     /// The checksum of the log up to here, as the record states it.
     pub crc: u32,
-    /// The content.
+    /// The record's payload.
     pub data: &'a [u8],
     /// Length of the record.
     pub len: usize,
 }
 
-/// Takes apart the record at the start of `bytes`, which may go on after it. Strict, because the checksum
-/// covers the content alone: the fields are those that every etcd writes, in that order.
+/// Parses the record at the start of `bytes`, ignoring trailing bytes. The checksum covers only the
+/// payload, so the parser accepts only the fields that etcd writes, in etcd's order.
 pub fn parse(bytes: &[u8]) -> Option<Raw<'_>> {
     let mut rest = bytes;
     let kind = u8::try_from(field(&mut rest, 0x08)?).ok()?;
@@ -173,7 +176,8 @@ pub fn parse(bytes: &[u8]) -> Option<Raw<'_>> {
     known.then_some(Raw { kind, crc, data, len: bytes.len() - rest.len() })
 }
 
-/// The checksum after `raw`, if the one it states is right. A crc record states it and moves nothing.
+/// Returns the running checksum after `raw`, or `None` if the stored checksum is wrong. For a CRC
+/// record, returns the stored value.
 pub fn verify(raw: &Raw<'_>, crc: u32) -> Option<u32> {
     if raw.kind == CRC {
         return Some(raw.crc);
@@ -197,13 +201,14 @@ pub fn entry(data: &[u8]) -> Option<Entry> {
         entry.data = Some(rest.get(..len)?.to_vec().into());
         rest = &rest[len..];
     }
-    // A hard state taken for an entry has its term as the type and no data, but every configuration change has data.
+    // A hard state misread as an entry has its term as the entry type, and no data. Terms 1 and 2
+    // look like configuration changes, but real ones always have data.
     let is_change = matches!(entry.r#type, Some(1..=2));
     let known = is_change || matches!(entry.r#type, None | Some(0));
     (rest.is_empty() && known && !(is_change && entry.data.is_none())).then_some(entry)
 }
 
-/// A hard state out of its record: its three fields and nothing else.
+/// Decodes a hard state, which must have exactly its three fields.
 pub fn state(data: &[u8]) -> Option<HardState> {
     let mut rest = data;
     let state = HardState {
@@ -211,18 +216,18 @@ pub fn state(data: &[u8]) -> Option<HardState> {
         vote: Some(field(&mut rest, 0x10)?),
         commit: Some(field(&mut rest, 0x18)?),
     };
-    // An entry without data from etcd 3.6 or older, taken for a hard state, is a vote in term 0, in which no member
-    // votes.
+    // An empty entry from etcd 3.6 or older, misread as a hard state, looks like a vote in term 0.
+    // No member votes in term 0.
     let is_entry = state.term() == 0 && state.vote() > 0;
     (rest.is_empty() && !is_entry).then_some(state)
 }
 
-/// A snapshot's note out of its record.
+/// Decodes the payload of a snapshot record.
 pub fn snapshot(data: &[u8]) -> Option<Snapshot> {
     Snapshot::decode(data).ok()
 }
 
-/// A tag and the varint after it.
+/// Consumes the protobuf tag `tag` and the varint after it, and returns the varint.
 fn field(rest: &mut &[u8], tag: u8) -> Option<u64> {
     if rest.first() != Some(&tag) {
         return None;
@@ -246,7 +251,7 @@ mod tests {
     use bytes::Bytes;
     use etch_api::pb::raftpb::ConfState;
 
-    /// The first records of a log that etcd 3.7.1 wrote, to the byte.
+    /// Compares our encoding byte for byte with the first records of a WAL that etcd 3.7.1 wrote.
     #[test]
     fn the_bytes_are_those_of_etcd() {
         let mut buf = Vec::new();

@@ -1,4 +1,4 @@
-//! Segment files: their names, and creating them. Not here: their contents.
+//! Names, lists and creates WAL segment files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,8 @@ use std::sync::Arc;
 use super::{PAGE, WalError};
 use crate::fs::{Disk, File, Open};
 
-/// What the next segment is called until its head is durable. etcd uses this name too.
+/// The temporary name of a new segment until its header records are synced. etcd uses this name
+/// too.
 pub(super) const NEXT: &str = "0.tmp";
 
 /// `<sequence>-<index of the first entry>.wal`, both as 16 hex digits.
@@ -15,7 +16,8 @@ pub fn name(seq: u64, index: u64) -> String {
     format!("{seq:016x}-{index:016x}.wal")
 }
 
-/// Sequence and first index of a segment's name; `None` for the name of anything else.
+/// Parses the sequence number and first index from a segment's file name. Returns `None` for other
+/// names.
 pub fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
     let hex = |s: &str| {
@@ -25,14 +27,14 @@ pub fn parse_name(name: &str) -> Option<(u64, u64)> {
     Some((hex(seq)?, hex(index)?))
 }
 
-/// A segment's name, taken apart.
+/// A segment's path, and the numbers parsed from its file name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentName {
     /// Sequence number.
     pub seq: u64,
-    /// Index that the first entry in it has, or may have.
+    /// The raft index that was next when the segment was created.
     pub index: u64,
-    /// Where it is.
+    /// The path of the segment file.
     pub path: PathBuf,
 }
 
@@ -47,7 +49,7 @@ pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalErro
     Ok(found)
 }
 
-/// A new file, locked, with room for `size` bytes; what bore its name is removed.
+/// Creates and locks a file, and preallocates `size` bytes. An existing file at `path` is replaced.
 pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn File>, WalError> {
     let make = || -> io::Result<Option<Arc<dyn File>>> {
         if disk.exists(path) {
@@ -71,7 +73,7 @@ pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn 
     }
 }
 
-/// Writes zeros over a range, by pages and without a flush.
+/// Overwrites `from..to` with zeros, one page at a time, without syncing.
 pub(super) fn zero(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
     let mut at = from;
     while at < to {

@@ -1,8 +1,10 @@
-//! Follows the committed entries of a log that another thread writes. It takes no lock and holds no file between two
-//! reads, so it never delays the writer or the deletion of old segments. Not here: recovery (`open`).
+//! Reads the committed entries of a WAL that another thread is writing. The reader takes no lock
+//! and keeps no file open between reads, so it never delays the writer or the deletion of old
+//! segments.
 //!
-//! A later record can replace an entry. So an entry is returned only once it is known to be final: a hard state after it
-//! commits it, or it leads up to an entry whose index and term the caller has applied.
+//! A later record can replace an entry, so an entry is returned only once it is known to be final.
+//! That is the case if a later hard state commits it, or if the log from it leads to an entry that
+//! the caller has applied, matched by index and term.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +19,8 @@ use super::{RecordKind, WalError, in_file, record};
 use crate::fs::{Disk, File, Open};
 use crate::mutant;
 
-/// Bytes that are read at a time. What is read beyond the log's end fills the page cache ahead of the writer.
+/// The size of each read. It is small because reading past the last record fills the page cache
+/// ahead of the writer.
 const READ_BYTES: usize = 64 << 10;
 
 /// A reader of committed entries.
@@ -26,19 +29,20 @@ pub struct Tail {
     /// The index of the next entry to return, which is the first of `pending`.
     next: u64,
     pending: VecDeque<Entry>,
-    /// How many of `pending` are final, and their size.
+    /// The number and total size of the leading entries in `pending` that are known to be
+    /// committed.
     settled: (usize, usize),
     cursor: Option<Cursor>,
 }
 
-/// The next record to read.
+/// The position of the next record to read.
 struct Cursor {
     segment: SegmentName,
     offset: usize,
     crc: Option<u32>,
 }
 
-/// When a read has enough.
+/// The arguments of [`Tail::read`] that determine when enough entries have been read.
 #[derive(Clone, Copy)]
 struct Wanted {
     applied: (u64, u64),
@@ -60,7 +64,8 @@ impl Tail {
         Self { dir: dir.into(), next, pending: VecDeque::new(), settled: (0, 0), cursor: None }
     }
 
-    /// Continues at the entry `next`. Going back reads its segment from the beginning.
+    /// Moves to the entry `next`. After a backward seek, the entry's segment is read again from its
+    /// start.
     pub fn seek(&mut self, next: u64) {
         if next < self.next {
             *self = Self::new(&self.dir, next);
@@ -69,8 +74,9 @@ impl Tail {
         self.next = next;
     }
 
-    /// Returns the next entries up to the index `last`, and stops after the one that reaches `bytes`. `applied` is the
-    /// index and term of a committed entry at or after `last`. Entries that are not written yet are left out.
+    /// Returns the next entries up to the index `last`, and stops after the entry that brings their
+    /// size to `bytes`. `applied` is the index and term of a committed entry at or after `last`.
+    /// Entries that are not written yet are left out.
     ///
     /// # Errors
     /// [`WalError::NotFound`] if the log lacks the next entry: its segment was deleted, or a snapshot has replaced it.
@@ -103,12 +109,13 @@ impl Tail {
         Some(entry)
     }
 
-    /// Reads on through the segments.
+    /// Reads records into `pending` until `wanted` is satisfied, the WAL ends, or there is a gap.
     fn advance(&mut self, disk: &dyn Disk, wanted: Wanted) -> Result<Pause, WalError> {
         if self.has_enough(wanted) {
             return Ok(Pause::Enough);
         }
-        // Listed before the read: a segment that has a successor is complete.
+        // List the segments before reading, so that a segment with a listed successor is known to
+        // be complete.
         let all = segments(disk, &self.dir)?;
         let first = all.iter().rfind(|segment| segment.index <= self.next);
         let mut cursor = match (self.cursor.take(), first) {
@@ -127,7 +134,8 @@ impl Tail {
             };
             let successor = all.iter().find(|segment| segment.seq == cursor.segment.seq + 1);
             match (pause.map_err(in_file(path))?, successor) {
-                // Its first record repeats the checksum, so the segment before was cut short or is damaged.
+                // A segment's first record repeats the running checksum. If it does not match, the
+                // previous segment is truncated or damaged.
                 (Pause::NoRecord, _) if cursor.offset == 0 => break Pause::Gap,
                 (Pause::NoRecord, Some(next)) => {
                     (cursor.segment, cursor.offset) = (next.clone(), 0)
@@ -157,7 +165,7 @@ impl Tail {
         Ok(Pause::Enough)
     }
 
-    /// Takes one record. `None` if the log does not continue the pending entries.
+    /// Processes one record. Returns `None` if the record does not continue the pending entries.
     fn take(&mut self, kind: RecordKind, data: &[u8]) -> Option<()> {
         let end = self.next + self.pending.len() as u64;
         match kind {
@@ -175,7 +183,8 @@ impl Tail {
             }
             RecordKind::State => {
                 let commit = record::state(data)?.commit();
-                // Only an installed snapshot commits more than the log has.
+                // A commit index beyond the last entry means that a snapshot was installed, which
+                // leaves a gap.
                 if commit >= end {
                     return None;
                 }
@@ -193,7 +202,8 @@ impl Tail {
     }
 
     fn has_enough(&mut self, Wanted { applied: (index, term), last, bytes }: Wanted) -> bool {
-        // Logs that have one entry in common agree on all before it.
+        // By raft's log matching property, if the applied entry is in the WAL, all entries before
+        // it are final.
         if self.term_of(index) == Some(term) {
             self.settle(index);
         }
@@ -212,7 +222,7 @@ impl Tail {
     }
 }
 
-/// The memory of an entry, roughly.
+/// Estimates the memory that an entry uses.
 fn size_of(entry: &Entry) -> usize {
     entry.data().len() + 64
 }

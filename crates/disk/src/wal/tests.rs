@@ -1,4 +1,4 @@
-//! The log as a whole, on a simulated disk that crashes.
+//! Tests of the whole WAL on a simulated disk, including crashes.
 
 use std::io::ErrorKind;
 
@@ -32,7 +32,7 @@ fn open(disk: &MemDisk) -> Result<(Wal, Recovered), WalError> {
     Wal::open(Arc::new(disk.clone()), dir(), &ZERO, SMALL)
 }
 
-/// An entry whose content says which it is.
+/// Creates an entry whose payload is derived from its term and index.
 fn entry(term: u64, index: u64, size: usize) -> Entry {
     let data = vec![(index * 7 + term) as u8 | 1; size];
     Entry::normal(term, index, data.into())
@@ -83,7 +83,7 @@ fn a_log_of_etcd_is_read_and_written_again() {
     assert_eq!(indexes(&late), (34..=39).collect::<Vec<_>>());
     assert_eq!(late.conf_state.unwrap().voters, [0x6678_8015_7b88_12c8]);
 
-    // The same records, written by us: the same bytes.
+    // Writing the same records with etch must produce the same bytes.
     let ours = MemDisk::new();
     let mut wal =
         Wal::create(Arc::new(ours.clone()), Path::new("/wal"), &all.metadata, SMALL).unwrap();
@@ -108,7 +108,7 @@ fn a_log_of_etcd_is_read_and_written_again() {
     assert_eq!(ours[..etcd.len()], etcd[..]);
 }
 
-/// As people and completing shells write a directory.
+/// Shell completion adds a trailing slash to directory names.
 #[test]
 fn a_directory_may_be_named_with_a_slash_at_the_end() {
     let disk = disk();
@@ -248,8 +248,8 @@ fn the_newest_snapshot_is_not_always_the_last() {
     assert_eq!(indexes(&read(&disk, dir(), &newest).unwrap()), [16, 17, 18]);
 }
 
-/// Of a snapshot from the leader a crash has left the note alone, so the old log goes on, over its index and over several
-/// segments.
+/// A crash left only the WAL record of a snapshot from the leader. The old log then grows past the
+/// snapshot's index, across several segments.
 #[test]
 fn a_log_that_has_passed_a_snapshot_from_the_leader_is_read_from_an_older_one() {
     let disk = disk();
@@ -265,7 +265,8 @@ fn a_log_that_has_passed_a_snapshot_from_the_leader_is_read_from_an_older_one() 
     assert_eq!(indexes(&read(&disk, dir(), &newest).unwrap()), (1..=40).collect::<Vec<_>>());
 }
 
-/// A leader's snapshot takes the place of the log: what was there before does not come back behind it.
+/// A snapshot from the leader replaces the log, so earlier entries with higher indexes must not
+/// reappear.
 #[test]
 fn a_snapshot_from_the_leader_ends_the_old_log() {
     let disk = disk();
@@ -289,7 +290,8 @@ fn a_snapshot_from_the_leader_ends_the_old_log() {
     assert!(matches!(read(&disk, dir(), &wrong), Err(WalError::SnapshotNotFound { .. })));
 }
 
-/// They come in one write, of which a power failure keeps any sectors.
+/// The entries and the hard state that commits the snapshot are written together, and a power
+/// failure can keep any subset of their sectors.
 #[test]
 fn entries_behind_a_snapshot_from_the_leader_are_there_only_with_it() {
     let disk = disk();
@@ -309,7 +311,8 @@ fn entries_behind_a_snapshot_from_the_leader_are_there_only_with_it() {
     }
 }
 
-/// `etchutl doctor --repair` notes the snapshot that the database stands at, which can be the leader's.
+/// `etchutl doctor --repair` records a snapshot at the database's applied index, which can
+/// duplicate the record of a snapshot from the leader.
 #[test]
 fn a_second_note_of_a_snapshot_from_the_leader_ends_nothing() {
     let disk = disk();
@@ -368,14 +371,15 @@ fn a_full_disk() {
     assert!(matches!(full, WalError::Io { error, .. } if error.kind() == ErrorKind::StorageFull));
     assert_eq!(disk.list(dir()).unwrap().len(), 1, "no half-made file takes up room");
     drop(wal);
-    // What was written of the sixth is cut off, though there is no room for a copy of it.
+    // The partial sixth entry is removed, although there is no room for a `.broken` copy.
     let (_, recovered) = open(&disk).unwrap();
     assert_eq!(recovered.last_index, 5);
     assert_eq!(disk.list(dir()).unwrap().len(), 1);
 }
 
-/// Zeros go along with a small write up to the next multiple of [`Options::fill`], where none are yet; not beyond
-/// what was allocated, and not with a large write or soon after one. Seen by marks ahead of the records.
+/// A small write is padded with zeros up to the next multiple of [`Options::fill`], unless that
+/// range is already zeroed. There is no padding past the preallocated size, or with or soon after a
+/// large write. The test detects the padding by placing marker bytes ahead of the records.
 #[test]
 fn zeros_are_written_ahead_of_small_writes() {
     let disk = disk();
@@ -383,7 +387,8 @@ fn zeros_are_written_ahead_of_small_writes() {
     let mut wal = Wal::create(Arc::new(disk.clone()), dir(), b"meta", options).unwrap();
     let file = wal.tail().file.clone();
     let mut next = 0;
-    // Appends an entry of this size, and says up to where marks were overwritten.
+    // Appends an entry of this size, and returns the offset up to which marker bytes were
+    // overwritten.
     let mut wiped = |size| {
         let from = wal.tail_bytes();
         let marks = || (from..options.segment_bytes).filter(|at| at % 512 == 511);
@@ -409,8 +414,8 @@ fn zeros_are_written_ahead_of_small_writes() {
     assert_eq!(wiped(2500), options.segment_bytes);
 }
 
-/// A process that is killed leaves in the kernel what it has not flushed: the end of the log, the name of a segment.
-/// The next one goes on from there, and what it acknowledges must not lie behind what a power failure takes.
+/// A killed process can leave its last records and a segment's rename only in the page cache. The
+/// next process must sync them, or a power failure could lose the entries that it acknowledges.
 #[test]
 fn what_only_the_kernel_holds_is_made_durable_by_the_next_start() {
     let killed = |disk: &MemDisk, call: u64| {

@@ -1,4 +1,4 @@
-//! Reads a segment through a small buffer, so that recovery needs little memory. Not here: what the bytes mean (`read`).
+//! Reads a segment through a small buffer, so that recovery needs little memory.
 
 use std::io;
 
@@ -14,7 +14,8 @@ pub(super) struct Window<'f> {
     file: &'f dyn File,
     /// Length of the file.
     pub len: usize,
-    /// Where `bytes` begin in the file: at a sector, as the rule for torn writes depends on it.
+    /// The file offset of `bytes`. It is sector-aligned, because the detection of torn writes
+    /// depends on that.
     start: usize,
     bytes: Vec<u8>,
     /// Bytes that are read at a time.
@@ -22,7 +23,7 @@ pub(super) struct Window<'f> {
 }
 
 impl<'f> Window<'f> {
-    /// The beginning of a segment.
+    /// Creates a window with the start of the segment loaded.
     pub fn new(file: &'f dyn File) -> io::Result<Self> {
         let mut window = Self::unloaded(file, WINDOW)?;
         window.load(0, WINDOW)?;
@@ -35,7 +36,7 @@ impl<'f> Window<'f> {
         Ok(Self { file, len, start: 0, bytes: Vec::new(), step })
     }
 
-    /// The record at `at`, if it is a good one. `crc` is the checksum so far.
+    /// Returns the record at offset `at`, if it is valid. `crc` is the running checksum.
     pub fn record(&mut self, at: usize, crc: Option<u32>) -> io::Result<Option<Step<'_>>> {
         self.cover(at, FRAME)?;
         let header = self.bytes.get(at - self.start..).and_then(<[u8]>::first_chunk::<FRAME>);
@@ -52,8 +53,10 @@ impl<'f> Window<'f> {
         })
     }
 
-    /// Why there is no good record at `at`, and where the last byte that is not zero ends. `last` says that this is the
-    /// last segment. The answer depends on all the rest of the file, but zeros at its end are not copied to memory.
+    /// Determines why there is no valid record at `at`. Also returns the offset just past the last
+    /// nonzero byte. `last` is true for the last segment.
+    ///
+    /// This examines the whole rest of the file, but does not keep trailing zeros in memory.
     pub fn end(mut self, at: usize, crc: Option<u32>, last: bool) -> io::Result<(Ending, usize)> {
         let start = at / SECTOR * SECTOR;
         let written = self.written_end(at)?;
@@ -66,7 +69,8 @@ impl<'f> Window<'f> {
             read(self.file, &mut self.bytes[..written - start], start)?;
         }
         let ending = match step(&self.bytes, at - self.start, crc, last) {
-            // A record can only have appeared if a running server has written it since.
+            // A valid record here means that a running server has written it since the previous
+            // read.
             Step::End | Step::Record { .. } => Ending::Clean,
             Step::Torn(what) => Ending::Torn(what),
             Step::Corrupt(what) => Ending::Corrupt(what),
@@ -74,7 +78,8 @@ impl<'f> Window<'f> {
         Ok((ending, written))
     }
 
-    /// Where the last byte from `at` on ends that is not zero; `at` if there is none.
+    /// Returns the offset just past the last nonzero byte, or `at` if there are only zeros from
+    /// `at` on.
     fn written_end(&mut self, at: usize) -> io::Result<usize> {
         let mut end = self.len;
         while end > at {
@@ -89,7 +94,7 @@ impl<'f> Window<'f> {
         Ok(at)
     }
 
-    /// Moves the window, unless it has these bytes or all that the file has of them.
+    /// Ensures that the window holds `len` bytes at `at`, or as many of them as the file has.
     fn cover(&mut self, at: usize, len: usize) -> io::Result<()> {
         if at < self.start || (at + len).min(self.len) > self.start + self.bytes.len() {
             self.load(at, len.max(self.step))?;
@@ -107,11 +112,11 @@ impl<'f> Window<'f> {
 /// How the records of a segment end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// See [`Step::End`].
+    /// The records end cleanly. See [`Step::End`].
     Clean,
-    /// See [`Step::Torn`].
+    /// The last record was only partly written. See [`Step::Torn`].
     Torn(&'static str),
-    /// See [`Step::Corrupt`].
+    /// A record is corrupt. See [`Step::Corrupt`].
     Corrupt(&'static str),
 }
 
@@ -136,7 +141,8 @@ mod tests {
     use super::*;
     use crate::fs::{Disk, MemDisk, Open};
 
-    /// How many records there are, where and how they end, and the largest buffer on the way to there.
+    /// Reads `bytes` through a `Window`. Returns the number of records, where and how they end, and
+    /// the peak buffer size.
     fn windowed(bytes: &[u8]) -> ((usize, usize, Ending, usize), usize) {
         let file = MemDisk::new().open(Path::new("/segment"), Open::Create).unwrap();
         file.write_at(bytes, 0).unwrap();

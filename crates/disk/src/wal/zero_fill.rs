@@ -1,22 +1,25 @@
-//! Decides when a write of the log also writes zeros behind its records. The first write into an allocated block changes
-//! an extent, so its sync waits for the file system's journal; later small writes into zeroed blocks do not
-//! (`docs/development/format.md`). Not here: writing them (`segment`).
+//! Decides when a WAL write is padded with zeros.
+//!
+//! The first write into a preallocated block changes an extent, so its sync waits for the file
+//! system's journal. Later small writes into zeroed blocks avoid that wait. See
+//! `docs/development/format.md`.
 
 use super::Options;
 
 /// The default of [`Options::fill`].
 pub(super) const FILL_BYTES: u64 = 256 << 10;
-/// A larger write gets no zeros: the journal costs little compared with it.
+/// Larger writes are not padded, because the journal's cost is small compared with theirs.
 const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
-/// Nor do this many writes after a large one. Under load, their zeros would soon be overwritten.
+/// The number of writes after a large write that are not padded. Under load, the zeros would soon
+/// be overwritten.
 pub(super) const BACKOFF_WRITES: u8 = 8;
 
-/// The zeros ahead of the records in the last segment.
+/// Tracks the zero padding after the records in the last segment.
 #[derive(Debug, Default)]
 pub(super) struct ZeroFill {
     /// The offset up to which zeros were written. The records may have passed it.
     pub filled_to: u64,
-    /// The next writes that get no zeros.
+    /// The number of upcoming writes that are not padded.
     pub backoff: u8,
 }
 
@@ -34,7 +37,8 @@ impl ZeroFill {
         if options.fill == 0 || end <= self.filled_to {
             return None;
         }
-        // Not beyond what was allocated: zeros must not fail on a full disk where the records still fit.
+        // Stay within the preallocated size, so that padding cannot fail on a full disk while the
+        // records still fit.
         self.filled_to = end.next_multiple_of(options.fill).min(options.segment_bytes);
         (self.filled_to > end).then_some(self.filled_to)
     }

@@ -1,4 +1,5 @@
-//! Damage under an open store is found by each way of reading; files without checksums get them.
+//! Tests that every read path detects corruption of an open database, and that files without
+//! checksums get them.
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +20,7 @@ fn value(n: u64, len: usize) -> Vec<u8> {
     value
 }
 
-/// A real file, whose mapping shows what is written behind the store's back.
+/// A database in a real file, so that its memory mapping shows the corruption that a test writes.
 struct Sample {
     dir: tempfile::TempDir,
     model: Model,
@@ -62,8 +63,8 @@ impl Sample {
         self.bytes().windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap()
     }
 
-    /// Makes it a file of another program. With `is_full`, the last value of each leaf of revisions takes the rest of its
-    /// node, the former trailer included.
+    /// Removes all checksums, as if etcd had written the file. With `is_full`, the last value of
+    /// each leaf in the `key` bucket is extended over the former trailer, so that no checksums fit.
     fn strip(&mut self, is_full: bool) {
         let (root, mut bytes) = (self.open(Checks::Strict).unwrap().root(), self.bytes());
         for id in root.census.heads.within(0..root.meta.high) {
@@ -98,7 +99,8 @@ fn send(bolt: &Arc<Bolt>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Each way of reading gives what was written, or damage. Returns whether any has failed.
+/// Asserts that every read path returns either the correct data or a damage error. Returns whether
+/// any read failed.
 fn read_all_ways(snapshot: &Snapshot, model: &Model) -> bool {
     let mut has_failed = false;
     let mut judge = |is_right: std::io::Result<bool>| {

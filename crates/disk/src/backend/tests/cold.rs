@@ -50,7 +50,8 @@ fn read_ahead_fetches_the_next_leaves_and_no_more() {
     let disk = MemDisk::new();
     let bolt = filled(&disk);
     disk.evict();
-    // The second round knows the lengths of the leaves at which runs end.
+    // Only the second round knows the length of the last leaf of each run, whose header is then
+    // cached.
     for _ in 0..2 {
         bolt.snapshot().read_ahead(Bucket::Key, &500_u32.to_be_bytes(), 3 << 20).unwrap();
     }

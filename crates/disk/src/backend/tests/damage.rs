@@ -1,8 +1,9 @@
-//! Files from anywhere: whatever bytes they hold, they are read or refused, in bounded time.
+//! Tests that arbitrary file content is either read or refused, without a panic or a hang.
 
 use super::*;
 
-/// Opens what is there and looks at all of it; panics and endless walks are what it is after.
+/// Reads and writes `bytes` as a database, to provoke panics and infinite loops. Returns whether
+/// the database could be opened for writing.
 fn look(bytes: &[u8]) -> bool {
     let disk = MemDisk::new();
     disk.open(db(), Open::Create).unwrap().write_at(bytes, 0).unwrap();
@@ -61,10 +62,10 @@ fn i14102_random_damage_never_panics_or_hangs() {
         for _ in 0..=dice.roll(4) {
             let page = (dice.roll(pages) * 4096) as usize;
             match round % 4 {
-                // A header or an element.
+                // Corrupt a page header or an element.
                 0 => bytes[page + dice.roll(200) as usize] ^= 1 << dice.roll(8),
                 1 => bytes[page + dice.roll(64) as usize] = dice.roll(256) as u8,
-                // A page in the place of another, its own number put right.
+                // Overwrite a page with another page, and fix the page ID in its header.
                 2 => {
                     let from = (dice.roll(pages) * 4096) as usize;
                     let copy = bytes[from..from + 4096].to_vec();

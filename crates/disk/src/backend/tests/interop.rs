@@ -1,4 +1,5 @@
-//! bbolt's own check of the files that we write. Not here: files that etcd wrote (`tests/interop`).
+//! Runs `bbolt check` on files that etch writes. Files that etcd wrote are tested in
+//! `tests/interop`.
 
 use std::process::Command;
 

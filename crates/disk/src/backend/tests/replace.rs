@@ -1,5 +1,5 @@
-//! A database file that takes the place of another one, and one that is read to be sent. What the state makes of it is
-//! tested in `etch-state`.
+//! Tests for replacing the database with a received file, and for streaming the database. The
+//! effect on the state machine is tested in `etch-state`.
 
 use super::*;
 use crate::backend::{DatabaseReader, Received};
@@ -9,7 +9,7 @@ fn dir() -> &'static Path {
     Path::new("/snap")
 }
 
-/// A disk with a database in its directory, and another one that came in.
+/// Creates a disk with a live database and a received snapshot database.
 fn two(dice: &mut Dice) -> (Arc<dyn Disk>, MemDisk, Arc<Bolt>, [Model; 2]) {
     let disk = MemDisk::new();
     let door: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -124,7 +124,8 @@ fn a_long_rest_is_not_copied_to_save_little_space() {
     assert!(reader.holds_space(), "{} bytes remain", reader.remaining());
 }
 
-/// Another member gives up a database of which nothing comes for some seconds, and a copy may take longer.
+/// The receiver aborts a transfer that stalls for a few seconds, so the reader must not pause for
+/// the whole copy.
 #[test]
 fn the_rest_is_copied_while_it_is_read() {
     const MIB: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! The file gets smaller while it serves.
+//! Tests for shrinking the file while it is in use.
 
 use super::*;
 
@@ -175,7 +175,7 @@ fn a_long_value_at_the_end_does_not_move_with_every_small_commit() {
     bolt.commit(&mut batch).unwrap();
     batch.put(Bucket::Lease, b"long", Bytes::from(vec![2; 1 << 20]));
     bolt.commit(&mut batch).unwrap();
-    // Holes of a page each: none has room for it.
+    // Create single-page holes, none of which can hold the long value.
     for i in (0..9_000u64).step_by(2) {
         batch.delete(Bucket::Key, i.to_be_bytes());
     }
@@ -187,7 +187,7 @@ fn a_long_value_at_the_end_does_not_move_with_every_small_commit() {
         large += u32::from(bolt.commit(&mut batch).unwrap().pages >= 64);
     }
     assert!(large < 10, "{large} of 300 small commits were large");
-    // It went once there was room: the short values beside it had moved down.
+    // The long value was moved once moving its short neighbours had freed a large enough run.
     assert!(bolt.file_size().unwrap() < full, "{} of {full}", bolt.file_size().unwrap());
     assert_eq!(bolt.snapshot().check().unwrap().keys, 4_502);
 }

@@ -1,4 +1,4 @@
-//! The views of the double, and a page cache that tests can empty. Not here: the files (`image`).
+//! The file mappings of [`MemDisk`], and a simulated page cache that tests can empty.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,8 +9,8 @@ use crate::fs::Mapping;
 
 const PAGE_BYTES: usize = 4096;
 
-/// The numbers of the pages that were fetched since the last eviction, in whatever file. `None` before the first one:
-/// everything is cached.
+/// The page numbers fetched since the last eviction, shared by all files. `None` before the first
+/// eviction, which means that everything is cached.
 #[derive(Default)]
 pub(super) struct Cache(Mutex<Option<BTreeSet<usize>>>);
 
@@ -25,7 +25,8 @@ fn pages(bytes: Range<usize>) -> Range<usize> {
 }
 
 impl MemDisk {
-    /// Empties the page cache: no page counts as cached until it is fetched. It can be read all the same.
+    /// Empties the simulated page cache. Pages stay readable, but count as uncached until they are
+    /// fetched.
     pub fn evict(&self) {
         *self.lock().cache.lock() = Some(BTreeSet::new());
     }
@@ -36,7 +37,7 @@ impl MemDisk {
     }
 }
 
-/// The bytes as they were when the view was taken: what is written later is not seen.
+/// A copy of a file's bytes at the time of mapping. Later writes are not visible.
 pub(super) struct MemMapping {
     pub bytes: Arc<Vec<u8>>,
     pub cache: Arc<Cache>,

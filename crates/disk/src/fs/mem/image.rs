@@ -1,6 +1,5 @@
-//! One file's bytes in the double: as they are now, and what a crash may find instead.
-//!
-//! Not here: names, and which call is to fail.
+//! The content of one in-memory file: its current bytes, and the older versions that a crash may
+//! restore.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,12 +13,12 @@ const SECTOR: usize = 512;
 /// How many versions of a sector are remembered between two syncs; the first is the durable one.
 const VERSIONS: usize = 4;
 
-/// Copies that are kept: of the state that is read now, and of one before it.
+/// The number of mapping buffers kept for reuse: the current one and the previous one.
 const VIEWS: usize = 2;
 
 type Sector = [u8; SECTOR];
 
-/// Decides, unit after unit, what a crash keeps.
+/// Decides for each unsynced change whether it survives a crash.
 pub struct Coin {
     how: Crash,
     state: u64,
@@ -32,7 +31,7 @@ impl Coin {
         Self { how, state, unit: 0 }
     }
 
-    /// Which of `versions`, oldest first, survives.
+    /// Returns the index of the version that survives, where 0 is the oldest of `versions`.
     pub fn pick(&mut self, versions: usize) -> usize {
         let unit = self.unit;
         self.unit += 1;
@@ -51,7 +50,7 @@ impl Coin {
         self.pick(2) == 1
     }
 
-    /// Whether the kernel outlives the crash, and with it what no device has.
+    /// Returns whether the page cache survives the crash, as it does if only the process is killed.
     fn keeps_cache(&self) -> bool {
         self.how == Crash::KeepAll
     }
@@ -72,11 +71,12 @@ pub struct Image {
     pages: BTreeMap<u64, Arc<[u8; PAGE]>>,
     len: u64,
     durable_len: u64,
-    /// Room taken: what was allocated, or written up to.
+    /// The disk space that the file uses: the highest offset allocated or written.
     room: u64,
     /// Sectors written since the last sync, with the versions they had before.
     dirty: BTreeMap<u64, Vec<Sector>>,
-    /// Sectors that a failed sync gave up: what a crash finds there, whatever is synced later.
+    /// The durable content of sectors whose sync failed. A crash restores this content, even after
+    /// a later successful sync.
     lost: BTreeMap<u64, Sector>,
     views: Vec<View>,
 }
@@ -85,7 +85,7 @@ pub struct Image {
 #[derive(Clone)]
 struct View {
     bytes: Arc<Vec<u8>>,
-    /// Pages that were written since.
+    /// The pages written since the copy was made.
     changed: Vec<u64>,
 }
 
@@ -157,7 +157,8 @@ impl Image {
         self.durable_len = self.len;
     }
 
-    /// A sync that fails: the data is not durable, and the caller must not try again.
+    /// Simulates a failed sync. The dirty sectors stay readable, but a later sync does not make
+    /// them durable.
     pub fn fail_sync(&mut self) {
         for (index, versions) in std::mem::take(&mut self.dirty) {
             if let Some(durable) = versions.into_iter().next() {
@@ -166,7 +167,7 @@ impl Image {
         }
     }
 
-    /// Becomes what is found after a crash.
+    /// Changes the content to what a restart would find after a crash.
     pub fn crash(&mut self, coin: &mut Coin) {
         for (index, versions) in std::mem::take(&mut self.dirty) {
             if let Some(version) = versions.get(coin.pick(versions.len() + 1)) {
@@ -218,10 +219,10 @@ impl Image {
         self.pages.get(&page).and_then(|page| page[within..].first_chunk()).unwrap_or(&[0; SECTOR])
     }
 
-    /// Writes a sector and remembers what it was.
+    /// Writes a sector, and remembers its previous version for a crash.
     fn set_sector(&mut self, index: u64, new: &Sector) {
         let old = self.sector(index);
-        // Most of a page is zeros, before and after.
+        // Skip writes that change nothing. They are common, because pages consist mostly of zeros.
         if old == new && !self.dirty.contains_key(&index) && !self.lost.contains_key(&index) {
             return;
         }
@@ -252,7 +253,8 @@ impl Image {
         Arc::make_mut(page)[within..within + SECTOR].copy_from_slice(sector);
     }
 
-    /// Puts zeros from `from` on, as a cut does: what is there when the file grows again is not the old.
+    /// Zeroes everything from offset `from` on, so that truncated data does not reappear when the
+    /// file grows.
     fn clear_from(&mut self, from: u64) {
         let first = from / SECTOR as u64;
         let pages: Vec<u64> =

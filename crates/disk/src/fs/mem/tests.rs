@@ -1,4 +1,5 @@
-//! The double itself, held against its model: a test that passes on a disk too kind proves nothing.
+//! Tests that `MemDisk` follows its crash model. Crash tests prove nothing if the disk loses too
+//! little.
 
 use super::*;
 
@@ -34,7 +35,7 @@ fn what_is_synced_survives_and_nothing_else_must() {
     assert_eq!(kept[2048..], [3; 10]);
     let one = content(&disk.crash(Crash::Subset(0b0010)), "f").unwrap();
     assert_eq!((one[512], one[1024], one.len()), (1, 2, 2048));
-    // The length came through and the last sector did not.
+    // The new length survives the crash, but the last sector does not.
     let hole = content(&disk.crash(Crash::Subset(0b1000)), "f").unwrap();
     assert_eq!(hole[2048..], [0; 10]);
     file.sync().unwrap();
@@ -99,7 +100,7 @@ fn a_failed_sync_is_not_made_good_by_the_next() {
     assert_eq!(content(&disk, "f").unwrap()[0], 2, "the cache still shows it");
     let after = content(&disk.crash(Crash::LoseAll), "f").unwrap();
     assert_eq!((after[0], after[512]), (1, 3));
-    // Written once more it can be synced again.
+    // After the sector is written again, a sync makes it durable.
     file.write_at(&[2; 512], 0).unwrap();
     file.sync().unwrap();
     assert_eq!(content(&disk.crash(Crash::LoseAll), "f").unwrap()[0], 2);
@@ -188,7 +189,7 @@ fn a_view_shows_what_was_written_before_it_however_many_there_were() {
         let seen = content.len() - (round % 3) as usize * 1000;
         let view = file.map(seen as u64).unwrap();
         assert!(view.bytes() == &content[..seen], "round {round}");
-        // Some are read on, and must stay as they are.
+        // Keep some mappings alive, to check that later writes do not change them.
         if round % 4 == 0 {
             kept.push((view, content[..seen].to_vec()));
             kept.drain(..kept.len().saturating_sub(3));

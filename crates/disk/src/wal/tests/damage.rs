@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Opens what a crash left, checks it, and writes on: nothing before may be in the way of what comes after.
+/// Checks that a crashed WAL recovers between `synced` and `written` entries, and that it accepts
+/// new entries afterwards. Returns the last recovered index.
 fn recovers(disk: &MemDisk, synced: u64, written: u64) -> u64 {
     let (mut wal, recovered) = open(disk).unwrap();
     let last = recovered.last_index;
@@ -11,7 +12,7 @@ fn recovers(disk: &MemDisk, synced: u64, written: u64) -> u64 {
     for i in 1..=last {
         assert_eq!(recovered.entries[i as usize - 1], entry(1, i, sizes(i)));
     }
-    // Content of another kind, so that leftovers show.
+    // Use a different term and size, so that leftover records would be noticed.
     for i in last + 1..=last + 4 {
         wal.append(&batch(vec![entry(9, i, 333)])).unwrap();
         wal.sync().unwrap();
@@ -24,7 +25,8 @@ fn recovers(disk: &MemDisk, synced: u64, written: u64) -> u64 {
     last
 }
 
-/// A log of one segment: its disk, and where each entry's batch ends.
+/// Writes a single-segment WAL. Returns the disk, and the end offsets of the header and of each
+/// batch.
 fn short_log(sizes: &[usize]) -> (MemDisk, Vec<u64>) {
     let disk = disk();
     let mut wal = create(&disk);
@@ -48,7 +50,7 @@ fn i5230_i15068_a_tail_cut_at_every_byte() {
         let disk = disk.crash(Crash::KeepAll);
         tail(&disk).set_len(cut).unwrap();
         let whole = ends.iter().filter(|e| **e <= cut).count() as u64 - 1;
-        // Of the next batch the entry may be whole and its hard state not.
+        // The entry of the truncated batch may be complete even if its hard state is not.
         recovers(&disk, whole, whole + 1);
         let kept = disk.exists(&dir().join("0000000000000000-0000000000000000.wal.broken"));
         assert!(kept || cut % 8 == 0, "{cut}: a copy of what was cut off is kept");
@@ -67,7 +69,8 @@ fn i6515_any_one_sector_of_the_tail_is_missing() {
     }
 }
 
-/// Whatever bit flips: the log comes back as it was, or it is refused and left as it is.
+/// After any single bit flip, the WAL is either recovered correctly, or refused and left
+/// unmodified.
 #[test]
 fn i14102_no_flipped_bit_changes_what_was_acknowledged() {
     let (good, _) = short_log(&[0, 5, 40, 130, 0, 77]);
@@ -102,7 +105,7 @@ fn i14102_no_flipped_bit_changes_what_was_acknowledged() {
         }
         assert!(read(&disk, dir(), &ZERO).is_ok() == open(&disk).is_ok(), "bit {bit}");
     }
-    // What is left are the bytes of padding, which mean nothing.
+    // The only flips that are accepted are in padding bytes, which are ignored.
     assert!(refused > end * 7, "{refused} of {}", end * 8);
 }
 
@@ -155,7 +158,8 @@ fn a_crash_in_the_recovery_of_a_crash() {
     }
 }
 
-/// The power goes at each call of a whole life: creation, batches, new segments, a snapshot, a purge.
+/// Cuts the power at each disk call while a WAL is created, appended to, rolled over, given a
+/// snapshot record and closed.
 #[test]
 fn a_crash_at_every_call() {
     for call in 0.. {
