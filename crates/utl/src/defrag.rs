@@ -1,5 +1,5 @@
-//! `defrag`: removes free space from the database of a stopped server. Not here: a running server, which does
-//! it by itself.
+//! `defrag`: removes free space from the database of a stopped server. A running server shrinks its
+//! database automatically.
 
 use std::path::Path;
 use std::time::Instant;
@@ -11,14 +11,14 @@ use serde_json::json;
 
 use crate::{exit, files, log};
 
-/// The command.
+/// Defines the `defrag` command.
 pub fn command() -> Command {
     let data_dir = "Required. Defragments a data directory not in use by etcd.";
     Command::new("defrag", "Defragments the storage of the etcd", run)
         .flags(vec![Flag::text("data-dir", "", data_dir).required()])
 }
 
-/// Carries it out.
+/// Runs `defrag`.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let dir = matches.text("data-dir");
     defrag(Path::new(dir), matches).map_err(|failure| {

@@ -1,4 +1,4 @@
-//! Finding and opening the files that commands work on. Not here: what is read from them.
+//! Locates, locks and opens the files that the commands work on.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ use crate::exit;
 
 /// How often a lock that another process holds is tried again.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// After how long a wait without an end is told.
+/// How long to wait for a lock before printing a notice, in commands without `--timeout`.
 const LOCK_NOTICE_DELAY: Duration = Duration::from_secs(1);
-/// What to do about a database that is locked.
+/// The advice shown when the database is locked.
 const LOCK_ADVICE: &str = "a server is probably running on it. Stop the server, or use a snapshot: `etchctl snapshot save FILE`";
 
-/// The machine's disk.
+/// Returns the real file system.
 pub fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new())
 }
@@ -35,15 +35,15 @@ pub fn wal_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("member").join("wal")
 }
 
-/// The file is there, or etcd's word for it.
+/// Fails with etcd's error message if `path` does not exist.
 pub fn must_exist(path: &Path) -> Result<(), Failure> {
     std::fs::metadata(path)
         .map(drop)
         .map_err(|e| Failure::new(exit::ERROR, go::io_error("stat", path, &e)))
 }
 
-/// A database that is read and not changed, as its newest root has it. While a server holds the file this waits,
-/// for at most `--timeout`. The lock lasts as long as the file that comes with it.
+/// Opens a database read-only. If a server has locked the file, waits for at most `--timeout`. The
+/// lock is held until the returned file is dropped.
 pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn File>), Failure> {
     if path.parent().is_some_and(is_outvoted) {
         eprintln!("Warning: a majority of the voters had other data than this member");
@@ -53,13 +53,14 @@ pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn
     Ok((snapshot, file))
 }
 
-/// Whether the member with this directory `snap` is known to have wrong data.
+/// Returns whether the member that owns `snap_dir` was found to have different data from a majority
+/// of the voters.
 pub fn is_outvoted(snap_dir: &Path) -> bool {
     snap_dir.with_file_name(etch_node::comparison::OUTVOTED).exists()
 }
 
-/// Keeps servers away from a database for as long as the file that comes back is there; if it is opened for writing,
-/// other readers as well. Waits for a server that runs, for at most `--timeout`.
+/// Locks a database against servers until the returned file is dropped. With `Open::Write`, the
+/// lock also excludes readers. Waits for a running server for at most `--timeout`.
 pub fn hold(path: &Path, matches: &Matches, how: Open) -> Result<Arc<dyn File>, Failure> {
     must_exist(path)?;
     hold_in(path, how, Wait::new(path, matches))
@@ -67,7 +68,7 @@ pub fn hold(path: &Path, matches: &Matches, how: Open) -> Result<Arc<dyn File>, 
 
 fn hold_in(path: &Path, how: Open, mut wait: Wait) -> Result<Arc<dyn File>, Failure> {
     loop {
-        // Opened anew each time: a server that defragments gives the name to another file.
+        // Reopen the file for each attempt, because a defragmenting server replaces it.
         let file = disk()
             .open(path, how)
             .map_err(|e| Failure::new(exit::ERROR, go::io_error("open", path, &e)))?;
@@ -88,13 +89,13 @@ fn hold_in(path: &Path, how: Open, mut wait: Wait) -> Result<Arc<dyn File>, Fail
     }
 }
 
-/// The same for reading, without a command line.
+/// Like [`hold`] with `Open::Read`, but takes the timeout directly.
 #[cfg(test)]
 pub fn hold_for(path: &Path, limit: Option<Duration>) -> Result<Arc<dyn File>, Failure> {
     hold_in(path, Open::Read, Wait { since: Instant::now(), limit, note: None })
 }
 
-/// A database that is changed.
+/// Opens and locks a database for writing. Waits for a running server for at most `--timeout`.
 pub fn open_to_write(path: &Path, matches: &Matches) -> Result<Arc<Bolt>, Failure> {
     must_exist(path)?;
     let mut wait = Wait::new(path, matches);
@@ -107,8 +108,8 @@ pub fn open_to_write(path: &Path, matches: &Matches) -> Result<Arc<Bolt>, Failur
     }
 }
 
-/// A wait for a lock that a server holds. `etchutl` has `--timeout` for it; the old commands of `etcdctl` have
-/// none, wait as long as it takes, and say so.
+/// The state of waiting for a database lock. `etchutl` waits for at most `--timeout`. The old
+/// `etcdctl` commands lack that flag, so they print a notice and wait indefinitely.
 struct Wait {
     since: Instant,
     limit: Option<Duration>,
@@ -137,7 +138,7 @@ impl Wait {
         Self { since: Instant::now(), limit, note }
     }
 
-    /// Waits a little, if there is time left.
+    /// Sleeps before the next attempt. Returns false if the timeout has expired.
     fn goes_on(&mut self) -> bool {
         let waited = self.since.elapsed();
         if self.limit.is_some_and(|limit| waited >= limit) {
@@ -151,7 +152,8 @@ impl Wait {
     }
 }
 
-/// What is no database, or a damaged one. etcd's own word comes first, for scripts.
+/// Converts an error from reading a database to a failure. For invalid data, the message starts
+/// with etcd's "invalid database", which scripts may match.
 pub fn invalid(error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {

@@ -1,4 +1,4 @@
-//! `hashkv`: etcd's hash over the history in a file. Not here: the hash itself (`etch_state`).
+//! `hashkv`: computes etcd's `HashKV` over the key history in a database file.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::exit;
 use crate::files;
 use crate::print::{self, Hash};
 
-/// The command.
+/// Defines the `hashkv` command.
 pub fn command() -> Command {
     Command::new("hashkv <filename>", "Prints the KV history hash of a given file", run)
         .args(Args::Exactly(1))
@@ -33,7 +33,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     print::hash(matches, &hash)
 }
 
-/// The store's own words, without the name of the service that a client would see.
+/// Strips the `etcdserver: ` prefix, which only errors sent to clients have.
 fn plain(message: &str) -> String {
     message.strip_prefix("etcdserver: ").unwrap_or(message).to_owned()
 }

@@ -1,5 +1,5 @@
-//! `inspect`: how far the log and the database of a stopped member have come, to compare members without a leader or a
-//! login. Not here: whether the files are damaged (`verify`), the entries (`wal`).
+//! `inspect`: prints the raft position and revision of a stopped member, so that members can be
+//! compared without a leader or credentials.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ const EXAMPLE: &str = "  # After a lost quorum, run it for each remaining member
   # those the highest last index, has the newest data. Revision and members are those at the applied index.
   etchutl inspect /var/lib/etcd";
 
-/// The command.
+/// Defines the `inspect` command.
 pub fn command() -> Command {
     let short = "Prints the last term and index, the revision and the members of a stopped member";
     let wal_dir =
@@ -32,14 +32,14 @@ pub fn command() -> Command {
         .flags(vec![wal_dir])
 }
 
-/// One value: its heading, its name in JSON, and the value.
+/// One output field: its heading, its JSON name and its value.
 type Fact = (&'static str, &'static str, Value);
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     print::check_format(matches)?;
     let dir = Path::new(&matches.args[0]);
     files::must_exist(dir)?;
-    // Without permission, opening the database gives the better error.
+    // Ignore a permission error here, because opening the database reports it more clearly.
     if !dir.is_dir() || matches!(dir.join("member").try_exists(), Ok(false)) {
         return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
     }
@@ -97,7 +97,8 @@ fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact
     ])
 }
 
-/// The revision that a server would report. A compaction can remove the row of the newest one.
+/// Returns the revision that a server would report. The last row is not enough, because a
+/// compaction can remove the row of the newest revision.
 fn revision(database: &Snapshot) -> io::Result<i64> {
     use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS};
     Ok(FileScan::new(database.clone(), KEYS_PER_PASS)?.revision())
@@ -118,7 +119,7 @@ fn show(matches: &Matches, facts: &[Fact]) -> Result<(), Failure> {
     print::print(matches, &headings, &row, &json.to_string(), &fields.join("\n"))
 }
 
-/// A value for people. A list has a line for each member.
+/// Formats a value for text output. The member list gets one line per member.
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -1,8 +1,8 @@
-//! `etchutl`: what is done to a data directory or a snapshot file while no server runs on it. One file a
-//! command.
+//! `etchutl`: offline commands for data directories and snapshot files. Each command has its own
+//! module.
 //!
-//! Here: the program and its commands. Not here: sockets; the formats (`etch_disk`), what the rows mean
-//! (`etch_state`), how command lines are read (`etch_cli`).
+//! This crate opens no sockets. The file formats are in `etch_disk`, and the meaning of the rows is
+//! in `etch_state`.
 
 #![forbid(unsafe_code)]
 
@@ -29,17 +29,17 @@ use etch_cli::{Command, Failure, Flag, Matches, Program, Streams};
 
 pub use verify::snapshot as verify_snapshot;
 
-/// Exit statuses, as etcd's tools have them.
+/// Exit statuses, matching etcd's tools.
 mod exit {
-    /// Something went wrong.
+    /// A general error.
     pub const ERROR: u8 = 1;
-    /// The output format is not there for this.
+    /// The command does not support the requested output format.
     pub const BAD_FEATURE: u8 = 4;
-    /// The call was wrong.
+    /// The arguments are invalid.
     pub const BAD_ARGS: u8 = 128;
 }
 
-/// The program, under the name that it was called by.
+/// Builds the command tree. `name` is the name under which the program was invoked.
 pub fn program(name: &'static str) -> Program {
     let snapshot = Command::parent(
         "snapshot <subcommand>",
@@ -56,7 +56,7 @@ pub fn program(name: &'static str) -> Program {
         verify::command(),
         Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]).own(),
     ];
-    // Called by etcd's name, the program shows etcd's commands.
+    // When invoked as `etcdutl`, hide the commands that etcd does not have.
     ours.iter_mut().for_each(|command| command.hidden = name == "etcdutl");
     let root = Command::parent(
         name.rsplit(' ').next().unwrap_or(name),
@@ -82,7 +82,8 @@ pub fn program(name: &'static str) -> Program {
     Program { help_has_long: false, repeats_errors: true, ..Program::new(name, root) }
 }
 
-/// Runs a call of the program; the words do not hold its name. Gives back the exit status.
+/// Runs the program and returns the exit status. `words` are the arguments, without the program
+/// name.
 pub fn run(name: &'static str, words: &[String]) -> u8 {
     let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
     etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err })
@@ -93,7 +94,8 @@ pub fn snapshot_commands() -> Vec<Command> {
     vec![restore::command(), status::command()]
 }
 
-/// `migrate` as etcdctl had it before 3.5, for `etchctl`: not `etchutl`'s, which sets the storage version.
+/// Returns the v2-to-v3 `migrate` command that etcdctl had before 3.5, for `etchctl`. It is
+/// unrelated to `etchutl migrate`, which sets the storage version.
 pub fn migrate_command() -> Command {
     v2::command()
 }

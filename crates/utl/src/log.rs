@@ -1,5 +1,4 @@
-//! Lines of progress on standard error, in the form in which etcd's tools write them: time, level, where, what,
-//! and fields as JSON. Not here: the result of a command, which goes to standard output.
+//! Logs to stderr in the format of etcd's tools: time, level, source file, message and JSON fields.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,7 +6,7 @@ use serde_json::Value;
 
 use crate::time;
 
-/// Says what is going on.
+/// Logs the message `what` at info level. `place` is the source file to show.
 pub fn info(place: &str, what: &str, fields: &[(&str, Value)]) {
     line("info", place, what, fields);
 }

@@ -1,5 +1,4 @@
-//! `migrate`: sets the storage version, so that an older or a newer etcd takes the directory. Not here: the rows
-//! (`etch_state::offline`).
+//! `migrate`: sets the storage version, so that an older or newer etcd accepts the data directory.
 
 use std::path::Path;
 
@@ -18,10 +17,10 @@ use serde_json::json;
 
 use crate::{exit, files, log};
 
-/// The oldest that can be gone back to, which writes none.
+/// The oldest supported target version. etcd 3.5 stores no storage version.
 const OLDEST: Version = Version { major: 3, minor: 5, patch: 0 };
 
-/// The command.
+/// Defines the `migrate` command.
 pub fn command() -> Command {
     let target = "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.";
     let force =
@@ -112,7 +111,8 @@ fn parse(text: &str) -> Result<Version, String> {
     Ok(version)
 }
 
-/// Which etcd's file it is. 3.5 writes no version, but a term; older ones neither.
+/// Detects the storage version of a database. etcd 3.5 stores a term but no version, and older
+/// releases store neither.
 fn detect(snapshot: &Snapshot) -> Result<Version, String> {
     let read = |e: std::io::Error| e.to_string();
     if let Some(version) = offline::storage_version(snapshot).map_err(read)? {
@@ -124,7 +124,8 @@ fn detect(snapshot: &Snapshot) -> Result<Version, String> {
     }
 }
 
-/// Whether there is a way from one version to the other.
+/// Checks that migrating from `current` to `target` is supported. `from_log` is the minimum version
+/// that the WAL requires.
 fn check(current: Version, target: Version, from_log: Option<Version>) -> Result<(), String> {
     let plan = |why: String| format!("cannot create migration plan: {why}");
     if current.major != target.major {
@@ -148,18 +149,19 @@ fn check(current: Version, target: Version, from_log: Option<Version>) -> Result
     Ok(())
 }
 
-/// What a log's entries need of the etcd that reads them, as they come.
+/// Computes the minimum etcd version that can read the replayed WAL entries.
 #[derive(Default)]
 struct Needs {
-    /// Each version that is above all before it, and how many entries came before the one that needs it.
+    /// Each increase of the required version, with the position of the entry that caused it.
     versions: Vec<(u64, Version)>,
     count: u64,
     broken: Option<String>,
 }
 
 impl Needs {
-    /// The only entry that such a version has and older ones have not names a version itself. What is in the other
-    /// requests, however odd or deep, does not matter here.
+    /// Records the version that `entry` requires. Only a `DowngradeVersionTest` request needs a
+    /// release after 3.5, and it names that release itself. The bodies of other requests are not
+    /// decoded.
     fn see(&mut self, entry: &Entry) -> Result<(), prost::DecodeError> {
         if entry.r#type() != EntryType::EntryNormal {
             return Ok(());
@@ -190,7 +192,8 @@ impl Entries for Needs {
     }
 }
 
-/// The oldest etcd that reads the log behind its newest snapshot, where that is one after 3.5.
+/// Returns the oldest etcd version that can read the WAL after its newest snapshot, or `None` if
+/// 3.5 can.
 fn version_of_log(dir: &Path) -> Result<Option<Version>, String> {
     let disk = files::disk();
     let newest = wal::newest_snapshot(disk.as_ref(), dir)

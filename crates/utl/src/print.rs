@@ -1,4 +1,4 @@
-//! What commands found out, in the forms that `--write-out` names. Not here: finding it out.
+//! Prints the results of commands in the format selected by `--write-out`.
 
 use etch_cli::table::table;
 use etch_cli::{Failure, Matches, print_line};
@@ -7,17 +7,17 @@ use serde_json::json;
 
 use crate::exit;
 
-/// The forms.
+/// The valid values of `--write-out`.
 pub const FORMATS: &[&str] = &["fields", "json", "protobuf", "simple", "table"];
 
-/// What `snapshot status` tells.
+/// The output of `snapshot status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     /// CRC-32C over the names, keys and values of all buckets.
     pub hash: u32,
     /// The newest revision.
     pub revision: i64,
-    /// How many keys live at it.
+    /// The number of keys that exist at the newest revision.
     pub total_keys: u64,
     /// The file's size without the digest at its end, in bytes.
     pub total_size: u64,
@@ -25,18 +25,18 @@ pub struct Status {
     pub version: String,
 }
 
-/// What `hashkv` tells.
+/// The output of `hashkv`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash {
     /// etcd's hash over the history.
     pub hash: u32,
-    /// Up to which revision.
+    /// The highest revision that the hash covers.
     pub revision: i64,
     /// The compacted revision, or -1.
     pub compact_revision: i64,
 }
 
-/// Looks at the asked form before there is anything to print.
+/// Validates `--write-out`, so that a command can fail before doing any work.
 pub fn check_format(matches: &Matches) -> Result<(), Failure> {
     let format = matches.text("write-out");
     if FORMATS.contains(&format) {
@@ -45,7 +45,7 @@ pub fn check_format(matches: &Matches) -> Result<(), Failure> {
     Err(Failure::new(exit::BAD_FEATURE, "unsupported output format"))
 }
 
-/// Prints a status.
+/// Prints the result of `snapshot status`.
 pub fn status(matches: &Matches, status: &Status) -> Result<(), Failure> {
     let row = [
         format!("{:x}", status.hash),
@@ -70,7 +70,7 @@ pub fn status(matches: &Matches, status: &Status) -> Result<(), Failure> {
     print(matches, &headings, &row, &json, &fields)
 }
 
-/// Prints a hash.
+/// Prints the result of `hashkv`.
 pub fn hash(matches: &Matches, hash: &Hash) -> Result<(), Failure> {
     let Hash { hash, revision, compact_revision } = hash;
     let row = [hash.to_string(), revision.to_string(), compact_revision.to_string()];

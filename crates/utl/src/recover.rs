@@ -1,5 +1,5 @@
-//! `recover`: makes a stopped member the only one of its cluster, after the quorum was lost. It does once what
-//! `--force-new-cluster` does at each start. Not here: the change of the log itself (`etch_node`).
+//! `recover`: makes a stopped member the only member of its cluster after a loss of quorum. It does
+//! once what `--force-new-cluster` does at each start.
 
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ It cannot be undone: copy the directory first. The other members are not asked. 
 their old data again.
 ";
 
-/// The command.
+/// Defines the `recover` command.
 pub fn command() -> Command {
     let short = "Makes a stopped member the only one of its cluster, after the quorum was lost";
     let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
@@ -42,7 +42,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
     // Waits for a server that is still stopping. Recovery takes the lock again.
     drop(files::hold(&files::db_path(dir), matches, Open::Write)?);
-    // Recovery would create a new one.
+    // Fail if the WAL is missing, because recovery would create an empty WAL.
     if !wal::exists(files::disk().as_ref(), &wal_dir) {
         let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
         return Err(Failure::new(exit::ERROR, why));
@@ -50,7 +50,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let recovery = Recovery {
         may_create: false,
         force_new_cluster: true,
-        // Hold as few applied entries as possible.
+        // Keep as few applied entries in memory as possible.
         memory: MemoryShares(0),
         ..Recovery::new(&wal_dir, dir.join("member").join("snap"))
     };
@@ -64,8 +64,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives root's files to the owner of the WAL's directory: the new entries may have begun a segment, which the server
-/// must be able to write.
+/// Changes the owner of root-owned WAL files to the directory's owner. Recovery may have created a
+/// segment, which the server must be able to write.
 fn keep_owner(wal_dir: &Path) -> io::Result<()> {
     let owner = fs::metadata(wal_dir)?;
     for entry in fs::read_dir(wal_dir)? {

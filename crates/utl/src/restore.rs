@@ -1,8 +1,8 @@
-//! `snapshot restore`: a data directory for a member of a new cluster, from an old cluster's snapshot. Not here:
-//! the new directory's content (`etch_node::restore`).
+//! `snapshot restore`: creates the data directory for a member of a new cluster from a snapshot
+//! file.
 //!
-//! All is made beside its place and gets its name when it is whole: a restore that fails leaves nothing behind,
-//! and never touches a directory that has something in it.
+//! The files are built in a temporary directory, which is renamed when it is complete. A failed
+//! restore leaves nothing behind, and a non-empty directory is never modified.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::{exit, files, log};
 
-/// The command.
+/// Defines the `snapshot restore` command.
 pub fn command() -> Command {
     Command::new(
         "restore <filename> --data-dir {output dir} [options]",
@@ -82,13 +82,13 @@ fn members(matches: &Matches) -> Result<Vec<Member>, String> {
     Ok(initial.iter().map(member).collect())
 }
 
-/// What is restored, and where to.
+/// The parameters of a restore.
 struct Restore {
     source: PathBuf,
     data_dir: PathBuf,
-    /// `--wal-dir`, where it is not in the data directory.
+    /// The value of `--wal-dir`, if given.
     wal_dir: Option<PathBuf>,
-    /// Everything is made in here first.
+    /// The temporary directory in which the new `member` directory is built.
     work: PathBuf,
     members: Vec<Member>,
     us: Member,
@@ -125,7 +125,7 @@ fn error(why: String) -> Failure {
 }
 
 impl Restore {
-    /// Looks at everything that can be wrong before anything is written.
+    /// Validates the flags and the target directories, before anything is written.
     fn plan(source: &str, bump_revision: u64, matches: &Matches) -> Result<Self, String> {
         let members = members(matches)?;
         let name = matches.text("name");
@@ -161,7 +161,7 @@ impl Restore {
         self.wal_dir.clone().unwrap_or_else(|| files::wal_dir(&self.data_dir))
     }
 
-    /// Makes the directory, or takes away what was made of it.
+    /// Runs the restore, and removes the partial result on failure.
     fn run(&self) -> Result<(), String> {
         let (had_dir, disk) = (self.data_dir.exists(), files::disk());
         let source = disk.open(&self.source, Open::Read);
@@ -177,15 +177,15 @@ impl Restore {
         outcome
     }
 
-    /// Makes the directory in which all is made, and keeps it for this process. What a restore that was stopped has
-    /// left in it goes.
+    /// Creates and locks the temporary directory, and removes anything that an interrupted restore
+    /// left in it.
     fn take_work(&self, disk: &dyn Disk) -> Result<Arc<dyn File>, String> {
         let member = self.data_dir.join("member");
         disk.create_dir_all(&self.work)
             .map_err(|e| go::io_error("mkdir", first_new(&member), &e))?;
         let held = disk.open(&self.work, Open::Read).map_err(text)?;
         let left = disk.list(&self.work).map_err(text)?;
-        // Network file systems have no lock for a directory.
+        // Network file systems cannot lock a directory. There, proceed only if it is empty.
         if !held.try_lock().unwrap_or(left.is_empty()) {
             return Err(not_empty(&self.data_dir));
         }
@@ -207,11 +207,12 @@ impl Restore {
         let log = self.new_log(disk.as_ref())?;
         let written = new.write_log(disk, &log, wal::Options::default());
         let made = written.and_then(|()| new.publish(disk.as_ref())).map_err(text);
-        // It may lie elsewhere than the rest.
+        // Remove the WAL separately, because it may be outside the temporary directory.
         made.inspect_err(|_| drop(fs::remove_dir_all(&log)))
     }
 
-    /// The database without the digest at its end, which must be right where there is one.
+    /// Copies the database to `db` without its trailing SHA-256. Verifies the hash, unless
+    /// `--skip-hash-check` is set.
     fn copy(&self, source: &dyn File, disk: &dyn Disk, db: &Path) -> Result<(), String> {
         let len = source.len().map_err(text)?;
         if len < digest::DIGEST {
@@ -231,7 +232,7 @@ impl Restore {
         target.sync().map_err(|e| go::io_error("sync", db, &e))
     }
 
-    /// Puts the new cluster's members in the place of the old one's, in one commit.
+    /// Replaces the old cluster's members with the new cluster's members, in one commit.
     fn rewrite(&self, disk: &Arc<dyn Disk>, db: &Path) -> Result<(), String> {
         let bolt =
             Bolt::open(Arc::clone(disk), db, backend::Options { grow: 0, ..Default::default() })
@@ -270,14 +271,16 @@ impl Restore {
         Ok(())
     }
 
-    /// Where the log is made: with the rest, also where `--wal-dir` names a place in the member's directory.
+    /// Returns the directory in which to create the WAL. It is inside the temporary directory,
+    /// unless `--wal-dir` is outside `member`.
     fn new_log(&self, disk: &dyn Disk) -> Result<PathBuf, String> {
         let Some(named) = &self.wal_dir else { return Ok(self.work.join("wal")) };
         let log = self.new_directory().log_dir(named).map_err(text)?;
         if !disk.exists(&log) {
             return Ok(log);
         }
-        // It was not there before, so it has what we restore in it. The names are those that etcd has at this point.
+        // The WAL directory did not exist earlier, so it overlaps the files being restored. Use the
+        // names that etcd's error would list.
         let quoted =
             |name: &String| go::quote(if name == RESTORING { "member" } else { name.as_str() });
         let names: Vec<String> = disk.list(&log).map_err(text)?.iter().map(quoted).collect();
@@ -290,7 +293,8 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// The first directory on the way to this one that is not there, and so the one that cannot be made.
+/// Returns the topmost missing directory in the path `dir`, which is the one that `mkdir` failed to
+/// create.
 fn first_new(dir: &Path) -> &Path {
     let way = dir.ancestors().filter(|above| !above.as_os_str().is_empty());
     way.take_while(|above| !above.is_dir()).last().unwrap_or(dir)
@@ -301,8 +305,8 @@ fn not_empty(dir: &Path) -> String {
     format!("data-dir {dir} not empty or could not be read")
 }
 
-/// Whether nothing is in it but what a file system of its own has at its root, and what a restore has left that was
-/// stopped.
+/// Returns whether `dir` is empty, apart from `lost+found` and the remains of an interrupted
+/// restore.
 fn is_empty_dir(dir: &Path) -> bool {
     let is_nothing = |entry: std::io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| {
@@ -326,7 +330,7 @@ mod tests {
         );
     }
 
-    /// Another restore may have made it while this one copied the database.
+    /// A concurrent restore may create the WAL directory while this restore copies the database.
     #[test]
     fn a_log_that_was_not_made_here_stays() {
         let temp = tempfile::tempdir().expect("a directory");

@@ -1,5 +1,4 @@
-//! `salvage`: saves a snapshot of the intact keys of a stopped member. Not here: what is left out
-//! (`etch_state::mvcc::salvage`).
+//! `salvage`: saves a snapshot of the intact keys of a stopped member.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -27,7 +26,7 @@ beside the file.
 If the member still runs, use `etchctl snapshot save --skip-damaged`: it knows which keys were on a destroyed page.
 ";
 
-/// The command.
+/// Defines the `salvage` command.
 pub fn command() -> Command {
     let short = "Saves a snapshot of the intact keys in a damaged data directory";
     let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
@@ -56,14 +55,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         .create(&work)
         .map_err(|why| failed(go::io_error("mkdir", &work, &why)))?;
     let saved = save(&root, &log.entries, &work, Path::new(target));
-    // The result of saving is the one to report.
+    // Ignore a cleanup error, so that it does not hide the result of `save`.
     let _ = fs::remove_dir_all(&work);
     let losses = saved.map_err(|why| failed(why.to_string()))?;
     etch_cli::print(format!("{losses}Snapshot saved at {target}\n").as_bytes())
 }
 
-/// The log with the entries after an index. Also those that are not known to be committed: the WAL records that only
-/// after they were acknowledged.
+/// Reads the WAL entries after the index `applied`. Includes entries beyond the recorded commit
+/// index, which can lag behind acknowledged writes.
 pub fn log_after(wal_dir: &Path, applied: u64) -> Result<wal::Recovered, String> {
     let disk = files::disk();
     let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir).map_err(|why| why.to_string())?;

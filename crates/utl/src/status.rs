@@ -1,4 +1,5 @@
-//! `snapshot status`: what a snapshot file holds, if its digest is right. Not here: a check of all rows (`verify`).
+//! `snapshot status`: verifies a snapshot file's checksums, and prints its hash, revision, key
+//! count and size.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +13,7 @@ use etch_state::offline;
 use crate::print::{self, Status};
 use crate::{exit, files, log};
 
-/// The command.
+/// Defines the `snapshot status` command.
 pub fn command() -> Command {
     Command::new("status <filename>", "Gets backend snapshot status of a given file", run).long(
         "When --write-out is set to simple, this command prints out comma-separated status lists for each endpoint.

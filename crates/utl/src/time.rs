@@ -1,11 +1,11 @@
-//! Times as Go writes them into JSON (RFC 3339 with nanoseconds), as nanoseconds since 1970. Not here: a clock.
+//! Converts between nanoseconds since 1970 and Go's JSON time format (RFC 3339 with nanoseconds).
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Nanoseconds of a second.
+/// The number of nanoseconds in a second.
 pub const SECOND: i128 = 1_000_000_000;
-/// The zero of Go's clock, the first moment of the year 1.
+/// Go's zero `time.Time`, which is the start of the year 1.
 pub const ZERO: i128 = -62_135_596_800 * SECOND;
 /// The times that RFC 3339 can express: the years 0 to 9999.
 const FIRST: i128 = -62_167_219_200 * SECOND;

@@ -1,8 +1,8 @@
-//! `verify`: reads a whole data directory or snapshot of etch or etcd, and reports what is wrong and where. It changes
-//! nothing. Not here: repairs, formats (`etch_disk`), the meaning of rows (`etch_state`).
+//! `verify`: reads a whole data directory or snapshot of etch or etcd, and reports what is wrong
+//! and where. It changes nothing.
 //!
-//! Memory does not grow with the file, except for two bits a page: entries and rows are checked one by one,
-//! and findings are printed at once.
+//! Memory does not grow with the file, except for three bits per page: entries and rows are checked
+//! one by one, and findings are printed at once.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ use prost::Message as _;
 
 use crate::{exit, files};
 
-/// The command.
+/// Defines the `verify` command.
 pub fn command() -> Command {
     Command::new(
         "verify <data-dir or snapshot>",
@@ -45,17 +45,18 @@ pub fn command() -> Command {
     ])
 }
 
-/// What a finding means.
+/// The category of a message from `verify`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// No fault.
+    /// Information that does not count as a fault.
     Note,
     Damage,
-    /// A key is attached to a lease that is gone. Servers start with it.
+    /// A key is attached to a lease that does not exist. This does not prevent a server from
+    /// starting.
     LostLease,
 }
 
-/// Counts faults, and hands each on as it is found.
+/// Counts faults, and passes each to the callback `say` as soon as it is found.
 pub struct Findings<'s> {
     pub count: u64,
     pub say: &'s mut dyn FnMut(Kind, &str),
@@ -71,24 +72,25 @@ impl Findings<'_> {
         (self.say)(kind, what);
     }
 
-    /// The value, or a finding.
+    /// Returns the value of `outcome`, or reports its error as damage with the prefix `what`.
     fn take<T, E: std::fmt::Display>(&mut self, what: &str, outcome: Result<T, E>) -> Option<T> {
         outcome.map_err(|e| self.add(format!("{what}: {e}"))).ok()
     }
 }
 
-/// What the log says of the other files.
+/// The facts from the WAL against which the database and snapshot files are checked.
 pub struct Log {
-    /// Index and term of its newest snapshot.
+    /// The index and term of the WAL's newest snapshot record.
     snapshot: (u64, u64),
-    /// Whether a snapshot of the database lies beside it, which the next start takes.
+    /// Whether a database received for that snapshot is waiting to be installed at the next start.
     has_newer: bool,
-    /// Its incomplete last record, which is no fault.
+    /// The incomplete last record of the WAL, if any. It is not a fault.
     torn: Option<Torn>,
     commit: u64,
     last: u64,
     member: u64,
-    /// From which entry on the cluster has the member; none if the log does not come to its addition.
+    /// The index from which this member is part of the cluster, or `None` if the WAL ends before
+    /// its addition.
     joined: Option<u64>,
 }
 
@@ -128,7 +130,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// Checks the database in a snapshot file whose checksum the caller has checked.
 ///
 /// # Errors
-/// The first damage. A key whose lease is gone is none: servers start with it.
+/// Returns the first damage found. A key with a missing lease is not damage, because servers start
+/// anyway.
 pub fn snapshot(path: &Path) -> Result<(), String> {
     let snapshot = open_read_only(files::disk().as_ref(), path).map_err(|e| e.to_string())?;
     let mut damage = None;
@@ -160,16 +163,16 @@ fn check_files(dir: &Path, matches: &Matches, findings: &mut Findings<'_>) -> Op
     log
 }
 
-/// Looks at a log's entries as they come.
+/// Checks WAL entries as they are replayed.
 struct Entered<'f, 's> {
     findings: &'f mut Findings<'s>,
-    /// Where each term begins, of the last committed entry and of those behind it.
+    /// The `(first index, term)` of each term, starting with the term of the last committed entry.
     terms: Vec<(u64, u64)>,
     commit: u64,
     /// The index of the snapshot that the entries follow.
     start: u64,
     last: u64,
-    /// Which entries add which members.
+    /// The `(entry index, member ID)` of each configuration change other than a removal.
     added: Vec<(u64, u64)>,
 }
 
@@ -216,7 +219,7 @@ impl Entries for Entered<'_, '_> {
     }
 }
 
-/// Every record's checksum, every entry's content, indexes without a gap, terms that never fall.
+/// Checks the WAL: checksums match, entries decode, indexes have no gaps, and terms never decrease.
 pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
     let disk = files::disk();
     let newest = findings.take("log", wal::newest_snapshot(disk.as_ref(), dir))?;
@@ -244,7 +247,8 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
     })
 }
 
-/// From which entry on a log has a member. Not every snapshot's note says who was there; then it is taken to be.
+/// Returns the index of the entry that adds `member`, or 0 if the snapshot `at` already includes
+/// it. A snapshot record without a configuration is assumed to include the member.
 fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64> {
     let is_elsewhere =
         |state: &ConfState| !state.voters.contains(&member) && !state.learners.contains(&member);
@@ -254,7 +258,8 @@ fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64
     added.iter().find(|(_, id)| *id == member).map(|(index, _)| *index)
 }
 
-/// Every snapshot file's checksum and tree, and that the log's newest note, if a log is given, has its file.
+/// Checks the checksum and content of every snapshot file. If `log` is given, also checks that the
+/// WAL's newest snapshot has a file.
 pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
     let disk = files::disk();
     if files::is_outvoted(dir) {
@@ -280,8 +285,8 @@ pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_
     }
 }
 
-/// The tree page by page, then every row of every bucket that etcd has. Gives back how many bytes of the file are in
-/// use, if the tree is whole.
+/// Checks every page of the database, and then the rows of etcd's buckets. Returns the number of
+/// bytes in use, or `None` if the tree is damaged.
 pub fn check_database(
     snapshot: &Snapshot,
     log: Option<&Log>,
@@ -318,7 +323,8 @@ pub fn check_database(
     Some(in_use)
 }
 
-/// The structure and the checksums of all pages. Gives back the bytes in use, if they are intact.
+/// Checks the structure and checksums of all pages. Returns the number of bytes in use, or `None`
+/// if there is damage.
 fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
     let error = match snapshot.check() {
         Ok(Checked { in_use, bare_nodes: 0, .. }) => return Some(in_use),
@@ -349,7 +355,7 @@ fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
     None
 }
 
-/// Every row of a bucket.
+/// Runs `check` on each row of a bucket, and stops at the first error.
 fn check_rows(
     snapshot: &Snapshot,
     bucket: Bucket,
@@ -362,7 +368,7 @@ fn check_rows(
     Ok(())
 }
 
-/// The history: each change by itself, the revisions, and that the leases of keys are there.
+/// Checks every stored key version, the compaction revisions, and that the keys' leases exist.
 fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Result<()> {
     let file_scan = FileScan::new(snapshot.clone(), KEYS_PER_PASS)?;
     file_scan.rows(Revision::default(), |row| {
@@ -389,10 +395,11 @@ fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Resu
     })
 }
 
-/// What is wrong with a change.
+/// Returns a description of the problem if a key version's revisions or version number are
+/// inconsistent.
 fn wrong(row: &Row<'_>) -> Option<String> {
     let kv = &row.kv;
-    // A jump of the revision leaves a mark that says nothing; and of a key that is deleted only its name is there.
+    // There is nothing to check in a tombstone, or in the empty row that a revision bump leaves.
     if row.tombstone || row.stored_value.is_empty() {
         return None;
     }
@@ -405,7 +412,7 @@ fn wrong(row: &Row<'_>) -> Option<String> {
     None
 }
 
-/// The applied index lies between the log's newest snapshot and its commit.
+/// Checks that the applied index lies between the WAL's newest snapshot and its last entry.
 fn check_index(snapshot: &Snapshot, log: Option<&Log>, findings: &mut Findings<'_>) {
     let index = findings.take("db: consistent_index", offline::consistent_index(snapshot));
     let (Some(index), Some(log)) = (index, log) else { return };
@@ -445,7 +452,7 @@ mod tests {
         };
         assert_eq!(entries(&mut log, &[(11, 2), (12, 3), (13, 5)]), 0);
         log.committed(11);
-        // What was not committed is replaced by an entry of an older term than it had.
+        // Uncommitted entries may be replaced by entries with a lower term.
         log.truncate(1);
         assert_eq!(entries(&mut log, &[(12, 4), (13, 4)]), 0);
         log.committed(13);
@@ -457,7 +464,7 @@ mod tests {
         assert_eq!(findings.count, 3, "no request");
     }
 
-    /// A member that joins may be stopped before it has read of its own addition.
+    /// A new member may be stopped before it has received the entry that adds it.
     #[test]
     fn a_database_need_not_know_a_member_before_its_log_does() {
         let note = |state| walpb::Snapshot::of(10, 2, state);

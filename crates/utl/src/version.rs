@@ -1,10 +1,10 @@
-//! `version`: which etcd's tool this one stands for, and its own number
-//! where it is called by its own name.
+//! `version`: prints the compatible etcdutl version. Also prints etch's version, unless invoked as
+//! `etcdutl`.
 
 use etch_api::{API_VERSION, ETCD_VERSION};
 use etch_cli::{Command, Failure, Matches, print_line};
 
-/// The command.
+/// Defines the `version` command.
 pub fn command() -> Command {
     Command::new("version", "Prints the version of etcdutl", run)
 }

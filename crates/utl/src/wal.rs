@@ -1,5 +1,4 @@
-//! `wal dump`: the log, record by record. etcd has no such command in etcdutl; its `etcd-dump-logs` is a program
-//! apart. Not here: the records' format (`etch_disk::wal`), whether the log fits its database (`verify`).
+//! `wal dump`: prints the records of the WAL, like etcd's separate `etcd-dump-logs` tool.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -19,7 +18,7 @@ use prost::Message;
 
 use crate::{exit, files, v2};
 
-/// The command.
+/// Defines the `wal dump` command.
 pub fn command() -> Command {
     Command::new("dump <data-dir>", "Prints the records of the write-ahead log", run)
         .args(Args::Exactly(1))
@@ -51,7 +50,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     print_line(&format!("torn tail: {} from byte {offset}: {what}", path.display()))
 }
 
-/// One record on one line; nothing for an entry that was not asked for.
+/// Formats a record as one line. Returns `None` for an entry whose index is below `start`.
 fn line(kind: RecordKind, data: &[u8], start: u64) -> Option<String> {
     Some(match kind {
         RecordKind::Crc => "crc".to_owned(),
@@ -84,7 +83,7 @@ fn read<M: Message + Default>(name: &str, data: &[u8], show: impl FnOnce(&M) -> 
     }
 }
 
-/// What an entry asks for.
+/// Describes the request or configuration change in an entry.
 fn content(kind: EntryType, data: Bytes) -> String {
     if kind != EntryType::EntryNormal {
         return read::<ConfChange>("configuration change", &data, |change| {
@@ -94,7 +93,7 @@ fn content(kind: EntryType, data: Bytes) -> String {
     if data.is_empty() {
         return "empty (a leader's first)".to_owned();
     }
-    // First, as such a request can also be read as one to the third store.
+    // Try v2 first, because a v2 request can also decode as a v3 request.
     if let Some(request) = v2::request::describe(&data) {
         return request;
     }
@@ -113,7 +112,7 @@ fn content(kind: EntryType, data: Bytes) -> String {
     out
 }
 
-/// What people look for in the requests that there are most of. Secrets are never shown.
+/// Formats the main fields of the most common requests. Values and passwords are never shown.
 fn details(kind: RequestKind, body: &[u8]) -> String {
     let text = |bytes: &[u8]| go::quote(bytes);
     match kind {
@@ -160,7 +159,8 @@ mod tests {
         assert!(bad.starts_with("state cannot be read: "), "{bad}");
     }
 
-    /// etcd writes all of their fields, of which `prevValue` has the number of a transaction.
+    /// etcd encodes every field of a v2 request, and `prevValue` has the same field number as a v3
+    /// `txn`.
     #[test]
     fn requests_to_the_v2_store_are_shown_as_such() {
         for (method, path, value, shown) in [

@@ -1,5 +1,5 @@
-//! What the commands take for files of two sizes: it must not grow with the length of the log, nor, once there is no
-//! more room for keys, with their number. Not here: whether what they say is right.
+//! Tests that the commands' memory use does not grow with the length of the WAL, nor with the
+//! number of keys beyond the limit for one pass.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -51,7 +51,8 @@ fn directory(keys: i64, entries: u64) -> TempDir {
     dir
 }
 
-/// All keys are older than the compacted revision; no one is written twice, and the last is deleted behind it.
+/// Creates a database in which each key is written once, at or before the compacted revision. The
+/// last key is deleted after that revision.
 fn database(disk: &Arc<dyn Disk>, path: &Path, keys: i64, entries: u64) {
     let options = backend::Options::default();
     let bolt = Bolt::open(Arc::clone(disk), path, options).expect("a database");
@@ -85,7 +86,7 @@ fn database(disk: &Arc<dyn Disk>, path: &Path, keys: i64, entries: u64) {
     drop::<Batch>(batch);
 }
 
-/// The most that is held during a call, beyond what was held before.
+/// Returns the peak heap growth during `call`.
 fn taken(call: impl FnOnce()) -> usize {
     let before = memory::begin();
     call();
@@ -103,7 +104,7 @@ fn command(words: &[&str], dir: &TempDir) -> usize {
     taken(|| assert_eq!(etch_utl::run("etchutl", &words), 0, "{words:?}"))
 }
 
-/// One test: the count is of the whole process.
+/// This is a single test, because the allocator counts the memory of the whole process.
 #[test]
 fn memory_does_not_grow_with_the_file() {
     let (short, long) = (directory(10, 300), directory(10, 3_000));
@@ -114,7 +115,8 @@ fn memory_does_not_grow_with_the_file() {
         assert!(ten < one + (SEGMENT / 4) as usize, "{words:?}: {one} and {ten} bytes");
     }
 
-    // While there is room, a command holds a hash for each key, which is much less than the index of a store.
+    // Up to the limit for one pass, a command keeps one hash per key, which is far smaller than a
+    // server's key index.
     let (few, many) = (directory(10_000, 1), directory(100_000, 1));
     for words in [&["snapshot", "status", "DB"][..], &["hashkv", "DB"], &["verify", "DIR"]] {
         let (one, ten) = (command(words, &few), command(words, &many));

@@ -1,4 +1,5 @@
-//! Restores into directories of all kinds. Not here: what etcd says to the same calls (`tests/interop`).
+//! Tests `snapshot restore` with various target directories. The comparison with etcd is in
+//! `tests/interop`.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use etch_disk::backend::{Bolt, Options};
 use etch_disk::fs::RealDisk;
 
-/// A directory with a database in it, `db`; it goes when the test is over.
+/// A temporary directory that contains an empty database named `db`.
 struct Dir(tempfile::TempDir);
 
 impl Dir {
@@ -19,7 +20,8 @@ impl Dir {
         dir
     }
 
-    /// Restores it; the flags are paths in this directory.
+    /// Restores `db` and returns the exit status. The flags' values are paths relative to this
+    /// directory.
     fn restore(&self, flags: &[(&str, &str)]) -> u8 {
         let mut words = vec!["snapshot".to_owned(), "restore".to_owned()];
         words.extend([
@@ -32,7 +34,7 @@ impl Dir {
         etch_utl::run("etchutl", &words)
     }
 
-    /// What is in a directory, by name.
+    /// Returns the sorted names of the entries in the directory `path`.
     fn names(&self, path: &str) -> Vec<String> {
         let found = fs::read_dir(self.0.path().join(path)).into_iter().flatten().flatten();
         let mut names: Vec<String> =
@@ -58,7 +60,7 @@ fn the_log_may_be_told_to_lie_where_it_would_anyway() {
     }
 }
 
-/// By a signal, or because there was no more memory.
+/// A restore can be killed by a signal, or by running out of memory.
 #[test]
 fn a_restore_that_was_stopped_can_be_repeated() {
     let dir = Dir::new();

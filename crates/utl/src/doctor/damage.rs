@@ -1,4 +1,4 @@
-//! Files that are damaged or missing. Not here: reading them, which `verify` does; it also lists every fault.
+//! Reports damaged or missing files, by summarizing the checks of `verify`.
 
 use std::io;
 use std::path::Path;
@@ -13,12 +13,12 @@ use super::finding::{Finding, Severity, Target};
 use crate::files;
 use crate::verify::{self, Findings, Kind};
 
-/// Faults of one file that are shown; there may be one for each page.
+/// The maximum number of faults shown per file. A file can have a fault in every page.
 const SHOWN: usize = 3;
-/// What to do where a member's data is lost.
+/// The advice shown when a member's data is lost.
 const REPLACE: &str = "replace the member, if the cluster has others; else restore a backup. `etchutl verify DIR` lists every fault";
 
-/// The faults of one kind: the first ones, and how many there are.
+/// The first few messages and the total count for one kind of fault.
 #[derive(Default)]
 struct Faults {
     shown: Vec<String>,
@@ -41,7 +41,8 @@ impl Faults {
     }
 }
 
-/// What a reader finds: damage, and leases that are gone.
+/// Runs the check `read`. Returns a summary of the damage, and a summary of the keys whose lease is
+/// missing.
 fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<String>) {
     let (mut damage, mut leases) = (Faults::default(), Faults::default());
     let mut say = |kind, what: &str| match kind {
@@ -53,8 +54,8 @@ fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<Strin
     (damage.text(), leases.text())
 }
 
-/// Reads all files, and says which of them are damaged. Gives back how many bytes of the database are in use, if that is
-/// known.
+/// Verifies all files, and adds findings for the damaged ones to `out`. Returns the number of
+/// database bytes in use, if known.
 pub fn look(
     input: &Input,
     database: &Snapshot,
@@ -69,7 +70,7 @@ pub fn look(
         } else {
             log = faults(|found| read = verify::check_log(wal, snap, found)).0;
         }
-        // Whether the log has a file for its snapshot is looked at by `missing`.
+        // A missing snapshot file is reported separately, by `missing`.
         files = faults(|found| verify::check_snapshots(snap, None, found)).0;
     }
     let mut in_use = None;
@@ -109,7 +110,7 @@ fn error(code: &'static str, what: String, targets: &[Target], effect: &str) -> 
     Finding::new(code, what, REPLACE).on(targets, |_| Some((Severity::Error, effect)))
 }
 
-/// The digest behind a snapshot, which a restore checks.
+/// Checks the SHA-256 at the end of a snapshot file, which a restore would verify.
 fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     let disk = files::disk();
     let Ok(file) = disk.open(path, Open::Read) else { return };
@@ -125,7 +126,8 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     }
 }
 
-/// A database that cannot be read. Where it is missing, a log from its first entry on makes it anew.
+/// Returns the finding for an unreadable database. A missing database is harmless if the WAL has no
+/// snapshot, because the server then rebuilds it from the first entry.
 pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
     let (io::ErrorKind::NotFound, Input::Member { snap, wal }) = (why.kind(), input) else {
         return error("damaged-database", why.to_string(), targets, "does not start");
@@ -143,7 +145,7 @@ fn is_empty(wal: &Path) -> bool {
     !wal.exists() || wal::segments(&RealDisk::new(), wal).is_ok_and(|found| found.is_empty())
 }
 
-/// A log that is elsewhere, or lost.
+/// Returns the finding for a WAL directory that is missing or empty.
 fn no_log(wal: &Path, targets: &[Target]) -> Finding {
     let what = format!("no log in {}", wal.display());
     let action = "say where it is with --wal-dir; if it is lost, make a new member of the database: `snapshot restore --skip-hash-check`";
@@ -156,7 +158,7 @@ fn no_log(wal: &Path, targets: &[Target]) -> Finding {
     })
 }
 
-/// A log that begins in the middle, without a snapshot file for its beginning.
+/// Reports a WAL whose first entries have been purged and that has no snapshot file to start from.
 pub fn missing(wal: &Path, log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
     let segments = wal::segments(&RealDisk::new(), wal);
     let is_whole = segments.is_ok_and(|s| s.first().is_some_and(|first| first.index == 0));

@@ -1,5 +1,4 @@
-//! What the doctor knows of a member before it judges: its place on disk, and what its database and its log say. Not
-//! here: the judgement (`members`, `versions`, `storage`).
+//! The facts that `doctor` reads from a member's database and WAL before it runs its checks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,10 +14,11 @@ use etch_state::version::Version;
 use super::log::{LogSummary, Start};
 use crate::files;
 
-/// Up to this version raft's configuration comes from the log, and the table in the database may be wrong.
+/// The last minor version of etcd that takes the raft configuration from the log. Up to this
+/// version, the member table in the database may be wrong.
 const LOG_COUNTS: u32 = 6;
 
-/// The files that are looked at.
+/// The files that `doctor` examines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// A member's directories.
@@ -28,7 +28,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// The database.
+    /// Returns the path of the database file.
     pub fn database(&self) -> PathBuf {
         match self {
             Self::Member { snap, .. } => snap.join("db"),
@@ -37,30 +37,29 @@ impl Input {
     }
 }
 
-/// What the database says.
+/// The facts read from the database.
 pub struct Data {
-    /// The release that wrote it, without the patch.
+    /// The major and minor version of the release that wrote the database.
     pub version: Version,
-    /// The last entry that is in it.
+    /// The index of the last entry applied to the database.
     pub applied: u64,
     pub members: Members,
     pub alarms: Alarms,
     pub size: u64,
 }
 
-/// What the log says.
+/// The facts read from the WAL.
 pub struct Log {
     pub start: Start,
     pub summary: LogSummary,
-    /// Members that the database has otherwise.
+    /// The members for which the database disagrees with the raft configuration in the WAL.
     pub differences: Vec<(u64, Difference)>,
 }
 
 impl Data {
-    /// Reads it.
     pub fn read(snapshot: &Snapshot) -> io::Result<Self> {
         let members = Members::load(snapshot)?;
-        // Up to 3.5 files have no version; 3.4 notes no term with the applied index.
+        // etcd 3.5 and older store no storage version. 3.4 is recognized by also storing no term.
         let minor = if offline::term(snapshot)? > 0 { 5 } else { 4 };
         let written = offline::storage_version(snapshot)?.max(members.version());
         let least = Version { major: 3, minor, patch: 0 };
@@ -75,10 +74,10 @@ impl Data {
 }
 
 impl Log {
-    /// Reads it.
+    /// Reads the WAL, and compares its raft configuration with the members in the database.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the WAL is damaged.
     pub fn read(wal: &Path, snap: &Path, data: &Data) -> Result<Self, String> {
         let disk = files::disk();
         let start = Start::find(&disk, wal, snap)?;

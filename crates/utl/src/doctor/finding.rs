@@ -1,21 +1,20 @@
-//! One thing that the doctor has found: how bad it is, what each program does with it, and what to do. Not here: finding
-//! it, and printing (`report`).
+//! A finding of `doctor`: a problem, its effect on each server release, and the recommended action.
 
 use std::fmt;
 
 use etch_state::version::{ETCD, Version};
 
-/// The second number of the oldest etcd that is looked at as the one to start.
+/// The minor version of the oldest etcd release that `doctor` can check for.
 pub const OLDEST: u32 = 5;
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Worth knowing.
     Note,
-    /// The program starts, and something is worse than it should be.
+    /// The server starts, but there is a problem.
     Warning,
-    /// The program does not start, or does not serve.
+    /// The server does not start, or does not serve requests.
     Error,
 }
 
@@ -29,17 +28,17 @@ impl fmt::Display for Severity {
     }
 }
 
-/// A program that is to start on the data.
+/// A server release that is to be started on the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// A release of etcd 3, by its second number.
+    /// etcd 3 with this minor version.
     Etcd(u32),
     /// This release of etch.
     Etch,
 }
 
 impl Target {
-    /// The second number of the etcd that it is or stands for.
+    /// Returns the minor version of the etcd release that this target is, or is compatible with.
     pub fn minor(self) -> u32 {
         match self {
             Self::Etcd(minor) => minor,
@@ -47,7 +46,7 @@ impl Target {
         }
     }
 
-    /// The version of its files.
+    /// Returns the target's storage version.
     pub fn version(self) -> Version {
         Version { major: 3, minor: self.minor(), patch: 0 }
     }
@@ -62,7 +61,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// What some of the programs do when they start.
+/// How a finding affects some of the target servers when they start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
     pub targets: Vec<Target>,
@@ -70,32 +69,32 @@ pub struct Effect {
     pub text: String,
 }
 
-/// What was found.
+/// A problem that `doctor` has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its name for programs; it never changes.
+    /// A stable, machine-readable identifier for the kind of finding.
     pub code: &'static str,
     pub what: String,
     pub effects: Vec<Effect>,
-    /// What to do.
+    /// The recommended action for the operator.
     pub action: String,
-    /// Whether `--repair` does it.
+    /// Whether `--repair` can fix the problem.
     pub can_repair: bool,
 }
 
 impl Finding {
-    /// Without an effect yet.
+    /// Creates a finding without effects. Add them with [`Self::on`].
     pub fn new(code: &'static str, what: impl Into<String>, action: impl Into<String>) -> Self {
         let (what, action) = (what.into(), action.into());
         Self { code, what, effects: Vec::new(), action, can_repair: false }
     }
 
-    /// One that `--repair` takes away.
+    /// Marks the finding as fixable by `--repair`.
     pub fn repairable(self) -> Self {
         Self { can_repair: true, ..self }
     }
 
-    /// With what each program does; those that do the same are named together.
+    /// Adds the finding's effect on each of `targets`. Targets with the same effect are grouped.
     pub fn on<T: Into<String>>(
         mut self,
         targets: &[Target],
@@ -112,12 +111,12 @@ impl Finding {
         self
     }
 
-    /// That of its worst effect; none if no program minds.
+    /// Returns the severity of the worst effect, or `None` if no target is affected.
     pub fn severity(&self) -> Option<Severity> {
         self.effects.iter().map(|effect| effect.severity).max()
     }
 
-    /// Whether `--repair` takes it away, and some program minds it.
+    /// Returns whether the finding is a warning or error that `--repair` can fix.
     pub fn is_due(&self) -> bool {
         self.can_repair && self.severity() > Some(Severity::Note)
     }

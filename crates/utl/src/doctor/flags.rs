@@ -1,12 +1,12 @@
-//! Which flags the releases of etcd take: those that went from one to the next, with what took their place, and those
-//! that came. Not here: reading them out of files (`settings`). A test compares this with the programs.
+//! Checks settings against the flags that each etcd release has removed or added. A test compares
+//! the tables with the real binaries.
 
 use etch_yaml::scalar;
 
 use super::finding::{Finding, Severity, Target};
 use super::settings::{Form, Setting, Settings};
 
-/// Flags that a release no longer takes: its second number, the flags, and what to use instead.
+/// Removed flags: the minor version that removed them, their names, and what to use instead.
 static GONE: &[(u32, &[&str], &str)] = &[
     (5, &["debug"], "use --log-level=debug"),
     (5, &["log-output"], "use --log-outputs"),
@@ -73,8 +73,8 @@ static GONE: &[(u32, &[&str], &str)] = &[
     ),
 ];
 
-/// Keys of the configuration file that are not called like their flag, or have another successor: the key, the flag, and
-/// what to use instead.
+/// Configuration file keys whose name or replacement differs from that of their flag: the key, the
+/// flag, and what to use instead.
 static KEYS: &[(&str, &str, &str)] = &[
     (
         "experimental-snapshot-catch-up-entries",
@@ -85,7 +85,7 @@ static KEYS: &[(&str, &str, &str)] = &[
     ("discovery-proxy", "discovery-proxy", "use the key discovery-config"),
 ];
 
-/// Flags that came with 3.6.
+/// Flags that were added in etcd 3.6.
 static SINCE_3_6: &[&str] = &[
     "bootstrap-defrag-threshold-megabytes",
     "compact-hash-check-time",
@@ -123,22 +123,23 @@ static SINCE_3_6: &[&str] = &[
     "watch-progress-notify-interval",
 ];
 
-/// Values that a release no longer takes.
+/// Removed flag values: the minor version that removed the value, the flag, the value, and what to
+/// use instead.
 static OLD_VALUES: &[(u32, &str, &str, &str)] =
     &[(5, "logger", "capnslog", "use --logger=zap"), (6, "v2-deprecation", "not-yet", "remove it")];
 
-/// Sizes, for which only etch takes a unit.
+/// Size flags. Only etch accepts a unit, as in `8GB`, in their values.
 const SIZES: &[&str] =
     &["bootstrap-defrag-threshold-megabytes", "max-request-bytes", "quota-backend-bytes"];
 
-/// Looks at what the server is to be started with.
+/// Checks the server's settings for each target, and adds the findings to `out`.
 pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     for setting in &settings.list {
         let key = KEYS.iter().find(|(key, ..)| setting.form == Form::Key && *key == setting.name);
         let name = key.map_or(setting.name.as_str(), |(_, flag, _)| flag);
         if let Some((since, _, instead)) = GONE.iter().find(|(_, names, _)| names.contains(&name)) {
             let (code, instead) = ("removed-flag", key.map_or(instead, |(.., instead)| instead));
-            // etch takes them by their former names.
+            // etch still accepts the `experimental-` flags that etcd 3.7 removed.
             let is_renamed = *since == 7 && name.starts_with("experimental-");
             out.push(unknown(setting, code, instead, targets, |target| {
                 target.minor() >= *since && !(is_renamed && target == Target::Etch)
@@ -150,7 +151,7 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
         }
         let old =
             OLD_VALUES.iter().find(|(_, flag, value, _)| (*flag, *value) == (name, &setting.value));
-        // The configuration file's phase of the v2 store is not looked at.
+        // etcd does not validate `v2-deprecation` in a configuration file.
         let counts = setting.form != Form::Key || name == "logger";
         if let Some((since, _, value, instead)) = old.filter(|_| counts) {
             let what = format!("line {}: {} has the value {value}", setting.line, setting.shown());
@@ -179,7 +180,8 @@ fn size_with_unit(setting: &Setting, targets: &[Target]) -> Option<Finding> {
     })
 }
 
-/// A flag that some releases do not know. On the command line that is an error; elsewhere it counts for nothing.
+/// Returns the finding for a setting that some releases do not know. An unknown flag prevents
+/// startup, while an unknown key or environment variable is ignored.
 fn unknown(
     setting: &Setting,
     code: &'static str,
@@ -201,7 +203,7 @@ fn unknown(
     })
 }
 
-/// Settings that are meant for one start alone.
+/// Warns about settings that are dangerous to leave enabled.
 fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     let rows = [
         (

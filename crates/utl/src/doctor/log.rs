@@ -1,5 +1,5 @@
-//! What the log says of members and of old requests. Memory grows with the number of changes of the membership and of
-//! starts, not with the log. Not here: whether the log is whole (`verify`), and what follows from it.
+//! Summarizes the membership changes and v2 requests in the WAL. Memory use grows with the number
+//! of membership changes and restarts, not with the length of the WAL.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,37 +18,41 @@ use prost::Message as _;
 use crate::v2::request::{Attributes, Old, old};
 use crate::v2::store::Store;
 
-/// Where the log is read from: the newest snapshot that has a file, as etcd does up to 3.6, or else its newest note.
+/// The snapshot from which the WAL is read. This is the newest snapshot that has a file, as in etcd
+/// up to 3.6, or else the newest snapshot record in the WAL.
 pub struct Start {
     pub note: walpb::Snapshot,
-    /// The members in that file.
+    /// The members stored in the snapshot file.
     pub members: Option<MembersV2>,
-    /// Whether the file holds keys, users or roles of the v2 store.
+    /// Whether the snapshot file holds keys, users or roles of the v2 store.
     pub has_v2_content: bool,
-    /// Whether the log has a note of a snapshot, but no file is there for any.
+    /// Whether the WAL has snapshot records, but none of them has a snapshot file.
     pub lacks_file: bool,
     conf_state: Option<ConfState>,
 }
 
-/// What the entries behind it say, as they come. Places are counts of entries before.
+/// A summary of the WAL entries after the starting snapshot. Positions are zero-based offsets from
+/// the first of those entries.
 #[derive(Default)]
 pub struct LogSummary {
     count: u64,
     changes: Vec<(u64, ConfChange)>,
     published: Vec<(u64, u64, Attributes)>,
-    /// Cluster versions as 3.5 and older set them.
+    /// The cluster versions set through v2 requests, as etcd 3.5 and older do, with their
+    /// positions.
     versions: Vec<(u64, String)>,
-    /// Where each term begins.
+    /// The position of the first entry of each term, and the term.
     terms: Vec<(u64, u64)>,
-    /// The first request to the v2 store, and the first one by a client.
+    /// The position of the first v2 request. `old_client` is that of the first v2 request from a
+    /// client.
     old: Option<u64>,
     old_client: Option<u64>,
-    /// The first one by a client that is not a read.
+    /// The position of the first v2 write from a client.
     old_write: Option<u64>,
 }
 
 impl Start {
-    /// Finds it.
+    /// Finds the snapshot from which to read the WAL.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -79,7 +83,8 @@ impl Start {
         })
     }
 
-    /// Raft's configuration after the entry with this index; none if the log does not say it.
+    /// Returns the raft configuration after the entry `index`, or `None` if the snapshot does not
+    /// record a configuration.
     pub fn configuration(&self, summary: &LogSummary, index: u64) -> Option<Configuration> {
         let start = match self.note.index() {
             0 => ConfState::default(),
@@ -92,7 +97,7 @@ impl Start {
         Some(configuration)
     }
 
-    /// What members last published about themselves up to this index.
+    /// Returns the name and client URLs that each member last published, up to the entry `index`.
     pub fn attributes(&self, summary: &LogSummary, index: u64) -> BTreeMap<u64, Attributes> {
         let before = index.saturating_sub(self.note.index());
         let members = self.members.iter().flat_map(|found| &found.members);
@@ -122,7 +127,7 @@ impl Start {
 }
 
 impl LogSummary {
-    /// Reads the log behind a snapshot.
+    /// Summarizes the WAL entries after the snapshot `start`.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -132,12 +137,13 @@ impl LogSummary {
         Ok(summary)
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries after the snapshot.
     pub fn len(&self) -> u64 {
         self.count
     }
 
-    /// How many entries come before the first request to the v2 store; and before the first by a client.
+    /// Returns the number of entries before the first v2 request, and before the first v2 request
+    /// from a client.
     pub fn old_requests(&self) -> (Option<u64>, Option<u64>) {
         (self.old, self.old_client)
     }

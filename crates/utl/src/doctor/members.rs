@@ -1,5 +1,5 @@
-//! Members that are not what they should be: promotions that were lost, members that come back, learners without end.
-//! Not here: comparing the log with the database (`etch_state::configuration`).
+//! Checks the membership for lost promotions, removed members that would reappear, learners that
+//! were never promoted, and members that never started.
 
 use etch_state::configuration::Difference;
 use etch_state::members::{Member, Members};
@@ -8,13 +8,13 @@ use super::facts::{Data, Log};
 use super::finding::{Finding, Severity, Target};
 use super::settings::Settings;
 
-/// Learners that etcd allows without `--max-learners`.
+/// etcd's default for `--max-learners`.
 const MAX_LEARNERS: i64 = 1;
 
-/// The word that etcd ends with.
+/// The effect reported when etcd would exit because of too many learners.
 const TOO_MANY: &str = "does not start: too many learner members in cluster";
 
-/// Looks at all of them.
+/// Runs all membership checks, and adds the findings to `out`.
 pub fn look(
     data: &Data,
     log: &Log,
@@ -46,7 +46,7 @@ pub fn look(
     if !learners.is_empty() {
         out.push(true_learners(&learners, &data.members, limit, targets));
     }
-    // Up to 3.5 names are in the log alone.
+    // Up to etcd 3.5, member names are only in the log, not in the database.
     let published = log.start.attributes(&log.summary, u64::MAX);
     let has_name =
         |m: &Member| m.is_started() || published.get(&m.id).is_some_and(|a| !a.name.is_empty());
@@ -65,7 +65,7 @@ pub fn look(
     }
 }
 
-/// Names and ids, as people know them.
+/// Formats members as `ID (name)`, using the peer URL if a member has no name.
 fn names(ids: &[u64], members: &Members) -> String {
     let name = |id: &u64| {
         let member = members.get(*id);
@@ -78,7 +78,9 @@ fn names(ids: &[u64], members: &Members) -> String {
     ids.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// etcd 3.6 takes promotions over that are in its snapshot file, but counts the learners before it reads the log.
+/// Returns the finding for promoted members that the database still lists as learners. etcd 3.6
+/// picks up promotions from the snapshot file, but checks the learner limit before it replays the
+/// log.
 fn lost_promotions(
     ids: &[u64],
     data: &Data,

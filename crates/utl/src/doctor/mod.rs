@@ -1,6 +1,6 @@
-//! `doctor`: says what keeps the next release of etcd or etch from starting on a data directory or a snapshot, or will
-//! hurt there, and repairs what can be repaired (`repair`). One file for each thing that is looked at. Not here: damage
-//! in detail (`verify`).
+//! `doctor`: reports problems that would affect the next release of etcd or etch when it starts on
+//! a data directory or snapshot. `--repair` fixes some of them. Each group of checks has its own
+//! module.
 
 mod damage;
 mod facts;
@@ -45,7 +45,7 @@ Exit status: 0 if nothing is wrong, 2 for warnings, 3 if a release does not star
 read or repaired.
 ";
 
-/// The command.
+/// Defines the `doctor` command.
 pub fn command() -> Command {
     let target =
         "Release that is to start: 3.Y of etcd, or etch (default: the next one of etcd, and etch)";
@@ -88,11 +88,11 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     report.status()
 }
 
-/// What is asked, of whichever files.
+/// The options of a `doctor` run, which apply both to the original files and to a repaired copy.
 struct Doctor<'p> {
     path: &'p Path,
     settings: Settings,
-    /// The one release that is asked about.
+    /// The release given with `--target`, if any.
     asked: Option<Target>,
 }
 
@@ -105,7 +105,7 @@ fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, F
     let wal = wal.map_or_else(|| files::wal_dir(path), PathBuf::from);
     let member = path.join("member");
     let snap = member.join("snap");
-    // Else they would look empty or damaged.
+    // Report missing permissions now, or the directories would appear empty or damaged.
     for dir in [&snap, &wal] {
         if let Err(e) = fs::read_dir(dir)
             && e.kind() == io::ErrorKind::PermissionDenied
@@ -119,7 +119,8 @@ fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, F
     Ok(Input::Member { snap, wal })
 }
 
-/// Why it is no data directory. It may be the one above: Debian's etcd has its data in `/var/lib/etcd/default`.
+/// Returns the error message for a path that is not a data directory, and suggests a nearby one.
+/// For example, Debian's etcd keeps its data in `/var/lib/etcd/default`.
 pub(crate) fn no_member(path: &Path) -> String {
     let why = format!("{} is no data directory: it has no directory `member`", path.display());
     match etch_node::data_nearby(files::disk().as_ref(), path).first() {
@@ -148,13 +149,14 @@ fn target(text: &str) -> Result<Option<Target>, Failure> {
 }
 
 impl Doctor<'_> {
-    /// The releases that are to start on data of this one.
+    /// Returns the releases to check: `--target` if given, and otherwise etch and the etcd release
+    /// after the minor version `written`.
     fn targets(&self, written: Option<u32>) -> Vec<Target> {
         let next = (written.unwrap_or(ETCD.minor) + 1).clamp(OLDEST, ETCD.minor);
         self.asked.map_or_else(|| vec![Target::Etcd(next), Target::Etch], |asked| vec![asked])
     }
 
-    /// Looks at everything, and changes nothing.
+    /// Runs all checks without changing any file.
     fn examine(&self, input: &Input) -> Result<Report, Failure> {
         let opened = open(&input.database());
         let data = opened.as_ref().ok().map(|(_, data)| data);
@@ -186,13 +188,13 @@ impl Doctor<'_> {
         Ok(Report::new(self.path.display().to_string(), written, targets, out))
     }
 
-    /// What follows from files that can be read.
+    /// Runs the version and membership checks, which need a readable database.
     fn judge(&self, input: &Input, data: &Data, targets: &[Target], out: &mut Vec<Finding>) {
-        // A restore makes new members.
+        // Skip the membership checks for a snapshot, because a restore replaces all members.
         let Input::Member { snap, wal } = input else {
             return versions::look(data, None, targets, out);
         };
-        // What is wrong with a log that cannot be read was said.
+        // An unreadable WAL has already been reported by `damage::look`.
         let log = Log::read(wal, snap, data).ok();
         versions::look(data, log.as_ref(), targets, out);
         if let Some(log) = &log {

@@ -1,6 +1,8 @@
-//! Repairs a member's files: a copy gets the members as raft has them, the version that was asked for, and a raft
-//! snapshot at the applied index, behind which no release reads the old log. When the copy is found whole it takes the
-//! place of the files. Not here: copying and exchanging directories (`swap`), what is wrong (the rest of `doctor`).
+//! Repairs a member's files, working on a copy.
+//!
+//! The copy gets the membership from the raft log, the requested storage version, and a raft
+//! snapshot at the applied index, so that no release replays older entries. The copy replaces the
+//! original files once it passes all checks.
 
 use std::fs;
 use std::io::{self, BufRead as _};
@@ -27,7 +29,8 @@ use super::report::Report;
 use super::swap::{self, Swap};
 use crate::{exit, files};
 
-/// Repairs what can be repaired, if there is anything and the user agrees. Gives back what is found afterwards.
+/// Fixes the repairable findings, after asking for confirmation. Returns the report for the
+/// repaired files.
 pub fn run(
     doctor: &Doctor<'_>,
     input: &Input,
@@ -88,7 +91,8 @@ fn agrees() -> bool {
         && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
-/// Gives back the lock of the repaired database.
+/// Copies the files, repairs and checks the copy, and swaps it into place. Returns the locked,
+/// repaired database file.
 fn repair(
     doctor: &Doctor<'_>,
     swaps: &[Swap],
@@ -111,7 +115,8 @@ fn repair(
     swaps.iter().try_for_each(swap::own)?;
     let repaired = files::disk().open(&database, Open::Write).map_err(text)?;
     let original = swaps[0].original.join("snap").join("db");
-    // A server that defragmented when the lock was taken has another file.
+    // If a server was defragmenting when `held` was locked, it now runs on a new file at the same
+    // path.
     if !repaired.try_lock().map_err(text)? || !held.is_at(&original).map_err(text)? {
         return Err(format!("{}: the database is in use by another process", original.display()));
     }
@@ -119,7 +124,7 @@ fn repair(
     Ok(repaired)
 }
 
-/// Takes damaged snapshot files out of the way, as a server does.
+/// Renames damaged snapshot files to `*.broken`, as etcd does.
 fn set_aside_damaged(snap: &Path) -> io::Result<()> {
     let disk = files::disk();
     for name in disk.list(snap)?.iter().filter(|name| name.ends_with(".snap")) {
@@ -132,7 +137,7 @@ fn set_aside_damaged(snap: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The entries are not needed.
+/// An [`Entries`] sink that discards all entries.
 pub(super) struct Unread;
 
 impl Entries for Unread {
@@ -140,7 +145,7 @@ impl Entries for Unread {
     fn push(&mut self, _entry: Entry) {}
 }
 
-/// Rewrites the copy.
+/// Applies the repairs to the copied database, WAL and snapshot files.
 fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), String> {
     set_aside_damaged(snap).map_err(|e| e.to_string())?;
     let disk = files::disk();
@@ -162,14 +167,14 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     let (mut members, mut batch) = (data.members.clone(), Batch::new());
     members.correct(&log.differences, &mut batch);
     for (id, published) in log.start.attributes(&log.summary, data.applied) {
-        // Up to 3.5 names are not in the database, unless the member was a founder.
+        // Up to etcd 3.5, the database has the names of only the cluster's initial members.
         if members.get(id).is_some_and(|m| m.name.is_empty() || m.client_urls.is_empty()) {
             members.set_attributes(id, published.name, published.client_urls, &mut batch);
         }
     }
     if let Some(version) = lower {
         members.set_version(version, &mut batch);
-        // etcd 3.5 does not start while one is under way to another version.
+        // etcd 3.5 refuses to start while a downgrade to another version is enabled.
         members.set_downgrade(Downgrade::default(), &mut batch);
         offline::set_storage_version(&mut batch, version);
     }
@@ -185,7 +190,8 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     let options = wal::Options::default();
     let opened = Wal::open_with(disk.clone(), wal_dir, &log.start.note, options, &mut Unread);
     let (mut wal, found) = opened.map_err(|e| e.to_string())?;
-    // A start takes no snapshot for valid that is not committed.
+    // Raise the commit index to the snapshot's index, because startup ignores an uncommitted
+    // snapshot.
     let hard = found.hard_state;
     let commit = hard.commit().max(data.applied);
     let hard_state = Some(HardState::of(hard.term().max(term), hard.vote(), commit));
@@ -202,7 +208,7 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
         .map_err(|e| e.to_string())
 }
 
-/// The version that the data is to have, if that is a lower one.
+/// Returns the version to downgrade the data to, if `--target` is older than the data.
 fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> Result<Option<Version>, String> {
     let asked = doctor.asked.map(|target| target.version());
     let Some(version) = asked.filter(|version| *version < data.version) else { return Ok(None) };
@@ -217,7 +223,7 @@ fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> Result<Option<Version>,
     Ok(Some(version).filter(|version| version.minor >= OLDEST))
 }
 
-/// The members in the form of a snapshot file.
+/// Encodes the members as the v2 store payload of a snapshot file.
 fn tree(members: &Members, version: Option<&str>) -> Bytes {
     let records: Vec<MemberRecord> = members.iter().map(MemberRecord::from).collect();
     let removed: Vec<u64> = members.removed().collect();

@@ -1,5 +1,4 @@
-//! What the doctor says: text or a table for people, JSON and fields for programs, and the exit status. Not here: what was
-//! found (`finding`).
+//! The output of `doctor` in each format, and its exit status.
 
 use etch_cli::table::table;
 use etch_cli::{Failure, Matches, print, print_line};
@@ -13,19 +12,19 @@ const WARNINGS: u8 = 2;
 /// Exit status where there is an error.
 const ERRORS: u8 = 3;
 
-/// All that was found.
+/// The result of a `doctor` run.
 pub struct Report {
-    /// What was looked at.
+    /// The path of the examined data directory or snapshot.
     pub path: String,
-    /// The release that wrote it, as far as the files say.
+    /// The release that wrote the data, if known.
     pub written_by: Option<String>,
     pub targets: Vec<Target>,
-    /// The worst first.
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Leaves out what no program minds, and puts the worst first.
+    /// Creates a report. Drops findings that affect no target, and sorts the rest by severity.
     pub fn new(
         path: String,
         written_by: Option<String>,
@@ -37,7 +36,7 @@ impl Report {
         Self { path, written_by, targets, findings }
     }
 
-    /// Prints it in the form that was asked for.
+    /// Prints the report in the format selected by `--write-out`.
     pub fn print(&self, matches: &Matches) -> Result<(), Failure> {
         match matches.text("write-out") {
             "simple" => print(self.text().as_bytes()),
@@ -51,7 +50,7 @@ impl Report {
         }
     }
 
-    /// Success, or the status that says how bad it is.
+    /// Returns the exit status for the most severe finding. Notes count as success.
     pub fn status(&self) -> Result<(), Failure> {
         match self.findings.first().and_then(Finding::severity) {
             Some(Severity::Error) => Err(Failure::silent(ERRORS)),
@@ -60,7 +59,7 @@ impl Report {
         }
     }
 
-    /// For people, in a terminal of any width.
+    /// Formats the report as plain text, which suits a terminal of any width.
     pub fn text(&self) -> String {
         let by = self.written_by.as_ref().map_or(String::new(), |by| format!("data of {by}, "));
         let mut out = format!("{}: {by}checked for {}\n", self.path, names(&self.targets));

@@ -1,6 +1,5 @@
-//! What a server is started with: etcd's configuration file, or any other file that holds its flags or `ETCD_*`
-//! variables, such as a pod's manifest, a systemd unit or `/etc/default/etcd`. Not here: which of them a release no
-//! longer takes (`flags`).
+//! Extracts a server's settings from etcd's configuration file, or from any other file with its
+//! flags or `ETCD_*` variables, such as a pod manifest, a systemd unit or `/etc/default/etcd`.
 
 use std::fs;
 use std::path::Path;
@@ -11,10 +10,11 @@ use etch_yaml::{Node, Value, scalar};
 
 use crate::exit;
 
-/// Top-level keys of files that are not etcd's own.
+/// Top-level YAML keys that identify a Kubernetes manifest or Compose file, as opposed to an etcd
+/// configuration file.
 const OTHERS: &[&str] = &["apiVersion", "kind", "services"];
 
-/// How a setting is given, on which it depends what a release makes of one that it does not know.
+/// How a setting is passed to the server. This determines how an unknown setting is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// A key of etcd's configuration file.
@@ -36,7 +36,7 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// As it is written in the file.
+    /// Returns the setting's name as it is spelled in the file.
     pub fn shown(&self) -> String {
         match self.form {
             Form::Key => self.name.clone(),
@@ -45,7 +45,7 @@ impl Setting {
         }
     }
 
-    /// Whether it turns something on. Only a flag does so without a value.
+    /// Returns whether this boolean setting is enabled. A missing value means true only for a flag.
     pub fn is_on(&self) -> bool {
         match self.form {
             Form::Flag => scalar::boolean(&self.value) != Some(false),
@@ -61,7 +61,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads a file; without a path there is no setting.
+    /// Reads the settings from the file at `path`. An empty `path` yields no settings.
     ///
     /// # Errors
     /// The file cannot be read, or no setting of etcd is in it.
@@ -99,24 +99,24 @@ impl Settings {
         }
     }
 
-    /// The value of a setting; the last one counts.
+    /// Returns the value of the last occurrence of a setting, unless that value is empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         let found = self.list.iter().rev().find(|setting| setting.name == name);
         found.map(|setting| setting.value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// A setting that is a number.
+    /// Returns a setting's value as an integer.
     pub fn number(&self, name: &str) -> Option<i64> {
         scalar::integer(self.get(name)?)?.try_into().ok()
     }
 
-    /// A setting that is a size in bytes.
+    /// Returns a setting's value as a size in bytes.
     pub fn size(&self, name: &str) -> Option<i64> {
         scalar::size(self.get(name)?)?.try_into().ok()
     }
 }
 
-/// A single value as it is written; nothing for groups and lists.
+/// Returns the text of a YAML scalar, or an empty string for any other node.
 fn written(node: &Node) -> String {
     match &node.value {
         Value::Scalar(text) => text.clone(),
@@ -124,10 +124,10 @@ fn written(node: &Node) -> String {
     }
 }
 
-/// Flags and variables in the words of any text, but for comments.
+/// Finds flags and `ETCD_*` variables in arbitrary text, skipping comment lines.
 fn scan(text: &str) -> Vec<Setting> {
     let mut found: Vec<Setting> = Vec::new();
-    // What follows a name without a value is its value, also on the next line.
+    // Whether the last setting had no `=`. Its value is then the next word, even on the next line.
     let mut waits = false;
     for (line, content) in text.lines().enumerate().map(|(at, line)| (at + 1, line.trim_start())) {
         if content.starts_with(['#', ';']) {
@@ -136,7 +136,8 @@ fn scan(text: &str) -> Vec<Setting> {
         waits &= found.last().is_some_and(|last| last.line + 1 == line);
         for word in words(content) {
             let Some((form, name, value)) = named(&word) else {
-                // In YAML, a name with a colon is the next key; that of a variable's value is `value`.
+                // Skip the `value:` key of a Kubernetes `env` item. Any other word that ends with a
+                // colon is the next YAML key, not a value.
                 if word == "value:" {
                     continue;
                 }
@@ -156,7 +157,8 @@ fn scan(text: &str) -> Vec<Setting> {
     found
 }
 
-/// A word that names a flag, or sets a variable, also behind `Environment=`.
+/// Parses a word as a flag or an `ETCD_*` variable, which may follow `Environment=`. Returns the
+/// form, flag name and value.
 fn named(word: &str) -> Option<(Form, String, &str)> {
     if let Some((name, value)) = flag(word) {
         return Some((Form::Flag, name.to_owned(), value));
@@ -167,8 +169,11 @@ fn named(word: &str) -> Option<(Form, String, &str)> {
     is_set.then(|| (Form::Variable, name.to_lowercase().replace('_', "-"), value))
 }
 
-/// A flag and its value. It may be the first of a variable's (`DAEMON_ARGS=--name`), and one dash is enough for etcd;
-/// other programs have short flags behind one.
+/// Parses a word as a flag, and returns its name and value. The flag may start a variable's value,
+/// as in `DAEMON_ARGS=--name`.
+///
+/// etcd also accepts a single dash. Short names after a single dash are ignored, because they
+/// belong to other programs.
 fn flag(word: &str) -> Option<(&str, &str)> {
     const SHORTEST: usize = 4;
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -185,8 +190,8 @@ fn flag(word: &str) -> Option<(&str, &str)> {
     (is_flag && (dashes == 2 || name.len() >= SHORTEST)).then_some((name, value))
 }
 
-/// The words of a line of a shell, a unit or YAML. What is between quotes is one word, or the rest of one, unless it
-/// holds flags: then it is a command line.
+/// Splits a line of a shell script, systemd unit or YAML file into words. Quoted text is not split,
+/// unless it contains flags and so is a command line itself.
 fn words(line: &str) -> Vec<String> {
     let (mut out, mut word, mut quote, mut before) = (Vec::new(), String::new(), None, ' ');
     let mut rest = line.chars().peekable();
@@ -198,7 +203,7 @@ fn words(line: &str) -> Vec<String> {
             Some(_) => word.push(c),
             None if is_quote(c) => quote = Some(c),
             None if c.is_whitespace() || "[]".contains(c) => out.push(std::mem::take(&mut word)),
-            // Between the items of a list; others belong to a value.
+            // This comma separates list items. Other commas are part of a value.
             None if c == ',' && (is_quote(before) || is_quote(next) || next == '-') => {
                 out.push(std::mem::take(&mut word));
             }
@@ -211,7 +216,7 @@ fn words(line: &str) -> Vec<String> {
         true if word.contains(char::is_whitespace) => words(&word),
         _ => vec![word.trim_end_matches(',').to_owned()],
     };
-    // The mark of a YAML list's item, and a line that goes on.
+    // Drop YAML list markers and line continuations.
     let is_word = |word: &String| !matches!(word.as_str(), "" | "-" | "\\");
     out.into_iter().flat_map(whole).filter(is_word).collect()
 }

@@ -1,4 +1,4 @@
-//! Room: free space on the file system, the space quota, and alarms. Not here: damage (`damage`).
+//! Checks free disk space, the backend quota and alarms.
 
 use std::path::Path;
 
@@ -11,10 +11,10 @@ use super::facts::Data;
 use super::finding::{Finding, Severity, Target};
 use super::settings::Settings;
 
-/// etcd's quota where none is given.
+/// etcd's default for `--quota-backend-bytes`.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 
-/// Looks at the quota and the alarms. `in_use` are the bytes of the database that are.
+/// Checks the quota and the alarms. `in_use` is the size of the database without free pages.
 pub fn look(
     data: &Data,
     in_use: u64,
@@ -61,7 +61,7 @@ pub fn look(
     }
 }
 
-/// Looks at the file systems that a member writes to.
+/// Checks the free space on the file systems of the database and the WAL.
 pub fn look_around(
     snap: &Path,
     wal: &Path,
@@ -73,7 +73,8 @@ pub fn look_around(
     out.extend(no_room(free(wal), free(snap), data.map_or(0, |data| data.size), targets));
 }
 
-/// The log grows by segments of 64 MB; etcd's defragmentation writes a second database.
+/// Returns a finding if the free bytes `wal` cannot hold another 64 MB segment, or the free bytes
+/// `snap` cannot hold the second database that etcd's defragmentation writes.
 fn no_room(wal: u64, snap: u64, size: u64, targets: &[Target]) -> Option<Finding> {
     let (segment, database) = (wal < SEGMENT_BYTES, snap < size);
     if !segment && !database {

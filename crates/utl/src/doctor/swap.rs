@@ -1,8 +1,9 @@
-//! The directories that a repair works on: their copies, and how these take the place of the old files, which stay
-//! beside them. Not here: what is changed in the copies (`repair`).
+//! Copies a member's directories for a repair, and swaps the repaired copies into place. The old
+//! files are kept next to them.
 //!
-//! Under the name of a copy there is never anything but a copy. The old files get their last name in the one step that
-//! puts the repaired ones in their place, so that a stop at any moment leaves them under one of two known names.
+//! A `*.repair-copy` directory never holds the original files, so it is always safe to delete. The
+//! originals move to `*.before-repair` in the same atomic step that installs the repaired files.
+//! After a crash at any point, they have either that name or their original name.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -15,22 +16,24 @@ use etch_gotext as go;
 
 use crate::files;
 
-/// A second copy of the database, which becomes that of the old files.
+/// The name of a second, unmodified copy of the database. It becomes the `db` of the kept old
+/// files.
 const UNTOUCHED: &str = "db.before-repair";
-/// Both pages that say where a database begins lie before this, whatever the size of its pages.
+/// An offset past both bbolt meta pages, for every supported page size.
 const METAS: u64 = 2 << 20;
 
-/// A directory, its copy, and where the old one stays.
+/// A directory to repair, the path of its working copy, and the path where the original is kept
+/// afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swap {
     pub original: PathBuf,
     pub copy: PathBuf,
     pub kept: PathBuf,
-    /// Bytes that the copy takes.
+    /// The disk space in bytes that the copy needs.
     pub size: u64,
 }
 
-/// What is copied: the member's directory, and the log's where it is elsewhere.
+/// Returns the directories to copy: `member`, and the WAL directory if it is outside `member`.
 pub fn plan(snap: &Path, wal: &Path) -> Result<Vec<Swap>, String> {
     let real = |path: &Path| fs::canonicalize(path).map_err(|e| go::io_error("open", path, &e));
     let member = real(snap.parent().ok_or("no directory above the database")?)?;
@@ -46,7 +49,7 @@ impl Swap {
     fn of(original: PathBuf) -> Self {
         let (copy, kept) =
             (beside(&original, "repair-copy"), free_name(&original, "before-repair"));
-        // The old files get a database of their own.
+        // The database counts twice, because the kept old files get a separate copy of it.
         let database = fs::metadata(original.join("snap/db")).map_or(0, |file| file.len());
         Self { copy, kept, size: size_of(&original) + database, original }
     }
@@ -63,7 +66,7 @@ fn beside(original: &Path, what: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// A name beside the directory that nothing has.
+/// Returns an unused path of the form `<original>.<what>`, with a number appended if necessary.
 fn free_name(original: &Path, what: &str) -> PathBuf {
     let numbered = (2..).map(|number| beside(original, &format!("{what}-{number}")));
     let mut names = std::iter::once(beside(original, what)).chain(numbered);
@@ -79,7 +82,7 @@ fn size_of(path: &Path) -> u64 {
     entries.flatten().map(|entry| size_of(&entry.path())).sum()
 }
 
-/// Makes the copies.
+/// Creates the working copy of each directory, and the unmodified second copy of the database.
 pub fn copy_all(swaps: &[Swap]) -> Result<(), String> {
     for swap in swaps.iter().filter(|swap| swap.copy.exists()) {
         fs::remove_dir_all(&swap.copy).map_err(|e| go::io_error("remove", &swap.copy, &e))?;
@@ -94,7 +97,8 @@ pub fn copy_all(swaps: &[Swap]) -> Result<(), String> {
         .map_err(|e| go::io_error("copy", &untouched, &e))
 }
 
-/// Directories on one file system share its room.
+/// Checks that each file system has room for all the copies on it, and that no directory is a mount
+/// point.
 fn check_room(swaps: &[Swap]) -> Result<(), String> {
     let device = |path: &Path| {
         fs::metadata(path).map(|found| found.dev()).map_err(|e| go::io_error("stat", path, &e))
@@ -125,7 +129,8 @@ fn check_room(swaps: &[Swap]) -> Result<(), String> {
     Ok(())
 }
 
-/// What copies of these sizes need on one device; the log may begin a segment.
+/// Returns the space needed on `device` for copies given as `(device, size)`, plus one new WAL
+/// segment.
 pub(super) fn needed(sizes: &[(u64, u64)], device: u64) -> u64 {
     let here = sizes.iter().filter(|(on, _)| *on == device);
     here.map(|(_, size)| size).sum::<u64>() + wal::SEGMENT_BYTES
@@ -143,7 +148,8 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
         let (source, target) = (entry.path(), to.join(entry.file_name()));
         let kind = entry.file_type().map_err(at(&source))?;
         if kind.is_symlink() {
-            // A log elsewhere has a copy there. Through any other link a repair would change the old files.
+            // Allow only a symlink to a directory that is copied itself, such as a separate WAL
+            // directory. Through any other symlink, the repair would modify the original files.
             if !fs::canonicalize(&source).is_ok_and(|to| originals.contains(&to.as_path())) {
                 return Err(format!("cannot repair through a link: {}", source.display()));
             }
@@ -158,8 +164,8 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
     File::open(to).and_then(|dir| dir.sync_all()).map_err(at(to))
 }
 
-/// Gives each file the user, group and mode of the old one, and new ones the user of the directory: a repair often runs
-/// as root.
+/// Gives each copied file the owner, group and mode of its original, and gives new files the
+/// directory's owner. This is needed because a repair often runs as root.
 pub fn own(swap: &Swap) -> Result<(), String> {
     let old = fs::metadata(&swap.original);
     let old = old.map_err(|e| go::io_error("stat", &swap.original, &e))?;
@@ -177,7 +183,7 @@ fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> Result<(), String
     if (found.uid(), found.gid()) != (user, group) {
         chown(path, Some(user), Some(group)).map_err(failed)?;
     }
-    // After that: it takes away bits of the mode.
+    // Set the mode after `chown`, which can clear the setuid and setgid bits.
     if let Some(old) = old {
         fs::set_permissions(path, old.permissions()).map_err(failed)?;
     }
@@ -190,8 +196,9 @@ fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> Result<(), String
     Ok(())
 }
 
-/// Gives the copies the place of the old files, or leaves these where they are. The caller has the locks of the old and
-/// of the repaired database. `exchange` gives two directories each other's name in one step.
+/// Swaps the repaired copies into place, and tries to undo the swaps on failure. The caller must
+/// hold the locks of both the old and the repaired database. `exchange` atomically swaps two
+/// directories.
 pub fn take_place(
     swaps: &[Swap],
     exchange: impl Fn(&Path, &Path) -> io::Result<()>,
@@ -204,7 +211,8 @@ pub fn take_place(
         for swap in swaps {
             fs::rename(&swap.copy, &swap.kept)?;
         }
-        // The log first: the old database starts with either.
+        // Swap the WAL first, because the old database works with either the old or the repaired
+        // WAL.
         for swap in swaps.iter().rev() {
             exchange(&swap.original, &swap.kept)?;
             done.push(swap);
@@ -236,12 +244,13 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Where the repaired files stay that the user has to put in their place.
+/// Returns the path at which repaired files are left if the user has to move them into place.
 fn repaired(swap: &Swap) -> PathBuf {
     free_name(&swap.original, "repaired")
 }
 
-/// Two steps would leave a moment without any files, in which a server may begin an empty cluster.
+/// Returns instructions for swapping the directories manually. The tool does not use two renames
+/// itself, because a server that starts between them would create an empty cluster.
 fn by_hand(swaps: &[Swap]) -> String {
     let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
     let mut text = "this file system cannot exchange two directories in one step. Make sure that no server starts, and put \
@@ -255,13 +264,16 @@ fn by_hand(swaps: &[Swap]) -> String {
     text
 }
 
-/// An etcd that waits for the lock has the old database open, and would go on with it. So the old files get the second
-/// copy, and the file that it has open says nothing any more: it ends with an error, and finds the repaired files when
-/// it is started again.
+/// Invalidates the old database file, after replacing it with the unmodified copy in the kept
+/// directory.
+///
+/// An etcd that is waiting for the lock has the old file open, and would run on it. With the meta
+/// pages zeroed, that etcd exits with an error instead, and finds the repaired files when it
+/// restarts.
 fn retire(old: &File, member: &Swap) -> io::Result<()> {
     let kept = member.kept.join("snap");
     fs::rename(member.original.join("snap").join(UNTOUCHED), kept.join("db"))?;
-    // Another hard link to it may be a backup.
+    // Do not zero the file if it has another hard link, which may be a backup.
     let found = old.metadata()?;
     if found.nlink() == 0 {
         let metas = usize::try_from(found.len().min(METAS)).unwrap_or(0);

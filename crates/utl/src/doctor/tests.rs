@@ -1,4 +1,5 @@
-//! Repairs of whole directories, which are made here. Not here: data that other releases wrote (`tests/interop`).
+//! Tests `doctor --repair` on generated data directories. Data that real etcd releases wrote is
+//! tested in `tests/interop`.
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -29,7 +30,7 @@ use super::repair::Unread;
 use super::swap::{self, Swap};
 use crate::files;
 
-/// A directory that goes when the test is over.
+/// A temporary directory that is removed on drop.
 struct Dir {
     path: PathBuf,
     _dir: tempfile::TempDir,
@@ -47,12 +48,14 @@ impl Dir {
     }
 }
 
-/// `data` and `log`: a member of etcd 3.7 with one key, whose lease is gone, and a downgrade under way.
+/// Creates an etcd 3.7 member in the subdirectories `data` and `log`. It has one key whose lease is
+/// missing, and a downgrade in progress.
 fn member() -> Dir {
     member_of(ETCD.cluster(), &[ConfChangeType::ConfChangeAddNode])
 }
 
-/// The same of another etcd, whose log has these changes. In the database all are voters.
+/// Like `member`, but for the given etcd version and with these configuration changes in the WAL.
+/// The database lists all members as voters.
 fn member_of(version: Version, changes: &[ConfChangeType]) -> Dir {
     let dir = Dir::new();
     let (disk, snap) = (files::disk(), dir.at("data/member/snap"));
@@ -95,7 +98,7 @@ fn member_of(version: Version, changes: &[ConfChangeType]) -> Dir {
     dir
 }
 
-/// Its exit status.
+/// Runs `doctor` with the extra arguments `more`, and returns its exit status.
 fn doctor(dir: &Dir, more: &[&str]) -> u8 {
     let (data, log) = (dir.at("data"), dir.at("log"));
     let words = ["doctor", data.to_str().unwrap(), "--wal-dir", log.to_str().unwrap()];
@@ -194,7 +197,8 @@ fn a_log_that_begins_in_the_middle_gets_its_snapshot_file() {
     );
 }
 
-/// The member stopped between the record of the leader's snapshot and the exchange of the databases.
+/// The member stopped after recording the leader's snapshot in the WAL, but before installing the
+/// received database.
 #[test]
 fn a_database_that_the_next_start_replaces_is_not_repaired() {
     let version = Version { major: 3, minor: 6, patch: 0 };
@@ -236,7 +240,8 @@ fn no_repair_goes_through_a_link() {
     assert!(fs::read(&elsewhere).unwrap() == old);
 }
 
-/// Two directories with the text `old`, and copies with the text `new`.
+/// Creates a member and a WAL directory whose files contain `old`, and repair copies whose files
+/// contain `new`.
 fn swaps(dir: &Dir) -> Vec<Swap> {
     for (path, text) in [("member", "old"), ("member.repair-copy", "new")] {
         fs::create_dir_all(dir.at(path).join("snap")).unwrap();
@@ -331,7 +336,8 @@ fn a_quota_is_compared_with_the_pages_in_use() {
     assert!(in_use > 0 && in_use < database.size(), "{in_use} of {}", database.size());
 }
 
-/// A server that defragments gives the name to another file while the command waits for its lock.
+/// A defragmenting server replaces the database file while the command waits for the old file's
+/// lock.
 #[test]
 fn the_lock_is_that_of_the_file_with_the_name() {
     let dir = Dir::new();
@@ -355,7 +361,8 @@ fn the_lock_is_that_of_the_file_with_the_name() {
     });
 }
 
-/// Backups are read by several at a time, and from network file systems, which have no other lock for it.
+/// Readers take a shared lock. Several may read a backup at once, and network file systems allow
+/// only shared locks on files opened read-only.
 #[test]
 fn readers_share_the_lock_and_servers_wait() {
     let dir = Dir::new();

@@ -1,12 +1,12 @@
-//! Data of another release than the one that is to start: too new, too old, or with requests in its log that newer
-//! releases do not read. Not here: flags (`flags`).
+//! Checks whether the data is too new or too old for the target release, and whether the WAL has v2
+//! requests that newer releases reject.
 
 use etch_state::version::{ETCD, Version};
 
 use super::facts::{Data, Log};
 use super::finding::{Finding, OLDEST, Severity, Target};
 
-/// Looks at the version of the data.
+/// Runs the version checks, and adds the findings to `out`.
 pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Finding>) {
     let written = data.version;
     out.push(too_new(written, log.is_some(), targets));
@@ -42,7 +42,7 @@ fn too_new(written: Version, is_member: bool, targets: &[Target]) -> Finding {
     if can_lower { finding.repairable() } else { finding }
 }
 
-/// etcd's upgrades go one minor version at a time.
+/// Returns the finding for an upgrade that skips a minor version, which etcd does not support.
 fn too_old(written: Version, targets: &[Target]) -> Finding {
     let what = format!("the data is of version {}.{}", written.major, written.minor);
     let next = written.minor + 1;
@@ -55,7 +55,8 @@ fn too_old(written: Version, targets: &[Target]) -> Finding {
     })
 }
 
-/// Requests to the v2 store, which etcd has not since 3.6; members of 3.5 and older publish their names with them.
+/// Reports v2 data and v2 requests. etcd 3.6 removed the v2 API, but members of 3.5 and older
+/// publish their names through v2 requests.
 fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
     let (any, by_client) = log.summary.old_requests();
     let index = |position: u64| log.start.note.index() + position + 1;
@@ -95,7 +96,7 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
             format!("requests of etcd 3.5 or older in the log, from entry {} on", index(position));
         let action = "repair it; or run etcd 3.6 until its next raft snapshot (--snapshot-count=1 makes one soon)";
         let finding = Finding::new("old-requests", what, action).repairable();
-        // A target has no patch number, so the severity is that of the oldest one.
+        // A target has no patch number, so report the severity for the oldest patch release.
         let effect = match by_client {
             Some(_) => {
                 "stops: unmarshal should never fail (from 3.7.4 on: unexpected non-metadata legacy v2 request)"

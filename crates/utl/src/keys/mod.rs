@@ -1,5 +1,5 @@
-//! `get` and `export`: the keys of a snapshot or of a stopped member, as `etchctl` prints those of a cluster. Not here:
-//! opening the files (`source`), the formats (`etch_values`).
+//! `get` and `export`: print the keys of a snapshot or a stopped member, in the same formats as
+//! `etchctl`.
 
 mod source;
 
@@ -123,7 +123,7 @@ fn request(matches: &Matches, is_prefix: bool) -> Result<RangeRequest, Failure> 
     let refuse = |why| Err(Failure::new(exit::BAD_ARGS, why));
     let (key, range_end) = match is_prefix {
         _ if revision < 0 => return refuse("--rev cannot be negative"),
-        // The program has replaced the other bytes of its arguments.
+        // Invalid UTF-8 in the arguments has already been replaced with U+FFFD.
         _ if key.contains(char::REPLACEMENT_CHARACTER) => {
             return refuse("the key is not UTF-8; use a prefix that is");
         }

@@ -1,5 +1,5 @@
-//! The state in a snapshot, or in a data directory with the entries of its log. These are applied in memory, so no file
-//! is written. Not here: reading keys.
+//! Loads the state of a snapshot file or a data directory. WAL entries are applied in memory only,
+//! so no file is written.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,8 @@ use prost::Message as _;
 use super::failed;
 use crate::{doctor, files, salvage};
 
-/// The state, and the lock that keeps servers away from its database.
+/// Loads the state at `path`. Also returns the locked database file, which keeps servers from
+/// opening it.
 pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Failure> {
     if !path.is_dir() {
         let (root, lock) = files::open_to_read(path, matches)?;
@@ -58,7 +59,8 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let owner =
         Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.to_string()))?.node_id();
     replay(&mut state, &log)?;
-    // After the replay, since a member that joins may have its own addition only in the log.
+    // Check that the WAL belongs to this database. Do so after the replay, because the addition of
+    // a new member may be only in the WAL.
     if !state.members().is_empty()
         && state.members().get(owner).is_none()
         && !state.members().is_removed(owner)
@@ -75,7 +77,8 @@ fn load(root: Snapshot) -> Result<State, Failure> {
         .map_err(|why| files::invalid(&why))
 }
 
-/// Applies all entries: the log records that one is committed only after its write was acknowledged.
+/// Applies all WAL entries, even beyond the recorded commit index, which can lag behind
+/// acknowledged writes.
 fn replay(state: &mut State, log: &wal::Recovered) -> Result<(), Failure> {
     let commit = log.hard_state.commit();
     let (committed, rest) =
@@ -115,7 +118,7 @@ impl Backend for ReadOnly {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    /// Only the quota asks, and no quota applies here.
+    /// The size is only used for the quota, which does not apply here.
     fn size(&self) -> u64 {
         0
     }

@@ -1,6 +1,7 @@
-//! A log of etcd 2 or 3, from a snapshot on. Before 3.0 records were not filled up to a multiple of eight bytes,
-//! which etch's own reader (`etch_disk::wal`) takes for damage; this one knows both forms. Not here: what the
-//! entries ask for (`request`).
+//! Reads the WAL of etcd 2 or 3, starting at a snapshot.
+//!
+//! Before etcd 3.0, records were not padded to a multiple of eight bytes, which `etch_disk::wal`
+//! treats as corruption. This reader accepts both forms.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use prost::Message;
 
 /// Bytes of a frame's header.
 const HEADER: usize = 8;
-/// The least that a device writes as a whole.
+/// The sector size: the unit that a device writes atomically.
 const SECTOR: usize = 512;
 
 /// Kinds of records.
@@ -31,7 +32,7 @@ struct Record {
     data: Vec<u8>,
 }
 
-/// One step of reading.
+/// The result of reading one record.
 enum Step {
     Record(Record, usize),
     End,
@@ -39,10 +40,11 @@ enum Step {
     Damaged(&'static str),
 }
 
-/// The entries behind a snapshot, `(index, term)`; all of them from `(0, 0)` on.
+/// Reads the entries after the snapshot `from`, given as `(index, term)`. `(0, 0)` reads all
+/// entries.
 ///
 /// # Errors
-/// The log is damaged, or does not know of the snapshot.
+/// Fails if the WAL is damaged or has no record of the snapshot.
 pub fn entries(dir: &Path, from: (u64, u64)) -> Result<Vec<Entry>, String> {
     let mut found = Found { from, knows: false, entries: Vec::new() };
     let segments = segments(dir, from.0)?;
@@ -55,10 +57,10 @@ pub fn entries(dir: &Path, from: (u64, u64)) -> Result<Vec<Entry>, String> {
     if found.knows { Ok(found.entries) } else { Err("wal: snapshot not found".to_owned()) }
 }
 
-/// What was read so far.
+/// Collects the entries after the snapshot `from`.
 struct Found {
     from: (u64, u64),
-    /// Whether the log has a note of the snapshot.
+    /// Whether the WAL has a record of the snapshot.
     knows: bool,
     entries: Vec<Entry>,
 }
@@ -69,7 +71,8 @@ impl Found {
             ENTRY => {
                 let entry = Entry::decode(&record.data[..]).map_err(|e| e.to_string())?;
                 let Some(at) = entry.index().checked_sub(self.from.0 + 1) else { return Ok(()) };
-                // An entry takes the place of what a former leader had put there, and of all behind it.
+                // An entry replaces any earlier entry with the same index, and all entries after
+                // that.
                 match usize::try_from(at) {
                     Ok(at) if at <= self.entries.len() => self.entries.truncate(at),
                     _ => return Err(format!("wal: entry {} comes too early", entry.index())),
@@ -113,7 +116,8 @@ fn segments(dir: &Path, index: u64) -> Result<Vec<PathBuf>, String> {
     Ok(found.into_iter().map(|(_, _, path)| path).collect())
 }
 
-/// Reads a segment. `crc` is the checksum of the log so far; the first segment that is read states it itself.
+/// Calls `see` with each record of a segment. `crc` is the running checksum, which the first
+/// segment's CRC record initializes.
 fn read(
     bytes: &[u8],
     crc: &mut Option<u32>,
@@ -187,7 +191,8 @@ mod tests {
         Record { kind, crc: *crc, data }.encode_to_vec()
     }
 
-    /// A log of an entry each with these data, with or without filling.
+    /// Encodes a WAL with one entry per item of `data`. `is_filled` pads the records to eight
+    /// bytes.
     fn log(is_filled: bool, data: &[&str]) -> Vec<u8> {
         let mut crc = 0;
         let mut records = vec![record(CRC, &mut crc, Vec::new())];

@@ -1,6 +1,5 @@
-//! `etchctl migrate`, as etcdctl had it up to 3.4: turns the keys of etcd's v2 store, in a data directory of
-//! a stopped etcd 2.0 to 3.4, into v3 keys. Not here: the v2 store itself (`store`, `request`), its log
-//! (`log`), rows (`etch_state::offline`).
+//! `etchctl migrate`, as etcdctl had it up to 3.4: turns the keys of etcd's v2 store, in a data
+//! directory of a stopped etcd 2.0 to 3.4, into v3 keys.
 //!
 //! A file `/a/b` becomes the key `/a/b`; its creation and modification indexes become its revisions.
 //! Directories and hidden nodes, whose names begin with `_`, are left out. The v3 store has no time to live
@@ -29,10 +28,10 @@ use etch_state::offline;
 use crate::{exit, files, time};
 use store::{Node, Store};
 
-/// Where clients' keys are.
+/// The v2 directory that holds the clients' keys.
 const KEYS: &str = "/1";
 
-/// The command.
+/// Defines the v2-to-v3 `migrate` command.
 pub fn command() -> Command {
     Command::new("migrate", "Migrates keys in a v2 store to a mvcc store", run).flags(vec![
         Flag::switch("no-ttl", "Do not convert TTL keys"),
@@ -74,16 +73,16 @@ fn now() -> i128 {
     i128::try_from(since.as_nanos()).unwrap_or_default()
 }
 
-/// The second store as a directory has it.
+/// The v2 store, rebuilt from a data directory.
 struct Old {
     store: Store,
-    /// The index of the last entry that is in it.
+    /// The index of the last entry applied to the store.
     index: u64,
-    /// The last entry that changed keys of the third store.
+    /// The index of the last entry that wrote v3 keys.
     last_v3: u64,
 }
 
-/// Reads the newest snapshot and the log behind it.
+/// Rebuilds the v2 store from the newest snapshot and the WAL entries after it.
 fn read(dir: &Path, wal_dir: &Path) -> Result<Old, String> {
     let mut old = Old { store: Store::default(), index: 0, last_v3: 0 };
     let mut from = (0, 0);
@@ -103,7 +102,7 @@ fn read(dir: &Path, wal_dir: &Path) -> Result<Old, String> {
     Ok(old)
 }
 
-/// The newest snapshot that is whole.
+/// Returns the newest intact snapshot file.
 fn newest_snapshot(dir: &Path) -> Result<Option<etch_api::pb::raftpb::Snapshot>, String> {
     let names = fs::read_dir(dir).map_err(|e| go::io_error("open", dir, &e))?;
     let mut paths: Vec<PathBuf> = names
@@ -120,7 +119,8 @@ fn newest_snapshot(dir: &Path) -> Result<Option<etch_api::pb::raftpb::Snapshot>,
             Err(e) => broken = broken.or(Some(e.to_string())),
         }
     }
-    // Without any snapshot the log is complete. If all are broken, that is unknown.
+    // Without snapshot files, the WAL is complete. If there are only corrupt files, it may not be,
+    // so fail.
     broken.map_or(Ok(None), Err)
 }
 
@@ -132,20 +132,21 @@ fn writes_v3(entry: &Entry) -> bool {
         && decode_entry(&data).is_ok_and(|e| matches!(e.kind, Some(Put | DeleteRange | Txn)))
 }
 
-/// A node for conversion into a key, with its path as clients know it.
+/// A v2 node to convert, with its client-visible path (without the `/1` prefix).
 struct Listed<'s> {
     path: String,
     node: &'s Node,
-    /// Seconds that it has left.
+    /// The remaining TTL in seconds, or 0 if the node does not expire.
     ttl: i64,
 }
 
-/// All nodes, upper ones first, by name; without hidden ones.
+/// Lists all nodes except hidden ones, with parents before their children and siblings sorted by
+/// name.
 fn listed(keys: &Node, leaves_out_ttl: bool, now: i128) -> Vec<Listed<'_>> {
     let mut out = Vec::new();
     let mut rest = vec![(String::new(), keys)];
     while let Some((path, node)) = rest.pop() {
-        // What has begun counts as a whole second.
+        // Round the TTL up to whole seconds.
         let ttl = node.expires.map_or(0, |at| seconds_up(at - now));
         for (name, child) in node.children.iter().flatten().rev() {
             if !name.starts_with('_') {
@@ -194,8 +195,9 @@ fn write(dir: &Path, rows: &[KeyValue], old: &Old, matches: &Matches) -> Result<
 mod tests {
     use super::*;
 
-    /// What etcd 3.4.23 wrote with `--enable-v2`: values set, compared, refreshed, deleted and expired, a queue, a
-    /// hidden node, and one key of the third store.
+    /// Loads a data directory that etcd 3.4.23 wrote with `--enable-v2`: values set, compared,
+    /// refreshed, deleted and expired, a queue, a hidden node, and one v3 key. Only the snapshot
+    /// files in `keeps` are used.
     fn fixture(keeps: &[&str]) -> Old {
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2");
         let dir = tempfile::tempdir().expect("a directory");
@@ -207,7 +209,7 @@ mod tests {
         read(dir.path(), &from.join("wal")).expect("whole")
     }
 
-    /// The keys that `etcdctl migrate` of 3.4.23 made of that directory.
+    /// The keys that `etcdctl migrate` 3.4.23 produced from the fixture directory.
     const KEYS_OF_3_4: &[(&str, &str, i64, i64)] = &[
         ("/dir/x", "xx", 6, 6),
         ("/ttldir/k", "in", 10, 10),

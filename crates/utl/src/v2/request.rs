@@ -1,5 +1,5 @@
-//! Entries of a log that changed etcd's second store, one after another: clients' requests, and the members' own
-//! notes, which count as changes, too. Not here: the tree (`store`), reading the log (`log`).
+//! Applies WAL entries to the v2 store. Membership changes are applied as well as client requests,
+//! because they also advance the store's index.
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 use etch_gotext as go;
@@ -9,12 +9,12 @@ use serde::Deserialize;
 use super::store::{Expiry, Previous, Refused, Store};
 use crate::time;
 
-/// Where the members are.
+/// The v2 directories that hold the members and the removed members.
 const MEMBERS: &str = "/0/members";
 const REMOVED: &str = "/0/removed_members";
 
-/// `etcdserverpb.Request`. Every field is there, and texts are bytes: whether the content of an entry can be read as
-/// something else depends on them.
+/// `etcdserverpb.Request`. All fields are declared, and strings are declared as bytes, because the
+/// form of an entry is detected by whether it decodes successfully.
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
     #[prost(uint64, tag = "1")]
@@ -53,14 +53,14 @@ pub struct Request {
     refresh: Option<bool>,
 }
 
-/// An entry of etcd 3, which may hold a request to the second store.
+/// etcd 3's `InternalRaftRequest`, reduced to the field that holds a v2 request.
 #[derive(Clone, PartialEq, Message)]
 struct Internal {
     #[prost(message, optional, tag = "2")]
     v2: Option<Request>,
 }
 
-/// What a change of the membership tells of a member.
+/// The member data in the JSON context of a configuration change.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Told {
@@ -80,7 +80,7 @@ pub fn apply(store: &mut Store, entry: &Entry) -> Result<(), String> {
     match entry.r#type() {
         EntryType::EntryConfChange => {
             let change = ConfChange::decode(data).map_err(|e| wrong(&e))?;
-            // A change that does not fit the members is an entry without effect.
+            // Ignore a change that conflicts with the current membership, as the server did.
             let _ = reconfigure(store, &change).map_err(|e| wrong(&e))?;
             Ok(())
         }
@@ -95,22 +95,23 @@ pub fn apply(store: &mut Store, entry: &Entry) -> Result<(), String> {
     }
 }
 
-/// Whether this is a request as etcd 2 wrote them, and etcd 3 its own to expire keys: bare, and so no entry of etcd 3,
-/// whatever it could be taken for.
+/// Returns whether `data` is a v2 request that is not wrapped in an `InternalRaftRequest`. etcd 2
+/// wrote all requests that way, and etcd 3 its requests to expire v2 keys. Such data must not be
+/// decoded as a v3 request.
 pub fn is_bare(data: &[u8]) -> bool {
     Internal::decode(data).is_err()
 }
 
-/// What a request to the second store means to etcd 3.6, which has none.
+/// A v2 request, classified by how etcd 3.6 handles it in the WAL.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Old {
     /// A member has published its name and URLs.
     Member(u64, Attributes),
     /// The cluster has a new version.
     Version(String),
-    /// A read through the log, such as a health check of etcd 3.4: etcd 3.6 stops there.
+    /// A quorum read, such as a health check of etcd 3.4. etcd 3.6 stops at such an entry.
     Read,
-    /// A client's change, or one that removes what has expired: etcd 3.6 stops there.
+    /// A client's write, or the removal of expired keys. etcd 3.6 stops at such an entry.
     Client,
 }
 
@@ -123,7 +124,7 @@ pub struct Attributes {
     pub client_urls: Vec<String>,
 }
 
-/// The request to the second store that a normal entry is, if it is one.
+/// Decodes the data of a normal entry as a v2 request, if it is one.
 fn request_of(data: &[u8]) -> Option<Request> {
     match Internal::decode(data) {
         Ok(internal) => internal.v2,
@@ -131,7 +132,8 @@ fn request_of(data: &[u8]) -> Option<Request> {
     }
 }
 
-/// A request to the second store on one line, without its value, which may be a secret; none for another entry.
+/// Formats a v2 request as one line, without its value, which may be secret. Returns `None` for
+/// other entries.
 pub fn describe(data: &[u8]) -> Option<String> {
     let request = request_of(data)?;
     let method = request.method.escape_ascii();
@@ -144,7 +146,7 @@ pub fn describe(data: &[u8]) -> Option<String> {
     })
 }
 
-/// Reads a normal entry as a request to the second store, if it is one.
+/// Classifies the v2 request in a normal entry. Returns `None` for other entries.
 pub fn old(data: &[u8]) -> Option<Old> {
     let request = request_of(data)?;
     let path = String::from_utf8_lossy(&request.path);
@@ -179,7 +181,7 @@ fn ask(store: &mut Store, request: &Request) -> Result<(), String> {
         b"QGET" => Ok(()),
         other => return Err(format!("no such method: {}", String::from_utf8_lossy(other))),
     };
-    // The client was told so at the time.
+    // A refused request is not a replay error. The client received that error at the time.
     let _ = outcome;
     Ok(())
 }
@@ -204,7 +206,7 @@ fn put(
     }
 }
 
-/// The member whose name and client URLs stand at this path.
+/// If `path` is a member's `attributes` key, returns the path of the member's directory.
 fn attributes_of(path: &str) -> Option<&str> {
     let member = path.strip_suffix("/attributes")?;
     let id = member.strip_prefix(MEMBERS)?.strip_prefix('/')?;
@@ -221,7 +223,7 @@ impl Request {
     }
 }
 
-/// Carries a change of the membership out, or refuses it as the server did.
+/// Applies a membership change, or refuses it as the server did.
 fn reconfigure(store: &mut Store, change: &ConfChange) -> Result<Result<(), Refused>, String> {
     let id = format!("{:x}", change.node_id());
     let (member, removed) = (format!("{MEMBERS}/{id}"), format!("{REMOVED}/{id}"));
@@ -292,7 +294,7 @@ mod tests {
         Entry::normal(1, 7, data.into())
     }
 
-    /// Bare, as etcd 2 wrote them, and within an entry of etcd 3.
+    /// A v2 request can be unwrapped, as etcd 2 wrote it, or inside etcd 3's `InternalRaftRequest`.
     #[test]
     fn both_forms_of_a_request_are_understood() {
         for is_bare in [true, false] {
@@ -338,7 +340,7 @@ mod tests {
         let add = ConfChangeType::ConfChangeAddNode;
         for (kind, id, url) in [
             (add, 10, "http://a:1"),
-            // The same once more, and another with its URL: without effect.
+            // Adding a duplicate ID or a duplicate URL has no effect.
             (add, 10, "http://b:1"),
             (add, 11, "http://a:1"),
             (ConfChangeType::ConfChangeUpdateNode, 10, "http://c:1"),

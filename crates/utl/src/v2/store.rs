@@ -1,5 +1,5 @@
-//! The tree of etcd's second store, as far as what is in it at the end depends on it: paths, values, indexes, times
-//! of expiry. Not here: watchers, its history of events, where its requests come from (`request`).
+//! A minimal implementation of etcd's v2 store, enough to replay a WAL. It has paths, values,
+//! indexes and expiry times, but no watchers or event history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::time;
 
-/// Times before this count as none: they come from clients that wrote them wrong.
+/// Expiry times before the year 2000 are treated as "never", because they come from faulty clients.
 const LEAST_EXPIRY: i128 = 946_684_800 * time::SECOND;
 
 /// A file or a directory.
@@ -15,10 +15,10 @@ const LEAST_EXPIRY: i128 = 946_684_800 * time::SECOND;
 pub struct Node {
     pub created: u64,
     pub modified: u64,
-    /// Nanoseconds since 1970; without this it stays for ever.
+    /// The expiry time in nanoseconds since 1970, or `None` if the node never expires.
     pub expires: Option<i128>,
     pub value: Vec<u8>,
-    /// What is in it, if it is a directory.
+    /// The node's children, or `None` if the node is a file.
     pub children: Option<BTreeMap<String, Node>>,
 }
 
@@ -28,13 +28,13 @@ impl Node {
         Self { created: index, modified: index, expires, value: Vec::new(), children }
     }
 
-    /// Whether it is a directory.
     pub fn is_dir(&self) -> bool {
         self.children.is_some()
     }
 }
 
-/// What a request asks of a node before it changes it. Zero and nothing match anything.
+/// The `prevIndex` and `prevValue` conditions of a request. A zero index or an empty value always
+/// matches.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Previous<'a> {
     pub index: u64,
@@ -42,7 +42,7 @@ pub struct Previous<'a> {
 }
 
 impl Previous<'_> {
-    /// Whether anything is asked at all.
+    /// Returns whether any condition is set.
     pub fn is_some(&self) -> bool {
         self.index > 0 || !self.value.is_empty()
     }
@@ -53,7 +53,7 @@ impl Previous<'_> {
     }
 }
 
-/// When a node is to expire, and whether its value stays as it is meanwhile.
+/// A node's new expiry time, and whether the request is a TTL refresh, which keeps the value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Expiry {
     pub at: Option<i128>,
@@ -65,11 +65,11 @@ pub struct Expiry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused;
 
-/// The store.
+/// An in-memory v2 store.
 #[derive(Debug)]
 pub struct Store {
     root: Node,
-    /// The number of changes.
+    /// The store's current index, which each change increments.
     index: u64,
     /// Nodes that expire, soonest first.
     expiring: BTreeSet<(i128, String)>,
@@ -82,10 +82,10 @@ impl Default for Store {
 }
 
 impl Store {
-    /// The store that a snapshot holds.
+    /// Parses the store from the JSON in a raft snapshot file.
     ///
     /// # Errors
-    /// The bytes are no store.
+    /// Fails if `json` is not a valid v2 store.
     pub fn from_snapshot(json: &[u8]) -> Result<Self, String> {
         let saved: Saved =
             serde_json::from_slice(json).map_err(|e| format!("the v2 store's snapshot: {e}"))?;
@@ -106,18 +106,21 @@ impl Store {
         self.find(&clean(path)).ok()
     }
 
-    /// Whether clients' keys, users or roles are in it: more than the members. Empty directories do not count.
+    /// Returns whether the store has any keys, users or roles, as opposed to only membership data.
+    /// Empty top-level directories do not count.
     pub fn has_content(&self) -> bool {
         let is_filled = |node: &Node| node.children.as_ref().is_some_and(|c| !c.is_empty());
         let top = self.root.children.iter().flatten();
         top.filter(|(name, _)| *name != "0").any(|(name, node)| match name.as_str() {
-            // Of users and roles the directories themselves stay for ever.
+            // `/2` keeps its directories for users and roles even when they are empty, so look
+            // inside them.
             "2" => node.children.iter().flatten().any(|(_, child)| is_filled(child)),
             _ => is_filled(node),
         })
     }
 
-    /// Makes a node; a `unique` one gets a name below the path that nothing else has.
+    /// Creates a node. With `unique`, creates it inside the directory `path`, named after the next
+    /// index.
     pub fn create(
         &mut self,
         path: &str,
@@ -133,7 +136,7 @@ impl Store {
         self.make(&clean(path), is_dir, value, false, at)
     }
 
-    /// Makes a node, in the place of a file if one is there.
+    /// Creates a node, replacing any file at `path`.
     pub fn set(
         &mut self,
         path: &str,
@@ -154,7 +157,7 @@ impl Store {
         self.make(&path, is_dir, &held, true, expiry.at)
     }
 
-    /// Gives a file a new value, a file or a directory a new time of expiry.
+    /// Updates the expiry time of an existing node, and the value if the node is a file.
     pub fn update(&mut self, path: &str, value: &[u8], expiry: Expiry) -> Result<(), Refused> {
         let (path, index) = (clean(path), self.index + 1);
         let node = self.find(&path).map_err(|_| Refused)?;
@@ -165,7 +168,7 @@ impl Store {
         Ok(())
     }
 
-    /// Gives a file a new value if it is as it is thought to be.
+    /// Updates a file if it matches `previous`.
     pub fn compare_and_swap(
         &mut self,
         path: &str,
@@ -199,7 +202,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes a file if it is as it is thought to be.
+    /// Removes a file if it matches `previous`.
     pub fn compare_and_delete(
         &mut self,
         path: &str,
@@ -215,7 +218,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes what has expired by then, each node as one change.
+    /// Removes the nodes that have expired by `until`. Each removal increments the index.
     pub fn expire(&mut self, until: i128) {
         while let Some((_, path)) = self.expiring.first().filter(|(at, _)| *at <= until).cloned() {
             self.index += 1;
@@ -240,7 +243,8 @@ impl Store {
         Some(node)
     }
 
-    /// The directories on the way are made, too, and stay even where the node itself is refused.
+    /// Creates a node and any missing parent directories. The directories remain even if the node
+    /// is refused.
     fn make(
         &mut self,
         path: &str,
@@ -316,11 +320,11 @@ impl Store {
 enum Missing {
     /// There is no such name.
     Name,
-    /// A file stands where the path goes on.
+    /// A parent in the path is a file, not a directory.
     NoDirectory,
 }
 
-/// Shows a node and all below it, upper ones first, in the order of their names.
+/// Calls `see` for a node and all its descendants, with parents first and siblings sorted by name.
 pub fn walk(node: &Node, path: &str, see: &mut impl FnMut(&str, &Node)) {
     see(path, node);
     for (name, child) in node.children.iter().flatten() {
@@ -332,7 +336,7 @@ fn parts(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|part| !part.is_empty())
 }
 
-/// The shortest name for the same path, from the root on.
+/// Normalizes a path to an absolute path without `.`, `..` or repeated slashes.
 pub fn clean(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
     for part in parts(path).filter(|part| *part != ".") {
@@ -374,7 +378,7 @@ impl SavedNode {
         Ok(Node {
             created: self.created_index,
             modified: self.modified_index,
-            // The zero of Go's clock stands for never.
+            // Go's zero time means that the node never expires.
             expires: Some(expires).filter(|at| *at != time::ZERO),
             value: self.value.into_bytes(),
             children: children.transpose()?,

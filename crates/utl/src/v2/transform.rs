@@ -1,5 +1,5 @@
-//! Converts nodes of the v2 store to v3 keys: by our own rule, or by an external program that reads nodes as
-//! JSON and writes keys as protobuf messages, each after its length. Not here: which nodes (`super`).
+//! Converts v2 nodes to v3 keys, either by the default rule or with an external program. The
+//! program reads nodes as JSON, and writes keys as length-prefixed protobuf messages.
 
 use std::io::{self, Read, Write as _};
 use std::path::Path;
@@ -13,10 +13,12 @@ use prost::Message as _;
 use super::Listed;
 use crate::time;
 
-/// More than any key and value together may have in etcd; a longer length is no length.
+/// The largest length prefix accepted from the transformer. It exceeds any valid key-value pair in
+/// etcd.
 const LENGTH_MAX: u64 = 1 << 30;
 
-/// A file's path becomes a key, its indexes revisions.
+/// Converts each v2 file to a v3 key. The path becomes the key, and the indexes become the
+/// revisions.
 pub fn by_default(nodes: &[Listed<'_>]) -> Vec<KeyValue> {
     let files = nodes.iter().filter(|listed| !listed.node.is_dir());
     files
@@ -31,19 +33,19 @@ pub fn by_default(nodes: &[Listed<'_>]) -> Vec<KeyValue> {
         .collect()
 }
 
-/// The keys that a program makes of the nodes.
+/// Converts the nodes to keys by running the external transformer `program`.
 ///
 /// # Errors
-/// It does not start, writes something else, or fails.
+/// Fails if the program cannot be started, writes invalid output or exits with an error.
 pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> Result<Vec<KeyValue>, String> {
     let mut command = Command::new(program);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().map_err(|e| go::io_error("fork/exec", program, &e))?;
     let input: Vec<u8> = nodes.iter().flat_map(|listed| json(listed).into_bytes()).collect();
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-    // Its output is read while it still reads: either pipe may be full.
+    // Write the input on another thread while reading the output, or full pipes could deadlock.
     let writer = thread::spawn(move || {
-        // A program that does not want to read on is not wrong for that.
+        // A write error is ignored, because the program may stop reading early.
         stdin.map(|mut pipe| pipe.write_all(&input))
     });
     let rows = stdout.map_or(Ok(Vec::new()), read_keys);
@@ -81,7 +83,7 @@ fn read_keys(mut out: ChildStdout) -> io::Result<Vec<KeyValue>> {
     }
 }
 
-/// A node as etcd's API shows it, without what is in it.
+/// Formats a node as the JSON of the v2 API, without its children.
 fn json(listed: &Listed<'_>) -> String {
     let node = listed.node;
     let mut fields = vec![format!("\"key\":{}", quoted(listed.path.as_bytes()))];
@@ -103,14 +105,14 @@ fn json(listed: &Listed<'_>) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-/// A text as Go's JSON has it, which takes care of HTML.
+/// Quotes a string as Go's JSON encoder does, with HTML characters escaped.
 fn quoted(bytes: &[u8]) -> String {
     let mut out = String::new();
     go::json_string(&text(bytes), true, |piece| out.push_str(piece));
     out
 }
 
-/// Bytes as a text, with a sign in the place of each one that is none.
+/// Converts bytes to a string, replacing each invalid byte with U+FFFD.
 fn text(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
