@@ -1,5 +1,4 @@
-//! The command lines of `gateway` and `grpc-proxy`, with etcd's flags, defaults and texts. Not here: what
-//! they do.
+//! The command lines of `gateway` and `grpc-proxy`, with etcd's flags, defaults and texts.
 
 use std::io::{self, Write};
 

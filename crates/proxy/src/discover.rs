@@ -1,5 +1,5 @@
-//! Finds a cluster's endpoints in DNS SRV records, with priority and weight, and checks that they belong to
-//! the domain. Not here: choosing an endpoint.
+//! Finds a cluster's endpoints in DNS SRV records, with priority and weight, and checks that they
+//! belong to the domain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +20,16 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Target {
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Lower ones are used as long as one of them answers.
+    /// The SRV priority. Endpoints with a lower value are preferred while any of them is reachable.
     pub(crate) priority: u16,
-    /// Its share among those of its priority.
+    /// The SRV weight: the endpoint's share of connections among endpoints of equal priority.
     pub(crate) weight: u16,
-    /// Whether it is from the TLS service.
+    /// Whether the SRV record belongs to the TLS service.
     pub(crate) is_tls: bool,
 }
 
 impl Target {
-    /// One that is named on the command line.
+    /// Creates a target for an endpoint from the command line, without priority or weight.
     pub(crate) fn plain(host: &str, port: u16) -> Self {
         Self { host: host.to_owned(), port, priority: 0, weight: 0, is_tls: false }
     }
@@ -81,7 +81,7 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
     Ok(found)
 }
 
-/// The records of the TLS service, then of the plain one, each by priority.
+/// Looks up the SRV records of the TLS service, then of the plain service, each sorted by priority.
 async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>, String> {
     let found = dns.client_services(domain, name).await;
     let target = |(scheme, Service { host, port, priority, weight })| Target {

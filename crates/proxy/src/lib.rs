@@ -1,6 +1,4 @@
 //! The two proxies: `gateway`, which forwards TCP connections, and `grpc-proxy`, which forwards gRPC calls.
-//!
-//! Not here: the gRPC server (`etch_rpc`), the client's connections (`etch_client`).
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The signals that stop a proxy. Not here: the shutdown itself.
+//! The signals that stop a proxy.
 
 use std::io;
 
@@ -18,7 +18,7 @@ impl Signals {
         Ok(Self { term, int })
     }
 
-    /// The next of them, by the name that Go gives it.
+    /// Waits for SIGTERM or SIGINT, and returns Go's name for the signal.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.term.recv() => "terminated",

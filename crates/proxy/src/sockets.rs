@@ -1,4 +1,4 @@
-//! The sockets of both proxies: listening, the options of connections, limits. Not here: what the connections are for.
+//! The sockets of both proxies: listening, the options of connections, limits.
 
 use std::fs;
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const PROBE_AFTER: Duration = Duration::from_secs(15);
 /// A port gets this many connections however low the limit of open files is.
 const MIN_CONNECTIONS: usize = 8;
-/// Time between two warnings that a port has all the connections that it may have.
+/// The minimum interval between warnings that a port has reached its connection limit.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Whether a packet to this address would come to this machine, as far as that can be told: only our own addresses can be
@@ -30,7 +30,7 @@ pub(crate) fn is_our_own(ip: IpAddr) -> bool {
 /// Listens on `host:port`.
 ///
 /// # Errors
-/// Go's text.
+/// Returns the bind error, worded as in Go.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
     tcp::listen_on(address, false)
         .map_err(|error| format!("listen tcp {address}: bind: {}", os_error_text(&error)))
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn our_own_addresses_are_known() {
         assert!(is_our_own("127.0.0.1".parse().expect("an address")));
-        // A net for documentation, which no machine has.
+        // This address is reserved for documentation, so no machine has it.
         assert!(!is_our_own("192.0.2.1".parse().expect("an address")));
     }
 }

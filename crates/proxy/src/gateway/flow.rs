@@ -1,7 +1,6 @@
-//! One direction of a proxied connection: bytes from one socket to another. Small amounts are copied through
-//! a buffer that the thread's connections share; large ones go through a kernel pipe (`splice`). If the
-//! receiver is slow, one buffer or one pipe is held and reading stops. Not here: the two directions together
-//! (`relay`).
+//! One direction of a proxied connection: bytes from one socket to another. Small amounts are
+//! copied through a buffer that the thread's connections share; large ones go through a kernel pipe
+//! (`splice`). If the receiver is slow, one buffer or one pipe is held and reading stops.
 
 use std::cell::RefCell;
 use std::io;
@@ -147,7 +146,7 @@ impl Flow {
         self.poll_copy(cx, from, to, buffers)
     }
 
-    /// From the sender into a pipe, without a copy.
+    /// Splices bytes from the sender's socket into a pipe, without copying them to user space.
     fn poll_splice(
         &mut self,
         cx: &mut Context<'_>,
@@ -187,7 +186,7 @@ impl Flow {
         }
     }
 
-    /// From the sender into the thread's buffer, and on from there at once.
+    /// Reads from the sender into the thread's buffer, and writes to the receiver immediately.
     fn poll_copy(
         &mut self,
         cx: &mut Context<'_>,
@@ -207,7 +206,7 @@ impl Flow {
         self.is_bulk = bytes.len() == BUFFER;
         let written = match Pin::new(to).poll_write(cx, bytes) {
             Poll::Ready(Ok(written)) => written,
-            // An error comes again when the rest is written.
+            // A write error recurs in `poll_write`, which handles it.
             Poll::Ready(Err(_)) | Poll::Pending => 0,
         };
         if written < bytes.len() {

@@ -1,8 +1,7 @@
 //! `gateway`: a TCP proxy for the endpoints of a cluster. It does not look at the traffic, TLS and gRPC
 //! included.
 //!
-//! In this order: `configure -> resolve -> bind -> serve -> drain`. Not here: choosing an endpoint
-//! (`remotes`), threads (`worker`), moving bytes (`flow`).
+//! The gateway runs through these phases: `configure -> resolve -> bind -> serve -> drain`.
 
 mod flow;
 mod pipes;

@@ -1,5 +1,4 @@
-//! Kernel pipes that move bytes between sockets without copying them to user space. Not here: when they are
-//! used.
+//! Kernel pipes that move bytes between sockets without copying them to user space.
 
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
@@ -23,15 +22,16 @@ pub(super) struct Pipe {
 
 /// The pipes of one thread.
 pub(super) struct Pipes {
-    /// All of them are empty.
+    /// The pool of unused pipes, all of which are empty.
     idle: RefCell<Vec<Pipe>>,
-    /// Each open pipe has a clone.
+    /// Counts the open pipes: each holds a clone of this `Rc`.
     open: Rc<()>,
     max: usize,
 }
 
 impl Pipes {
-    /// At most `max` are open at a time: clients that do not read would otherwise use up the descriptors.
+    /// Creates a pool that allows `max` open pipes. Without a limit, clients that do not read would
+    /// use up the file descriptors.
     pub(super) fn new(max: usize) -> Self {
         Self { idle: RefCell::default(), open: Rc::default(), max }
     }

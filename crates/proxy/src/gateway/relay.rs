@@ -1,5 +1,5 @@
-//! A proxied connection: both directions until both have ended, and how a thread ends its connections at
-//! shutdown. Not here: moving bytes (`flow`), choosing the other side (`worker`).
+//! A proxied connection: both directions until both have ended, and how a thread ends its
+//! connections at shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -94,7 +94,7 @@ struct Running {
 
 /// A drain closes connections that were idle for this time.
 const DRAIN_IDLE: Duration = Duration::from_secs(1);
-/// After this time it closes all.
+/// After this time, a drain closes all remaining connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 

@@ -1,5 +1,5 @@
-//! The endpoints of a gateway: which one gets the next connection, and which are skipped because they have
-//! failed. Not here: connections.
+//! The endpoints of a gateway: which one gets the next connection, and which are skipped because
+//! they have failed.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -21,7 +21,8 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RemoteId(usize);
 
-/// Beside endpoints with weights, those without get one in this number of connections.
+/// If some endpoints have an SRV weight, the endpoints without one get one in this many
+/// connections.
 const UNWEIGHTED_ONE_IN: u32 = 100;
 
 impl Remotes {

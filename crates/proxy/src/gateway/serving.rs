@@ -1,5 +1,5 @@
-//! Asks endpoints whether they serve. A member of etch keeps its port open while it does not, so a connection proves
-//! nothing. Not here: endpoints that refuse connections (`remotes`).
+//! Probes whether endpoints can serve requests. An etch member keeps its port open while it cannot
+//! serve, so a successful connection proves nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,16 +16,18 @@ use crate::sockets;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a probe's result is cached.
 const ANSWER_LIFETIME: Duration = Duration::from_millis(500);
-/// Each probe of a member that hangs delays a client.
+/// How long a probe timeout is cached. This is longer because each probe of a hung member delays a
+/// client.
 const SILENCE_LIFETIME: Duration = Duration::from_secs(5);
-/// etcd does not know the probe, and logs it if it expects TLS.
+/// How long to wait before probing an endpoint again that does not support the probe. etcd does not
+/// support it, and logs each probe on a TLS port.
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The last response of each endpoint. Clients that arrive together share a probe.
 pub(super) struct Serving(BTreeMap<RemoteId, Mutex<Last>>);
 
 struct Last {
-    /// None if the endpoint does not tell.
+    /// Whether the endpoint can serve requests, or `None` if the probe got no valid response.
     serves: Option<bool>,
     until: Instant,
 }
@@ -54,7 +56,8 @@ impl Serving {
             {
                 (Ok(Some(serves)), _) => (Some(serves), ANSWER_LIFETIME),
                 (Err(_), _) => (Some(false), SILENCE_LIFETIME),
-                // It may have stopped just now.
+                // The endpoint answered probes before and may have just stopped, so probe again
+                // soon.
                 (Ok(None), Some(_)) => (None, ANSWER_LIFETIME),
                 (Ok(None), None) => (None, UNKNOWN_LIFETIME),
             };

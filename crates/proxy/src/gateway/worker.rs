@@ -1,5 +1,4 @@
-//! A thread of the gateway: takes accepted connections, connects each to an endpoint and relays. Not here:
-//! accepting (`mod`), choosing the endpoint (`remotes`).
+//! A thread of the gateway: takes accepted connections, connects each to an endpoint and relays.
 
 use std::io;
 use std::rc::Rc;
@@ -162,8 +161,9 @@ impl WorkerState {
         None
     }
 
-    /// Tries all endpoints at once, but those that have just failed: after a rolling restart all are inactive, although
-    /// they run. The first to answer gets the client. The other attempts go on, so that later clients are spread again.
+    /// Dials all endpoints concurrently, except those in `failed`: after a rolling restart all are
+    /// marked inactive although they are running. Returns the first connection. The other attempts
+    /// continue and reactivate their endpoints, so that later clients are balanced again.
     async fn reach_inactive(&self, failed: &[RemoteId]) -> Option<TcpStream> {
         let (sender, mut receiver) = mpsc::channel(1);
         for remote_id in self.shared.remotes.ids().filter(|remote_id| !failed.contains(remote_id)) {

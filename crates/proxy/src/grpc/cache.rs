@@ -1,8 +1,9 @@
 //! A cache for serializable reads. The key is the request and the client's token, so that permissions hold. Not here:
 //! linearizable reads, which always go to the cluster.
 //!
-//! A response is cached when it is asked for a second time. Its entry has a task with a watch on its keys, which removes it
-//! at the first event or when it is no longer used. Writes through this proxy remove it at once.
+//! A response is cached when it is requested for the second time. Each entry has a task that
+//! watches its keys, and removes the entry at the first event or when the entry is idle. Writes
+//! through this proxy remove the entry immediately.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
@@ -22,13 +23,15 @@ use tokio::task::AbortHandle;
 use super::Shared;
 use super::watch::{Caller, Watches};
 
-/// The limits. A full cache takes nothing until entries have expired.
+/// The cache's capacity in entries and in bytes. A full cache accepts no new entry until others
+/// have expired.
 const ENTRIES: usize = 2048;
 const BYTES: usize = 64 << 20;
 /// The largest response and the largest request that are cached.
 pub(super) const ANSWER_MAX: usize = 1 << 20;
 const REQUEST_MAX: usize = 4 << 10;
-/// How long a response is used. Its watch does not end when a token expires, nor in etcd when a permission is revoked.
+/// How long a cached response is served. The entry's watch is not enough: it does not end when a
+/// token expires, nor in etcd when a permission is revoked.
 const TTL: Duration = Duration::from_secs(1);
 /// How long an unused entry keeps its watch, at least.
 const IDLE: Duration = Duration::from_secs(5);
@@ -51,7 +54,7 @@ struct Entry {
 struct Entries {
     all: HashMap<u64, Entry>,
     by_request: HashMap<Key, u64>,
-    /// Those of a single key, and the others.
+    /// Indexes for invalidation: the entries for a single key, and the entries for a key range.
     singles: BTreeSet<(Bytes, u64)>,
     ranges: BTreeMap<u64, KeyRange>,
     bytes: usize,
@@ -63,8 +66,9 @@ struct Entries {
 #[derive(Default)]
 pub(super) struct Cache {
     entries: Mutex<Entries>,
-    /// Lets writes pass an empty cache without the lock. A write stores its revision and then reads this, and a new entry does
-    /// the reverse, so one of them sees the other.
+    /// The number of entries, which lets writes skip the lock if the cache is empty. A write stores
+    /// `written` and then reads `len`. An insertion does the reverse, so at least one of them sees
+    /// the other.
     len: AtomicUsize,
     written: AtomicI64,
     pub(super) hits: Counter,
@@ -77,13 +81,14 @@ pub(super) fn revision(answer: &[u8]) -> i64 {
     pb::ResponseHeader::decode_length_delimited(rest).map_or(0, |header| header.revision)
 }
 
-/// Rules out nearly all other reads without decoding them.
+/// A cheap filter that rules out nearly all linearizable reads without decoding them.
 fn may_be_cached(request: &[u8]) -> bool {
     const SERIALIZABLE: [u8; 2] = [0x38, 1];
     request.len() <= REQUEST_MAX && request.windows(2).any(|field| field == SERIALIZABLE)
 }
 
-/// The keys of a range `request` as the cluster gets it, if the response to the client's `original` may be cached.
+/// Returns the key range to watch if the response may be cached. `original` is the client's range
+/// request, and `request` is the same with the namespace prefix.
 pub(super) fn cacheable(original: &[u8], request: &[u8]) -> Option<KeyRange> {
     if !may_be_cached(original) {
         return None;
@@ -149,7 +154,8 @@ impl Cache {
         self.written.load(SeqCst)
     }
 
-    /// The next member may be of a cluster that was restored to a lower revision.
+    /// Resets the revision of the last write, because the next member may belong to a cluster that
+    /// was restored to a lower revision.
     pub(super) fn forget_written(&self) {
         self.written.store(0, SeqCst);
     }
@@ -166,7 +172,7 @@ impl Cache {
         answer.inspect(|_| self.hits.inc())
     }
 
-    /// Offers the response to a read of `range`.
+    /// Counts a cache miss, and caches the response to a read of `range` if it qualifies.
     pub(super) fn put(&self, shared: &Arc<Shared>, key: Key, range: KeyRange, answer: &[u8]) {
         self.misses.inc();
         let at = revision(answer);
@@ -176,7 +182,7 @@ impl Cache {
             if !fits || at < self.written.load(SeqCst).max(1) {
                 return;
             }
-            // Copies, which do not keep the buffers that they were read into.
+            // Copy the bytes, so that the cache does not keep the connections' read buffers alive.
             let copy = Bytes::copy_from_slice;
             if let Some(entry) = entries.by_request.get(&key).and_then(|id| entries.all.get_mut(id))
             {
@@ -232,7 +238,8 @@ impl Cache {
     }
 }
 
-/// The task of an entry that was read at `revision`.
+/// Watches the keys of a cache entry that was read at `revision`, and removes the entry when they
+/// change or the entry is idle.
 async fn keep(shared: Arc<Shared>, id: u64, token: Option<Bytes>, range: KeyRange, revision: i64) {
     let cache = &shared.cache;
     let changed = async {

@@ -1,6 +1,5 @@
-//! The member list that clients see: the registered proxies, so that a client which asks for endpoints keeps
-//! using them. A proxy registers under a prefix with a lease that it renews. Not here: other membership
-//! calls.
+//! The member list that clients see: the registered proxies, so that a client which asks for
+//! endpoints keeps using them. A proxy registers under a prefix with a lease that it renews.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,21 +19,23 @@ use super::Shared;
 use super::config::{Config, password};
 use super::dial::unix_socket;
 
-/// Between attempts to register.
+/// The delay between attempts to register the proxy.
 const BACKOFF: Duration = Duration::from_secs(1);
 /// The timeout of `MemberList`.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The source of the member list for clients.
 pub(super) struct Members {
-    /// Where clients find this proxy; empty to show them the cluster's own members.
+    /// The proxy's advertised client address. If it is empty, clients get the cluster's real member
+    /// list.
     advertised: String,
-    /// Whether the flag has named it. Otherwise a client is told the address that it has used.
+    /// Whether `--advertise-client-url` was given. If not, a client is told the address that it
+    /// connected to.
     is_given: bool,
     scheme: &'static str,
     /// The host's name.
     host: String,
-    /// The proxies that are registered, where there is a prefix for it.
+    /// The proxies that are registered under `--resolver-prefix`.
     registered: Mutex<Vec<Member>>,
 }
 
@@ -54,7 +55,8 @@ impl Members {
         }
     }
 
-    /// The member list for a client. The cluster's `answer` gives it a true header, and shows that the client may ask.
+    /// Builds the `MemberList` response for a client. The cluster's response, `answer`, supplies
+    /// the header and proves that the client is authorized.
     pub(super) fn list(
         &self,
         call: &CallInfo,
@@ -70,7 +72,8 @@ impl Members {
         if members.is_empty() {
             members.push(member(self.host.clone(), self.address(call)));
         }
-        // gRPC clients take `host:port`, which etcd's proxy names. HTTP clients need a URL.
+        // gRPC clients accept `host:port`, which is what etcd's proxy returns. HTTP clients need a
+        // URL.
         for url in members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
             if is_json && !url.contains("://") && unix_socket(url).is_none() {
                 *url = format!("{}://{url}", self.scheme);
@@ -91,7 +94,7 @@ impl Members {
     }
 }
 
-/// Registers the proxy and follows the cluster's members, as far as the flags ask for it.
+/// Runs the proxy's registration and the endpoint sync, if the flags enable them.
 pub(super) async fn run(shared: Arc<Shared>) {
     let (config, log) = (&shared.config, &shared.log);
     if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
@@ -101,7 +104,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     loop {
         let used = read();
         match start(&shared, used.as_deref().unwrap_or_default()).await {
-            // They begin anew when the password file changes.
+            // Restart the tasks when the password file changes.
             Ok(_tasks) => {
                 while read().is_none_or(|now| Some(now) == used) {
                     tokio::time::sleep(BACKOFF).await;
@@ -117,7 +120,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
 async fn start(shared: &Arc<Shared>, password: &str) -> Result<JoinSet<()>, Error> {
     let (config, log, mut tasks) = (&shared.config, &shared.log, JoinSet::new());
-    // This client has the proxy's own user, and never carries a call of another.
+    // This client authenticates as the proxy's own user, and never forwards the calls of the
+    // proxy's clients.
     let mut client = Client::connect(match &config.user {
         Some((name, _)) => config.client().user(name, password),
         None => config.client(),
@@ -161,7 +165,8 @@ async fn follow(proxy: Arc<Shared>, manager: Manager, log: Logger) {
     }
 }
 
-/// A proxy as a member. Go's proxy keeps its metadata as a text that is JSON itself.
+/// Converts a registered proxy to a member list entry. etcd's proxy stores its metadata as a string
+/// that contains JSON.
 fn shown(endpoint: Endpoint) -> Member {
     let meta = match endpoint.metadata {
         serde_json::Value::String(text) => serde_json::from_str(&text).unwrap_or_default(),

@@ -1,5 +1,4 @@
-//! Validates the flags of `grpc-proxy start`, with etcd's checks and texts. Not here: the flags themselves
-//! (`flags`).
+//! Validates the flags of `grpc-proxy start`, with etcd's checks and texts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +28,10 @@ const THREADS_MAX: u64 = 1024;
 #[derive(Default)]
 pub(super) struct UpstreamConfig {
     pub(super) dialer: Dialer,
-    /// Further connections of a thread to a member that limits the streams of each.
+    /// The maximum number of additional connections from one thread to a member that limits the
+    /// streams per connection.
     pub(super) extra_connections: usize,
-    /// Each running `Defragment` holds a clone.
+    /// Counts the running `Defragment` calls: each holds a clone of this `Arc`.
     pub(super) defragmenting: Arc<()>,
     /// The largest message sent.
     pub(super) max_send: usize,
@@ -127,7 +127,7 @@ impl Config {
         })
     }
 
-    /// Endpoints as addresses.
+    /// Parses endpoints into addresses that can be dialed.
     pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
         let parse = |endpoint: &String| {
             let shown = etch_net::urls::without_password(endpoint);
@@ -141,7 +141,7 @@ impl Config {
         endpoints.iter().map(parse).collect()
     }
 
-    /// The Rust client's view of the same cluster.
+    /// Returns an `etch_client` configuration with the proxy's endpoints, limits and TLS settings.
     pub(super) fn client(&self) -> ClientConfig {
         let up = &self.upstream_config;
         let mut config = ClientConfig::new(self.endpoints.clone())
@@ -243,7 +243,7 @@ fn upstream_config(matches: &Matches, log: &Logger) -> Result<UpstreamConfig, Fa
         Ok(size) => size,
     };
     let time = span("dial-keepalive-time");
-    // grpc-go's minimum.
+    // grpc-go raises the keepalive interval to at least 10 s.
     let time = if time.is_zero() { time } else { time.max(Duration::from_secs(10)) };
     let limit = span("dial-keepalive-timeout");
     let limit = if limit.is_zero() { Duration::from_secs(20) } else { limit };

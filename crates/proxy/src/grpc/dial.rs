@@ -1,4 +1,4 @@
-//! Connections to endpoints: TCP or Unix, with or without TLS. Not here: HTTP/2 (`upstream`).
+//! Connections to endpoints: TCP or Unix, with or without TLS.
 
 use std::io;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(super) fn unix_socket(text: &str) -> Option<(String, bool)> {
     is_unix.then(|| (target.to_string(), tls))
 }
 
-/// The certificates for the cluster.
+/// Opens connections to the cluster's members, with the proxy's client TLS settings.
 #[derive(Default)]
 pub(super) struct Dialer {
     pub(super) tls: Option<Tls>,
@@ -39,7 +39,7 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    /// Reads the files. If they are bad, those that were last good are used.
+    /// Loads the TLS files. If they are invalid, returns the last valid configuration.
     pub(super) fn load(&self, log: &Logger) -> Result<Arc<ClientConfig>, String> {
         self.last_good.or_last(self.read(), |why| {
             log_warn!(log, "failed to reload TLS files; those of before are kept", "error" => why);
@@ -55,16 +55,17 @@ impl Dialer {
         let tls = self.tls.clone().unwrap_or_default();
         let Some((cert_file, key_file)) = &self.identity else { return load(&tls) };
         let cert = read(cert_file)?;
-        // A member would take every client of the proxy for the user of that name.
+        // A member would authenticate every client of the proxy as the user in the Common Name.
         if let Some(name) = common_name(&cert) {
             return Err(format!("cert has non empty Common Name ({name}): {cert_file}"));
         }
-        // Errors of the first load name the files. The second has the very bytes that were checked.
+        // Load from the paths first, so that errors name the files. Then load the certificate bytes
+        // that were checked above, in case the file has changed.
         load(&tls)?;
         load(&tls.identity_pem(cert, read(key_file)?))
     }
 
-    /// Connects, and with TLS asks for this protocol.
+    /// Connects to `address`. With TLS, requests `protocol` through ALPN.
     pub(super) async fn dial(
         &self,
         address: &Address,

@@ -1,5 +1,4 @@
-//! The flags of `grpc-proxy start`, with etcd's names, defaults and texts. Not here: what they mean
-//! (`config`).
+//! The flags of `grpc-proxy start`, with etcd's names, defaults and texts.
 
 use etch_cli::Flag;
 

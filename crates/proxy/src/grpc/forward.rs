@@ -20,11 +20,13 @@ use super::metadata::Forwarded;
 use super::upstream::{self, front};
 use super::{Proxy, cache, keepalive, watch};
 
-/// A larger response is passed on while it arrives. Up to this size a read is repeated if its member fails, and the
-/// response is compressed for clients that ask for it.
+/// The largest response that is buffered completely; a larger one is streamed to the client as it
+/// arrives. Up to this size a read is retried if its member fails, and the response is compressed
+/// for clients that ask for it.
 const WHOLE_MAX: usize = 256 << 10;
 
-/// How a call has failed. After its deadline it does not matter how the member has ended it.
+/// Returns the status of a failed call. After the deadline, `Unavailable` and `Canceled` become
+/// `DeadlineExceeded`.
 fn failure(status: Status, deadline: Option<Instant>) -> Status {
     let is_late = deadline.is_some_and(|at| Instant::now() >= at);
     if is_late && matches!(status.code, Code::Unavailable | Code::Canceled) {
@@ -59,7 +61,8 @@ impl Handler for Front {
         tokio::task::spawn_local(async move {
             let is_json = reply.is_local();
             let answer = tokio::select! {
-                // First, so that nothing is sent for a client that has given up. Dropping the call cancels it.
+                // Check for cancellation first, so that nothing is sent for a client that has given
+                // up. Dropping the upstream call cancels it.
                 biased;
                 () = reply.cancelled() => Err(Status::new(Code::Canceled, "context canceled")),
                 answer = ask(&counted.proxy, method, &call, message, is_json) => answer,
@@ -125,7 +128,7 @@ impl Handler for Front {
     }
 }
 
-/// A call, which is counted however it ends.
+/// A guard that records a call in the gRPC metrics, even if the call is dropped.
 struct Counted {
     proxy: Rc<Proxy>,
     method: Method,
@@ -266,7 +269,8 @@ async fn pass(
     loop {
         let next = tokio::select! {
             next = forwarded.next(shared.config.upstream_config.max_recv) => next,
-            // It would stay silent on a member that is cut off.
+            // An `Observe` stream would stay silent on a member that is partitioned from the
+            // cluster.
             () = proxy.upstream.until_overtaken(&link, watch::FAILOVER_DELAY), if method == Method::Observe => {
                 return Err(Status::new(Code::Unavailable, "the member no longer serves"));
             }

@@ -1,5 +1,5 @@
-//! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only renewals that a client
-//! waits for are sent, so the lease of a silent client expires in time. Not here: other lease calls.
+//! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only
+//! renewals that a client waits for are sent, so the lease of a silent client expires in time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -22,7 +22,8 @@ use super::watch::Caller;
 
 /// The limit of a client's outstanding renewals, at which reading stops.
 const OPEN_MAX: usize = 1024;
-/// Unanswered renewals on a shared stream. They fit into the member's flow-control window.
+/// The maximum number of unanswered renewals on a shared stream. This many fit into the member's
+/// flow-control window.
 const SENT_MAX: usize = 4096;
 /// The pause before a broken stream is opened again.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -38,12 +39,14 @@ struct SharedStream {
     clients: RefCell<HashMap<*const Client, Rc<Client>>>,
 }
 
-/// Renewals in the order in which a member answers them: first those that were sent.
+/// The pending lease renewals, in the order in which the member answers them. Sent renewals precede
+/// unsent ones.
 #[derive(Default)]
 struct Queue {
     renewals: VecDeque<(i64, Vec<Weak<Client>>)>,
     sent: usize,
-    /// The number of dequeued renewals. Positions of unsent ones include it.
+    /// The number of renewals dequeued so far. Subtract it from a position in `unsent` to get an
+    /// index into `renewals`.
     popped: usize,
     unsent: HashMap<i64, usize>,
 }
@@ -68,8 +71,9 @@ impl Client {
 }
 
 impl Queue {
-    /// Coalesces only with an unsent renewal, since the TTL counts from the client's request, and only if the client
-    /// has no other outstanding, which the response would overtake.
+    /// Queues a renewal of `lease`. It is coalesced only with an unsent renewal, because the TTL
+    /// counts from the client's request. It is not coalesced if the client has other renewals
+    /// outstanding, because the responses could be reordered.
     fn ask(&mut self, lease: i64, client: &Rc<Client>) {
         let is_first = client.open.replace(client.open.get() + 1) == 0;
         match self.unsent.get(&lease).filter(|_| is_first) {
@@ -95,7 +99,8 @@ impl Queue {
         Some(self.renewals.pop_front()?.1.into_iter().filter_map(|client| Client::running(&client)))
     }
 
-    /// Marks all as unsent, for a new stream. A repeated renewal is harmless.
+    /// Marks all renewals as unsent, to resend them on a new stream. A repeated renewal is
+    /// harmless.
     fn rewind(&mut self) {
         self.renewals
             .retain(|(_, clients)| clients.iter().any(|client| Client::running(client).is_some()));
@@ -218,7 +223,8 @@ impl SharedStream {
         }
     }
 
-    /// Ends the clients that the end of the stream concerns. True if these were only the clients of one lease.
+    /// Handles the end of the upstream stream, and ends the client streams that `status` affects.
+    /// Returns `true` if only the clients of one lease were affected.
     fn refuse(&self, status: &Status, has_other_member: bool) -> bool {
         let concerns_all = match Error::from_message(&status.message) {
             Some(Error::NoLeader) => !has_other_member,

@@ -1,5 +1,5 @@
-//! `--experimental-serializable-ordering` and `--experimental-leasing-prefix`: key requests that go through
-//! the layers of the Rust client. Not here: the layers themselves (`etch_client`).
+//! `--experimental-serializable-ordering` and `--experimental-leasing-prefix`: key requests that go
+//! through the layers of the Rust client.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,7 +24,8 @@ const ATTEMPTS: u32 = 20;
 /// How long a permission is cached, and the timeout of its next check.
 const PERMISSION_AGE: Duration = Duration::from_secs(1);
 const PERMISSIONS_MAX: usize = 1 << 16;
-/// Sent for clients without a token, so that a member never takes them for a user named in a renewed certificate.
+/// A placeholder token for clients that have none, so that a member never authenticates them by the
+/// Common Name of the proxy's renewed certificate.
 const NO_TOKEN: &str = "none";
 
 /// The KV service with the configured layers.

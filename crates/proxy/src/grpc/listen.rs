@@ -1,5 +1,5 @@
-//! Client connections: accepts them, with TLS if configured, and serves the protocol that they speak. Not
-//! here: the responses (`forward`, `pages`).
+//! Client connections: accepts them, with TLS if configured, and serves the protocol that they
+//! speak.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +40,8 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Its part of the process's descriptors. The metrics port has its own, so that probes pass while clients wait.
+    /// Returns this port's share of the process's file descriptors. The metrics port has a separate
+    /// share, so that health probes succeed while the client port is full.
     fn limit(&self, files: usize, threads: usize) -> ConnectionLimit {
         let metrics = (files / 256).max(16);
         let clients = files.saturating_sub(OWN_FILES + threads * FILES_PER_THREAD + metrics);
@@ -74,7 +75,7 @@ impl Listener {
     /// Listens on a Unix socket.
     ///
     /// # Errors
-    /// Go's text.
+    /// Returns the bind error, worded as in Go.
     pub(super) fn unix(path: &str) -> Result<Self, String> {
         let failed = |error: io::Error| {
             format!("listen unix {path}: bind: {}", etch_gotext::os_error_text(&error))
@@ -95,7 +96,8 @@ impl Listener {
     }
 }
 
-/// Gives a port's connections to the threads with the fewest, until the proxy stops. The process may open `files` files.
+/// Accepts connections until the proxy stops, and hands each to the thread with the fewest
+/// connections. `files` is the process's limit of open files.
 pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, files: usize) {
     let mut limit = port.limit(files, shared.threads.len());
     let accepting = async {

@@ -8,7 +8,8 @@ use http::{HeaderMap, HeaderValue};
 use super::watch::Caller;
 
 const USER_AGENT: (&str, &[u8]) = ("user-agent", b"etch-grpc-proxy");
-/// The size of a call's metadata as HTTP/2 counts it. For much more a member closes the connection, which clients share.
+/// The maximum size of a call's metadata, as HTTP/2 counts it. Much larger metadata makes a member
+/// close the connection, which other clients share.
 const BYTES_MAX: usize = 64 << 10;
 const FIELD_OVERHEAD: usize = 32;
 /// Hop-by-hop headers.
@@ -37,7 +38,7 @@ impl Forwarded {
         call.note(Self::new)
     }
 
-    /// Refuses metadata that a member would not take. Only calls in JSON can have that much.
+    /// Rejects metadata above `BYTES_MAX`. Only calls through the JSON gateway can have that much.
     pub(super) fn check(&self) -> Result<&Self, Status> {
         if self.bytes > BYTES_MAX {
             return Err(Status::new(
@@ -64,14 +65,15 @@ impl Forwarded {
     }
 }
 
-/// For a stream that clients share.
+/// Returns the metadata for an upstream stream that clients with the same token share.
 pub(super) fn shared(caller: &Caller) -> Metadata {
     let token = caller.token.iter().map(|token| ("token", &token[..]));
     let leader = caller.requires_leader.then_some(("hasleader", &b"true"[..]));
     Metadata::new(token.chain(leader).chain([(auth_notice::METADATA, &b"true"[..]), USER_AGENT]))
 }
 
-/// For the proxy's checks. With authentication they are refused, but a missing leader is reported first.
+/// Returns the metadata for the proxy's health checks, which has no token. With authentication
+/// enabled a member denies these calls, but it reports a missing leader first.
 pub(super) fn for_checks() -> Metadata {
     shared(&Caller { token: None, requires_leader: true })
 }

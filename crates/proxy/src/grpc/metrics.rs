@@ -78,7 +78,8 @@ pub(super) fn text(proxy: &Proxy) -> String {
     out
 }
 
-/// The state of the listener's TLS files, as a member shows its own.
+/// Writes the metrics for TLS reload failures and certificate expiry, under the same names as a
+/// member.
 fn tls_files(tls: &Acceptor, out: &mut String) {
     let help = "1 while the TLS files cannot be used as they are on disk";
     Family::begin(out, "etch_reload_failed", "gauge", help)
@@ -93,7 +94,7 @@ fn tls_files(tls: &Acceptor, out: &mut String) {
     }
 }
 
-/// The connections of clients by the authority of their certificates, as a member shows its own.
+/// Writes the metrics that count client connections by CA, under the same names as a member.
 fn authorities(tls: &Acceptor, out: &mut String) {
     let uses = tls.by_authority();
     let untrusted = uses.iter().filter(|of| !of.is_trusted).map(|of| of.connections).sum::<u64>();

@@ -1,7 +1,8 @@
 //! `grpc-proxy`: a gRPC proxy that coalesces what many clients ask for, above all watches and lease renewals.
 //!
-//! In this order: `configure -> resolve -> bind -> serve -> drain`. Threads share the watches and the cache, and
-//! nothing else on the path of a call. Each call reaches the cluster with its client's own token. Not here: storage.
+//! The proxy runs through these phases: `configure -> resolve -> bind -> serve -> drain`. Threads
+//! share the watches and the cache, and nothing else on the path of a call. Each call reaches the
+//! cluster with its client's own token.
 
 mod cache;
 mod cluster;
@@ -62,12 +63,12 @@ const DRAIN_POLL: Duration = Duration::from_millis(10);
 /// The state that all threads share.
 struct Shared {
     config: Config,
-    /// Never empty.
+    /// The cluster's current endpoints. The list is never empty.
     endpoints: channel::Sender<Vec<Address>>,
     /// Chooses the endpoint whose metrics are shown.
     random_index: usize,
     pages: Semaphore,
-    /// TLS of the clients.
+    /// The TLS acceptor for client connections.
     tls: Option<Arc<Acceptor>>,
     hub: Arc<Hub>,
     cache: Cache,
@@ -81,7 +82,7 @@ struct Shared {
     stop: channel::Sender<bool>,
 }
 
-/// The proxy as one thread sees it.
+/// The proxy's per-thread state.
 struct Proxy {
     shared: Arc<Shared>,
     upstream: Rc<Upstream>,
@@ -96,7 +97,8 @@ impl Shared {
         self.threads.iter().map(Thread::connections).sum()
     }
 
-    /// Always the same one, so that the relayed counters stay monotonic.
+    /// Returns the endpoint whose metrics `/metrics` relays. It is always the same endpoint, so
+    /// that counters stay monotonic.
     fn shown_endpoint(&self) -> Address {
         let endpoints = self.endpoints.borrow();
         endpoints[self.random_index % endpoints.len()].clone()
@@ -108,7 +110,7 @@ impl Proxy {
     fn stopped(&self) -> impl Future<Output = ()> + use<> {
         let mut stop = self.shared.stop.subscribe();
         async move {
-            // The sender goes only when the proxy has stopped.
+            // The sender is dropped only after the proxy has stopped.
             let _ = stop.wait_for(|stopped| *stopped).await;
         }
     }
@@ -126,7 +128,7 @@ fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
-/// An error of the Rust client's, as a call's status.
+/// Converts an `etch_client` error to a gRPC status.
 fn status(error: &etch_client::Error) -> Status {
     let text = match error {
         etch_client::Error::Refused(refusal) => refusal.message.clone(),
@@ -153,7 +155,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let files = sockets::open_many_files();
     let layers = tokio::select! {
         layers = Layers::new(&config, &log) => layers.map_err(refused)?,
-        // The cluster may be down for a long time.
+        // Connecting can take long if the cluster is down, so let a signal interrupt it.
         _ = signals.next() => return Ok(()),
     };
     // Threads get at most a tenth of the descriptors.
@@ -183,7 +185,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     }
     tokio::select! {
         () = serve(&shared, signals) => Ok(()),
-        // Only after a panic. Watches would stay silent.
+        // The watch task ends only if it panics. Exit, because watches would get no more events.
         _ = spawn_local(watch::run(proxy)) => Err(refused("the watches have failed")),
     }
 }
@@ -224,7 +226,7 @@ fn json(limits: &Limits) -> Arc<Common> {
     })
 }
 
-/// TLS towards clients. Its certificate is made here where the flags ask for it.
+/// Creates the TLS acceptor for clients, and generates a self-signed certificate for `--auto-tls`.
 fn listening_tls(config: &Config, log: &Logger) -> Result<Option<Arc<Acceptor>>, Failure> {
     let Some(mut options) = config.listen_tls.clone() else { return Ok(None) };
     if options.is_empty() && options.trusted_ca_file.is_empty() {
@@ -254,7 +256,7 @@ fn listening_tls(config: &Config, log: &Logger) -> Result<Option<Arc<Acceptor>>,
     Ok(Some(Arc::new(Acceptor::new(options, tell).map_err(refused)?)))
 }
 
-/// The port of the clients, and that of the metrics where there is one.
+/// Binds the client port, and the metrics port if one is configured.
 fn bind(
     config: &Config,
     tls: Option<&Arc<Acceptor>>,

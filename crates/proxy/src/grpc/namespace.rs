@@ -1,5 +1,5 @@
-//! `--namespace`: adds a prefix to every key in requests and removes it in responses, so that clients cannot
-//! name keys outside of it. Not here: the arithmetic (`etch_client::Namespace`), watches (`watch`).
+//! `--namespace`: adds a prefix to every key in requests and removes it in responses, so that
+//! clients cannot name keys outside of it. The `watch` module does the same for watch streams.
 
 use bytes::Bytes;
 use etch_api::Method;
@@ -13,11 +13,11 @@ use etch_client::Namespace;
 use etch_rpc::{Code, Status};
 use prost::{Message, Name};
 
-/// The keys of a proxy's clients.
+/// Translates keys between the clients' namespace and the cluster's key space.
 pub(super) struct Keys(Option<Namespace>);
 
 impl Keys {
-    /// Under this prefix; an empty one changes nothing.
+    /// Creates the translation for a namespace prefix. An empty prefix leaves keys unchanged.
     pub(super) fn new(prefix: &str) -> Self {
         Self((!prefix.is_empty()).then(|| Namespace::new(prefix)))
     }
@@ -27,13 +27,14 @@ impl Keys {
         self.0.as_ref()
     }
 
-    /// Moves a range into the namespace.
+    /// Adds the namespace prefix to a key range.
     pub(super) fn add_range(&self, key: &mut Bytes, end: &mut Bytes) -> Result<(), Status> {
         let added = self.0.as_ref().map_or(Ok(()), |namespace| namespace.add_range(key, end));
         added.map_err(|error| super::status(&error))
     }
 
-    /// A request as the cluster gets it.
+    /// Rewrites a request for the cluster: adds the namespace prefix, and makes the encoding of KV
+    /// requests canonical.
     pub(super) fn request(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
             None => Ok(match method {
@@ -47,7 +48,7 @@ impl Keys {
         }
     }
 
-    /// A response as the client gets it.
+    /// Removes the namespace prefix from the keys in a response.
     pub(super) fn answer(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
             None => Ok(message),
@@ -56,8 +57,8 @@ impl Keys {
     }
 }
 
-/// The canonical encoding, as etcd's proxy sends it: etcd 3.5 and 3.6 read all later keys for an empty `range_end`. What
-/// cannot be decoded here is left to the cluster.
+/// Re-encodes a request canonically, as etcd's proxy does: etcd 3.5 and 3.6 read all later keys if
+/// `range_end` is present but empty. A request that cannot be decoded is forwarded unchanged.
 fn normalized<M: Message + Default + Name>(message: Bytes) -> Bytes {
     if is_canonical::<M>(&message) {
         return message;
@@ -65,7 +66,7 @@ fn normalized<M: Message + Default + Name>(message: Bytes) -> Bytes {
     decode::<M>(&message).map_or(message, |request| request.encode_to_vec().into())
 }
 
-/// Decodes, changes, encodes.
+/// Decodes a message, applies `change` to it, and encodes it again.
 fn changed<M: Message + Default + Name>(
     message: Bytes,
     change: impl FnOnce(&mut M) -> Result<(), etch_client::Error>,

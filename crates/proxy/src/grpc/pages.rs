@@ -1,4 +1,4 @@
-//! Plain HTTP: health, metrics and JSON calls. Not here: gRPC, the conversion of JSON (`etch_transcode`).
+//! Plain HTTP: health, metrics and JSON calls.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -31,7 +31,7 @@ const METRICS: &str = "text/plain; version=0.0.4";
 const PLAIN: &str = "text/plain; charset=utf-8";
 /// The timeout of the health check's read.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of its watch.
+/// The timeout for creating the health check's watch.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the headers of a request, from their first byte on.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ pub(super) async fn serve<IO>(
     let connection = http1::Builder::new()
         .timer(timer)
         .header_read_timeout(HEADERS_TIMEOUT)
-        // Scripts look for them as etcd writes them.
+        // Scripts match header names in title case, as etcd writes them.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
@@ -122,7 +122,7 @@ fn allowed_origin(cors: &[String], head: &Parts) -> Option<HeaderValue> {
         .cloned()
 }
 
-/// One page.
+/// Serves the metrics, health, version and profiling pages.
 async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> Response<Bytes> {
     match uri.path() {
         "/metrics" => {
@@ -168,7 +168,8 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
     }
 }
 
-/// The page of a member that is connected, or its status if its port serves only gRPC.
+/// Fetches `/version` from a connected member. If the member's port serves only gRPC, builds the
+/// page from its last `Status` response.
 async fn version(proxy: &Proxy) -> Option<Bytes> {
     let link = proxy.upstream.link().await.ok()?;
     let asked =
@@ -249,7 +250,7 @@ fn page(code: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> Respons
     response
 }
 
-/// An error as Go's library sends one.
+/// Builds an error response in the format of Go's `http.Error`.
 fn error(code: StatusCode, text: &str) -> Response<Bytes> {
     let mut response = page(code, PLAIN, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");

@@ -1,5 +1,5 @@
-//! Fetches one page of a member over HTTP/1.1: its metrics or its version, which the proxy shows as its own. Not
-//! here: the proxy's own pages (`pages`).
+//! Fetches one page of a member over HTTP/1.1: its metrics or its version, which the proxy shows as
+//! its own.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Pages that are fetched at a time, each on a connection of its own.
 pub(super) const PAGES_AT_ONCE: usize = 8;
 
-/// The page of this path.
+/// Fetches `path` from the member at `address`, and returns the response body.
 pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
     tokio::time::timeout(TIMEOUT, ask(shared, address, path)).await?
 }

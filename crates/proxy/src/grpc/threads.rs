@@ -15,7 +15,8 @@ use super::listen::{self, Accepted};
 use super::upstream::Upstream;
 use super::{Proxy, Shared};
 
-/// Decoding nested transactions recurses. Untouched stack takes no memory.
+/// The stack size of a thread. It is large because decoding nested transactions recurses. Untouched
+/// stack takes no memory.
 const STACK: usize = 32 << 20;
 
 /// The counters of one thread.
@@ -26,12 +27,12 @@ pub(super) struct Counters {
     pub(super) keepalives: etch_rpc::Counter,
 }
 
-/// A thread as the others see it.
+/// The handle of a proxy thread, which all threads share.
 pub(super) struct Thread {
     pub(super) counters: Arc<Counters>,
-    /// Each of its connections holds a clone.
+    /// Counts the thread's client connections: each holds a clone of this `Arc`.
     pub(super) load: Arc<()>,
-    /// Bounded by the ports' limits on connections.
+    /// The queue of accepted connections. The ports' connection limits bound its length.
     pub(super) inbox: mpsc::UnboundedSender<Accepted>,
 }
 

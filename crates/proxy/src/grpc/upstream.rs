@@ -1,5 +1,4 @@
-//! The cluster as one thread sees it: a connection to each endpoint, and the choice among them. Not here: the meaning of
-//! messages.
+//! One thread's connections to the cluster's endpoints, and load balancing among them.
 //!
 //! A connection is used as long as status requests are answered in time: a stopped process accepts connections and stays
 //! silent. A member without a leader is used only if no other is connected. The same holds for a learner, a member that lags,
@@ -32,13 +31,15 @@ use super::{cache, metadata};
 
 /// The minimum and maximum backoff between connection attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// The time between two status requests to a member that serves and to one that does not, and their timeout.
+/// The intervals of status requests to a serving and to a non-serving member, and the timeout of
+/// these requests.
 const CHECK_SERVING: Duration = Duration::from_secs(1);
 const CHECK_OTHER: Duration = Duration::from_millis(500);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
-/// A member that takes longer to reach the leader's commit index does not serve.
+/// A member that takes longer than this to reach the leader's commit index counts as not serving.
 const LAG_MAX: Duration = Duration::from_secs(2);
-/// While no member serves, the time between two attempts to reach another one at the same address.
+/// The interval of redialing while no member serves. Behind a load balancer, a new connection may
+/// reach another member.
 const REDIAL: Duration = Duration::from_secs(2);
 /// How long a call waits for an endpoint.
 const WAIT: Duration = Duration::from_secs(10);
@@ -55,16 +56,17 @@ pub(super) struct Upstream {
     changed: Rc<Notify>,
 }
 
-/// A connection that has answered.
+/// A connection to one endpoint. It gets calls once it has answered a status request.
 pub(super) struct Link {
     pub(super) address: Address,
     channel: Channel,
     driver: AbortHandle,
-    /// Opened while `channel` has all the streams that the member allows.
+    /// Additional connections, opened when `channel` reaches the member's limit of concurrent
+    /// streams.
     extras: RefCell<Vec<(Channel, AbortHandle)>>,
     upstream_config: Arc<UpstreamConfig>,
     serves: Cell<bool>,
-    /// Empty if the member does not tell.
+    /// The version in the member's `Status` response, or empty if it is unknown.
     pub(super) version: RefCell<String>,
     changed: Rc<Notify>,
 }
@@ -76,13 +78,14 @@ pub(super) struct Request<'a> {
     pub(super) metadata: &'a Metadata,
     pub(super) message: &'a Bytes,
     pub(super) deadline: Option<Instant>,
-    /// A longer response is passed on while it arrives.
+    /// The largest response, in bytes, that is buffered completely. A larger one is streamed as it
+    /// arrives.
     pub(super) whole: usize,
     pub(super) is_repeatable: bool,
 }
 
 impl<'a> Request<'a> {
-    /// A read of the proxy's own.
+    /// Creates a retryable read request that the proxy sends on its own behalf.
     pub(super) fn own(method: Method, metadata: &'a Metadata, message: &'a Bytes) -> Self {
         Self { method, metadata, message, deadline: None, whole: usize::MAX, is_repeatable: true }
     }
@@ -98,7 +101,7 @@ pub(super) fn unreachable() -> Status {
     Status::new(Code::Unavailable, "no endpoint of the cluster can be reached")
 }
 
-/// Whether a shared stream that has ended in this way should go on elsewhere.
+/// Returns whether a shared stream that ended with `status` should be resumed on another member.
 pub(super) fn is_members_fault(status: &Status) -> bool {
     matches!(status.code, Code::Ok | Code::Unavailable | Code::Canceled) || is_unprocessed(status)
 }
@@ -116,7 +119,9 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Whether it completes a linearizable read in time. This one waits before it asks for a user, and reads no key.
+    /// Returns whether the member completes a linearizable read within `LAG_MAX`. Uses
+    /// `MemberList`, which waits for the read index before it checks authentication, and reads no
+    /// key.
     async fn keeps_up(&self, metadata: &Metadata) -> bool {
         let message = MemberListRequest { linearizable: true }.encode_to_vec().into();
         let asked = attempt(
@@ -129,12 +134,13 @@ impl Link {
             .is_ok_and(|answer| !answer.is_err_and(|failed| is_members_fault(&failed.into())))
     }
 
-    /// Whether it answers all calls, as far as is known: it has a leader, keeps up with it, and is no learner.
+    /// Whether the member can answer all calls, as far as is known: it has a leader, keeps up with
+    /// the leader, and is not a learner.
     pub(super) fn serves(&self) -> bool {
         self.serves.get() && self.channel.is_open()
     }
 
-    /// Whether it has served until its connection ended or got a GOAWAY.
+    /// Whether the member was still serving when the connection ended or got a GOAWAY.
     pub(super) fn has_served_to_the_end(&self) -> bool {
         self.serves.get() && !self.channel.is_open()
     }
@@ -145,14 +151,16 @@ impl Link {
         }
     }
 
-    /// Learns from a refusal, ahead of the next status request.
+    /// Marks the member as not serving if a call's `status` shows that, without waiting for the
+    /// next status request.
     pub(super) fn note(&self, status: &Status) {
         if is_unprocessed(status) || Error::from_message(&status.message) == Some(Error::NoLeader) {
             self.set_serves(false);
         }
     }
 
-    /// Whether it is a release of etcd that can answer a progress request before it has sent the events.
+    /// Whether the member runs a release of etcd that can answer a progress request before it has
+    /// sent the events.
     pub(super) fn has_early_progress(&self) -> bool {
         let version = self.version.borrow();
         let mut numbers = version.split(['.', '-']).map(|number| number.parse::<u32>().ok());
@@ -165,7 +173,8 @@ impl Link {
         )
     }
 
-    /// A connection with room for a call. The first one keeps a stream free for status requests.
+    /// Returns a connection with a free stream, and opens an extra connection if necessary. The
+    /// main connection reserves one stream for status requests.
     pub(super) fn channel(&self) -> Channel {
         if self.channel.room() > 1 || !self.channel.is_open() {
             return self.channel.clone();
@@ -187,7 +196,8 @@ impl Link {
             .clone()
     }
 
-    /// Closes the extra connections that are idle, or `all` after their calls.
+    /// Closes the idle extra connections. If `all` is set, busy ones are closed too once their
+    /// calls finish.
     fn retire_extras(&self, all: bool) {
         let extras = self.extras.borrow();
         extras
@@ -256,8 +266,8 @@ impl Upstream {
         }
     }
 
-    /// One message each way. A repeatable call goes to another endpoint if one fails in the middle of it; any other only
-    /// if it certainly was not processed.
+    /// Sends a unary call. A repeatable call is retried on another endpoint if its endpoint fails.
+    /// Any other call is retried only if it certainly was not processed.
     pub(super) async fn unary(&self, request: Request<'_>) -> Result<Answer, Status> {
         self.check(request.message)?;
         let _defragmenting = (request.method == Method::Defragment)
@@ -294,7 +304,8 @@ impl Upstream {
         if is_safe && tried <= self.links.borrow().len().max(1) { Ok(()) } else { Err(status) }
     }
 
-    /// The revision, if the caller may read a range. That is in the branch which is not taken, so no key is read.
+    /// Checks that the caller may read a range, and returns the current revision. The range is sent
+    /// in the branch of a transaction that is not taken, so no key is read.
     pub(super) async fn check_read(
         &self,
         metadata: &Metadata,
@@ -361,7 +372,8 @@ impl Upstream {
         }
     }
 
-    /// Completes when a link has not served for `delay`, while another has. One that is closing keeps its last state.
+    /// Completes when `link` has not been serving for `delay` while another link has. A closing
+    /// link keeps its last serving state.
     pub(super) async fn until_overtaken(&self, link: &Link, delay: Duration) {
         let is_worse = || !link.serves.get() && self.serving() > 0;
         loop {
@@ -372,8 +384,9 @@ impl Upstream {
         }
     }
 
-    /// Completes when shared streams should leave a link: it is overtaken, or it is closing and there is another. A
-    /// stopping etcd renews leases on its open streams for some more seconds.
+    /// Completes when shared streams should move off `link`: either it has not been serving for
+    /// `delay` while another link has, or it is closing and another link is connected. A stopping
+    /// etcd renews leases on its open streams for some more seconds.
     pub(super) async fn until_replaced(&self, link: &Link, delay: Duration) {
         tokio::select! {
             biased;
@@ -411,7 +424,8 @@ impl Upstream {
         }
     }
 
-    /// Behind a load balancer, another connection can reach a member that serves.
+    /// Redials `address` while no member serves, and returns a link to a serving member. Behind a
+    /// load balancer, a new connection can reach a different member.
     async fn find_better(&self, address: &Address) -> Rc<Link> {
         let is_stuck = || self.is_connected() && self.serving() == 0;
         loop {
@@ -481,7 +495,8 @@ impl Upstream {
         why
     }
 
-    /// False if the member is silent without a reason.
+    /// Sends a status request and updates whether the link serves. Returns `false` if the request
+    /// times out while no `Defragment` call is running.
     async fn ask_status(&self, link: &Link) -> bool {
         let (metadata, message) = (metadata::for_checks(), Bytes::new());
         let asked =

@@ -8,7 +8,7 @@ use tokio::task::{JoinHandle, LocalSet};
 use super::*;
 
 const LONG: Duration = Duration::from_secs(60);
-/// Time passes only when nothing else is left to do.
+/// A short wait that lets all tasks run: the paused clock advances only when they are idle.
 const MOMENT: Duration = Duration::from_millis(1);
 
 fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
@@ -22,7 +22,7 @@ fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
     LocalSet::new().block_on(&runtime.unwrap(), test).expect("nothing hangs");
 }
 
-/// It echoes requests, and says GOAWAY at a watch.
+/// A mock member that echoes requests, and sends GOAWAY when it gets a watch call.
 #[derive(Default)]
 struct Member {
     is_silent: Cell<bool>,
@@ -166,7 +166,8 @@ fn a_connection_that_takes_no_more_calls_finishes_those_that_it_has() {
         assert!(!upstream.is_connected());
         watch.send("news".into());
         assert_eq!(watch.next(4).await, Ok(Some("news".into())));
-        // Shared streams stay until there is another connection, and others for good.
+        // Shared streams stay on the closing connection until there is another connection. Other
+        // streams never leave it.
         assert!(timeout(WAIT, upstream.until_replaced(&link, MOMENT)).await.is_err());
         connect(&upstream, 100).await;
         assert!(timeout(LINGER * 2, upstream.until_replaced(&link, MOMENT)).await.is_ok());

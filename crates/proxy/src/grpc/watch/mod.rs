@@ -1,5 +1,5 @@
-//! Watches: the engine behind a lock, and the tasks of clients' streams, which encode responses on their own threads.
-//! Not here: any decision (`engine`), the member's side (`session`).
+//! Watches: the engine behind a lock, and the tasks of clients' streams, which encode responses on
+//! their own threads. All watch logic belongs in `engine`.
 
 mod engine;
 mod session;
@@ -33,16 +33,18 @@ pub(super) use session::{FAILOVER_DELAY, run};
 
 /// Bytes that wait for a client before its watchers fall behind.
 const QUEUE_BYTES: usize = 4 << 20;
-/// Every member takes a request of this size. A larger one could end a stream that other clients share.
+/// The maximum size of a watch request. Every member accepts this size; a larger request could end
+/// a stream that other clients share.
 const REQUEST_BYTES_MAX: usize = 500 << 10;
 /// Requests that are passed to the engine at once.
 const REQUESTS_AT_ONCE: usize = 64;
-/// The timeout for reading the cluster's revision. After it, the member's own is used.
+/// The timeout for reading the cluster's revision. On a timeout, the revision of the member that
+/// serves the watches is used.
 const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
-/// Messages up to this length are copied together, into runs of about `RUN_BYTES`.
+/// Messages up to this length are copied into shared buffers of about `RUN_BYTES` each.
 const COPY_BYTES_MAX: usize = 4 << 10;
 const RUN_BYTES: usize = 60 << 10;
-/// The field `watch_id`, and its greatest length.
+/// The protobuf field number of `watch_id`, and the field's maximum encoded length.
 const ID_FIELD: u32 = 2;
 const ID_BYTES: usize = 11;
 
@@ -89,7 +91,8 @@ impl Hub {
         self.is_current.load(Ordering::Relaxed)
     }
 
-    /// Asks the member how far all watches are, for the notifications with which their streams end.
+    /// Requests progress for all watches before shutdown, so that client streams can end with a
+    /// recent progress notification.
     pub(super) async fn prepare_stop(&self) {
         if self.counts().watchers > 0 {
             self.with(|engine| engine.refresh(0));
@@ -221,7 +224,7 @@ pub(super) async fn serve(
     }
 }
 
-/// A request with its keys as the cluster knows them.
+/// Decodes a watch request, and adds the namespace prefix to its keys.
 fn decode(proxy: &Proxy, message: &Bytes) -> Result<Option<RequestUnion>, Status> {
     proxy.shared.calls.received(Method::Watch, 1);
     check_length(message.len(), REQUEST_BYTES_MAX)?;
@@ -240,7 +243,8 @@ fn framed_len(part: &Bytes) -> usize {
     RunBuf::LEAST + ID_BYTES + part.len()
 }
 
-/// Each response under each of its IDs, `bytes` in all. Fields may come in any order, so the ID goes in front.
+/// Encodes each response once for each of its watch IDs. `bytes` is the total size. Protobuf fields
+/// may come in any order, so the ID is prepended to the shared bytes.
 fn payloads(deliveries: &[Delivery], mut bytes: usize) -> impl Iterator<Item = Payload> {
     let messages = deliveries.iter().flat_map(|Delivery { batch, ids }| {
         ids.iter().flat_map(|id| batch.parts.iter().map(move |part| (id, part)))

@@ -24,10 +24,11 @@ pub(super) const TICK: Duration = Duration::from_millis(TICK_MS);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// How long watches stay on a member without a leader. An election is no reason to move.
 pub(in crate::grpc) const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
-/// If sessions fail at once for this long, clients are told.
+/// If upstream sessions keep failing immediately for this long, the clients' watch streams end with
+/// `Unavailable`.
 const FAILING_MAX: Duration = Duration::from_secs(10);
 
-/// Runs for as long as the proxy.
+/// Drives the watch engine, with one upstream session after another, until the proxy exits.
 pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
     let hub = &proxy.shared.hub;
     let (mut pause, mut worked) = (BACKOFF.0, Instant::now());

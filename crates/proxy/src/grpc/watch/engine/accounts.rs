@@ -1,8 +1,11 @@
-//! Permissions. The proxy decides none: it sends probes, watches that filter out all events, with the client's token.
+//! Permission checks for watches. The proxy leaves every decision to the member, by creating a
+//! *probe* with the client's token: a watch that filters out all events.
 //!
-//! A feed runs under one token and serves others. So one probe of each token and range stays on the member as a *guard*,
-//! and its watchers end when the member ends it. After a change of permissions, feeds wait until the member has checked
-//! all guards. Clients without a token have feeds of their own, and need no guards.
+//! A feed (a shared upstream watch) is created with one token, but also serves clients with other
+//! tokens. So one probe of each token and range stays on the member as a *guard*, and the guarded
+//! watchers end when the member cancels the guard. After a change of permissions, feeds wait until
+//! the member has checked all guards. Clients without a token have feeds of their own, and need no
+//! guards.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -18,27 +21,32 @@ use super::clients::Verdict;
 use super::streams::Role;
 use super::{Caller, Command, Engine, Id, NO_WATCHER, Range, WatchId, linked};
 
-/// For probes that only need the revision: every member refuses it, with a header.
+/// The range for probes that only need the current revision. Every member rejects a watch on an
+/// empty range, and the rejection has a response header.
 const EMPTY_RANGE: Range = (Bytes::from_static(b"a"), Bytes::from_static(b"a"));
-/// Ticks for which feeds wait for accounts of which the member says nothing.
+/// How many ticks the shared watches wait for the member to recheck an account's permissions. After
+/// that, the account's clients are ended.
 const CHECK_TICKS: u64 = 20;
-/// Ticks between two requests on a control stream. A load balancer ends a silent one, and its token may have expired.
+/// The number of ticks between keepalive requests on a control stream. A load balancer closes an
+/// idle stream, which cannot be reopened if its token has expired.
 const KEEP_ALIVE_TICKS: u64 = 50;
 
-/// The clients of one caller.
+/// The client streams with the same token and require-leader flag, and their permission checks.
 #[derive(Default)]
 pub(super) struct Account {
     pub(super) caller: Caller,
     pub(super) clients: BTreeSet<Id>,
-    /// The stream for further feeds, if it is still open.
+    /// The upstream stream on which new shared watches are created, if it is still open.
     pub(super) live: Id,
     control: Id,
-    /// Unanswered probes in order, as a refusal has no ID. Those without a request restore a guard.
+    /// The unanswered permission probes, in the order sent, because a rejection has no watch ID. A
+    /// probe without a client request recreates a guard watch.
     probes: VecDeque<(Id, Option<Request>)>,
     restoring: usize,
     guards: BTreeMap<Id, Guard>,
     by_range: BTreeMap<Range, Id>,
-    /// The member, and the last change of permissions after which it has checked the guards.
+    /// The member's ID, and the last permission change after which the member has rechecked this
+    /// account's guard watches.
     checked: (u64, i64),
 }
 
@@ -75,7 +83,8 @@ impl Engine {
             self.by_caller.remove(&account.caller);
             self.accounts.remove(&id);
             self.close_stream(control);
-            // The member may never answer for this token, and others wait for these feeds.
+            // Recreate the unconfirmed feeds with another token. The member may never respond for
+            // this token, and other clients wait for these feeds.
             let watches =
                 self.streams.get(&live).into_iter().flat_map(|stream| stream.watches.values());
             let unconfirmed =
@@ -88,7 +97,8 @@ impl Engine {
         }
     }
 
-    /// Opens an account's control stream, with the guards and the unanswered requests of the last one.
+    /// Opens an account's control stream, and resends the guard watches and unanswered requests of
+    /// the previous stream.
     pub(super) fn open_control(&mut self, id: Id) {
         let control = self.open_stream(Role::Control(id), self.accounts[&id].caller.clone());
         let account = linked(&mut self.accounts, id);
@@ -109,7 +119,8 @@ impl Engine {
         account.guards.insert(watch, guard);
     }
 
-    /// A client's request. The response's revision is at least `floor`, which the cluster must have reached.
+    /// Handles a client's watch request, by first sending a probe to the member. The response's
+    /// revision is at least `floor`, which the cluster must have reached.
     pub(crate) fn request(&mut self, id: Id, union: RequestUnion, floor: i64) {
         let client = linked(&mut self.clients, id);
         let range = match &union {
@@ -142,7 +153,8 @@ impl Engine {
         }
         let account = linked(&mut self.accounts, id);
         match account.probes.pop_front_if(|_| response.created) {
-            // Events would go to the wrong watchers.
+            // The endpoint ignored the requested watch ID, so events would go to the wrong
+            // watchers.
             Some((watch, _)) if !response.canceled && response.watch_id != watch => {
                 let why = "the proxy's endpoint ignores watch IDs, as etcd's gRPC proxy does";
                 let control = account.control;
@@ -232,7 +244,7 @@ impl Engine {
         }
     }
 
-    /// A stream of feeds reports a change of permissions.
+    /// Handles the member's notice that permissions have changed, and has the accounts rechecked.
     pub(super) fn auth_changed(&mut self, notice: &WatchResponse) {
         let change = change(notice);
         if change.0 != self.auth_change.0 || change.1 > self.auth_change.1 {
@@ -246,7 +258,8 @@ impl Engine {
         }
     }
 
-    /// Ends the clients of accounts that hold all feeds up. etcd does not answer for a token from before a restore.
+    /// Keeps control streams alive, and ends the clients of accounts whose overdue permission check
+    /// blocks all shared watches. etcd does not respond for a token from before a restore.
     pub(super) fn tick_accounts(&mut self) {
         if self.ticks.is_multiple_of(KEEP_ALIVE_TICKS) {
             let guarded = self.accounts.values().filter(|account| !account.guards.is_empty());
@@ -267,7 +280,8 @@ impl Engine {
         }
     }
 
-    /// Decides whether feeds have to wait for an account.
+    /// Updates whether the shared watches must pause until the member has rechecked this account's
+    /// permissions.
     fn review(&mut self, id: Id) {
         let (member, change) = self.auth_change;
         let is_unchecked = |account: &&Account| {
@@ -277,7 +291,8 @@ impl Engine {
         match self.accounts.get(&id).filter(is_unchecked) {
             Some(account) if account.restoring == 0 => {
                 self.unchecked.insert(id);
-                // A member checks an idle stream only when it has something to do.
+                // A member rechecks a stream's permissions only when the stream is active, so send
+                // a request.
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 self.commands.push(Command::Send(account.control, request));
             }

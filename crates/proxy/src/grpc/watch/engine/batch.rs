@@ -1,4 +1,4 @@
-//! A response that is encoded once for all its watchers. Not here: who gets it (`feeds`).
+//! A response that is encoded once for all its watchers.
 
 use std::sync::Arc;
 
@@ -34,7 +34,8 @@ impl Delivery {
         Self { batch: Batch::encode(vec![response]), ids: [id].into() }
     }
 
-    /// Its size for the queue's limit.
+    /// Returns the number of bytes that this delivery counts towards the limit of the client's
+    /// queue.
     pub(super) fn cost(&self) -> usize {
         OVERHEAD + self.ids.len() + self.batch.parts.iter().map(Bytes::len).sum::<usize>()
     }
@@ -64,7 +65,7 @@ impl Batch {
         })
     }
 
-    /// Its events from revision `from` to `to`, if there are any.
+    /// Returns a batch with only the events of revisions `from..=to`, or `None` if there are none.
     pub(super) fn slice(self: &Arc<Self>, from: i64, to: i64) -> Option<Arc<Self>> {
         if self.last < from || to < self.first {
             return None;

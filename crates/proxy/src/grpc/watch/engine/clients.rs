@@ -1,4 +1,4 @@
-//! The streams of clients: their watchers, their queues, and how both end. Not here: where events come from (`feeds`).
+//! The streams of clients: their watchers, their queues, and how both end.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -19,11 +19,12 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 pub(super) struct Client {
     pub(super) account: Id,
     pub(super) watchers: BTreeMap<WatchId, Watcher>,
-    /// The watchers that do not get their feed's events, with the stream and the watch of those that are catching up.
+    /// The watchers that are behind their shared watch (feed). The value has the upstream stream
+    /// and watch IDs if the watcher is catching up.
     pub(super) behind: BTreeMap<WatchId, Option<(Id, Id)>>,
-    /// Whether some of them wait for room in the queue.
+    /// Whether a watcher in `behind` waits for room in the queue before it can catch up.
     pub(super) is_stalled: bool,
-    /// The stream for further catch-ups, if it is still open.
+    /// The upstream stream on which new catch-up watches are created, if it is still open.
     pub(super) history: Id,
     /// Watchers that a compaction has ended keep their IDs until they are canceled.
     compacted: BTreeSet<WatchId>,
@@ -31,13 +32,13 @@ pub(super) struct Client {
     pub(super) probes: usize,
     pub(super) progress: Progress,
     queue: VecDeque<Delivery>,
-    /// The number of dequeued responses. Below, the positions of confirmations without a final revision, which block
-    /// the queue.
+    /// The number of responses dequeued so far. `unsettled` has the queue positions of `created`
+    /// responses whose revision is not final yet, which block the queue.
     taken: usize,
     unsettled: BTreeMap<usize, ResponseHeader>,
-    /// The cost of the queue, and of what `progress` holds back.
+    /// The size in bytes of the queued responses, including those that a progress round holds back.
     pub(super) queued: usize,
-    /// The highest revision in a header that it was sent.
+    /// The highest header revision that was queued for this client.
     pub(super) highest: i64,
     pub(super) ended: Option<Status>,
     writer: Option<Waker>,
@@ -48,27 +49,31 @@ pub(super) struct Client {
 pub(super) struct Watcher {
     pub(super) feed: Id,
     pub(super) start: i64,
-    /// It needs no event before this revision. Not updated while it gets its feed's events.
+    /// The next revision that the watcher needs. It is not updated while the watcher gets its
+    /// events from the shared watch.
     pub(super) next: i64,
-    /// It begins in the past, and the member has yet to show that this is not compacted.
+    /// Whether the watcher starts at a past revision, and the member has yet to show that the
+    /// revision is not compacted.
     pub(super) is_unproven: bool,
     pub(super) wants_progress: bool,
-    /// For a watcher without a start revision: the queue position of its confirmation, until its feed is confirmed.
+    /// For a watcher without a start revision: the queue position of its `created` response, until
+    /// the member confirms the shared watch.
     confirmation: Option<usize>,
-    /// The highest revision in the headers of responses to it alone.
+    /// The highest header revision among the responses sent only to this watcher.
     pub(super) highest: i64,
 }
 
 /// Why the member has ended a watch.
 pub(super) enum Verdict {
-    /// It concerns the watcher, which gets this response.
+    /// Only the watcher is canceled, with this response.
     Canceled(WatchResponse),
-    /// It concerns the client's whole stream.
+    /// The client's whole stream ends with this status.
     Failed(Status),
 }
 
 impl From<WatchResponse> for Verdict {
-    /// An expired token ends the stream as a stopping member does, so that the client resumes with a new one.
+    /// An expired token ends the stream with `Unavailable`, so that the client resumes with a new
+    /// token.
     fn from(response: WatchResponse) -> Self {
         match Error::within(&response.cancel_reason) {
             Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision))
@@ -92,13 +97,15 @@ impl Client {
         wakers.extend(self.writer.take());
     }
 
-    /// Queues the creation or the end of a watcher.
+    /// Queues a `created` or `canceled` response for a watcher.
     pub(super) fn reply(&mut self, id: WatchId, response: WatchResponse, wakers: &mut Vec<Waker>) {
         self.abort_round(wakers);
         self.push(Delivery::control(id, response), wakers);
     }
 
-    /// Starts a watcher without a start revision at `next` or later. A catch-up in between could meet a compaction.
+    /// Finalizes the `created` response of a watcher without a start revision, so that the watcher
+    /// starts at `next` or later. An earlier start would need a catch-up, which a compaction could
+    /// make fail.
     pub(super) fn settle(&mut self, id: WatchId, next: i64, wakers: &mut Vec<Waker>) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some((place, mut header)) =
@@ -122,7 +129,8 @@ impl Client {
         !self.queue.is_empty() && !self.unsettled.contains_key(&self.taken)
     }
 
-    /// Catch-ups get a part of the queue only, so that they do not make other watchers fall behind.
+    /// Returns whether the queue has room for catch-up events. They may use only a quarter of it,
+    /// so that they do not make other watchers fall behind.
     pub(super) fn has_room_for_history(&self, queue_bytes: usize) -> bool {
         self.queued <= queue_bytes / 4
     }
@@ -167,7 +175,8 @@ impl Engine {
         Poll::Pending
     }
 
-    /// The next responses for a client, or after the last one the end of its stream.
+    /// Takes the next queued responses for a client. Returns the final status once the stream has
+    /// ended and the queue is empty.
     pub(crate) fn poll_take(
         &mut self,
         id: Id,
@@ -214,7 +223,8 @@ impl Engine {
             return None;
         };
         if client.watchers.is_empty() {
-            // Its revisions may be from a cluster that has been replaced.
+            // Forget the revisions that the client has seen: they may be from a cluster that has
+            // been replaced.
             (client.highest, client.progress) = <_>::default();
         }
         client.reply(watch_id, created, &mut self.wakers);

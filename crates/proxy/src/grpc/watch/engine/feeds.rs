@@ -1,4 +1,5 @@
-//! Feeds, and how watchers fall behind them and catch up. Not here: progress (`progress`).
+//! Feeds, the upstream watches that many watchers share, and how a watcher falls behind its feed
+//! and catches up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -23,21 +24,24 @@ pub(super) struct Topic {
     has_token: bool,
 }
 
-/// One shared watch. Between two calls of the engine it has subscribers and a source.
+/// An upstream watch that many watchers share. Between calls into the engine, a feed always has
+/// subscribers and a `source`.
 #[derive(Default)]
 pub(super) struct Feed {
     topic: Topic,
-    /// By account and client.
+    /// The feed's subscribers, keyed by account ID and client ID.
     pub(super) subscribers: BTreeMap<(Id, Id), Subscriber>,
-    /// Its stream and watch, and the account whose token they have.
+    /// The IDs of the upstream stream and watch. `sponsor` is the account whose token the stream
+    /// uses.
     pub(super) source: Option<(Id, Id)>,
     sponsor: Id,
     pub(super) is_confirmed: bool,
-    /// All events before this revision were published. 0 until the member has said where it begins.
+    /// All events before this revision were published. It is 0 until the member confirms the watch.
     pub(super) next: i64,
-    /// No event from this revision on was published, so a watcher that is there can join.
+    /// No event at or after this revision was published, so a watcher that has reached it can join
+    /// the feed.
     pub(super) quiet_since: i64,
-    /// The highest revision in a header that it has published.
+    /// The highest header revision that the feed has published.
     pub(super) highest: i64,
 }
 
@@ -45,10 +49,11 @@ pub(super) struct Feed {
 #[derive(Default)]
 pub(super) struct Subscriber {
     all: BTreeSet<WatchId>,
-    /// Those that get its events, and the same for deliveries.
+    /// The watchers that are in sync and get the feed's events. `ids` caches this set for
+    /// deliveries.
     pub(super) live: BTreeSet<WatchId>,
     ids: Option<Arc<[WatchId]>>,
-    /// None of them begins after this revision.
+    /// An upper bound on the revisions at which the watchers in `live` start.
     latest: i64,
 }
 
@@ -86,7 +91,8 @@ impl Subscriber {
         }
     }
 
-    /// Its watchers have all events before `next`, and get no more from the feed.
+    /// Marks the live watchers as behind. They have all events before `next`, and get no more from
+    /// the feed.
     fn fall_behind(&mut self, client: &mut Client, next: i64) {
         (self.ids, self.latest) = (None, 0);
         for id in take(&mut self.live) {
@@ -147,7 +153,8 @@ impl Engine {
     pub(super) fn attach(&mut self, id: Id) {
         let Some(feed) = self.feeds.get(&id) else { return };
         let Some(&(sponsor, _)) = feed.subscribers.keys().next_back() else { return };
-        // One revision early: a member reports no progress for a stream with a watch in its future.
+        // Start one revision early: a member reports no progress on a stream that has a watch at a
+        // future revision.
         let create = feed.topic.request((feed.next - 1).max(0));
         let source =
             self.add_watch((self.accounts[&sponsor].live, Role::Live), sponsor, id, create);
@@ -156,7 +163,7 @@ impl Engine {
         (feed.source, feed.sponsor) = (Some(source), sponsor);
     }
 
-    /// Ends a feed's watch, and remembers how far it has come.
+    /// Cancels a feed's upstream watch, and records the revision at which to resume.
     pub(super) fn detach(&mut self, id: Id) {
         let next = self.position(id);
         let feed = linked(&mut self.feeds, id);
@@ -195,7 +202,8 @@ impl Engine {
             .for_each(|(client, watcher)| self.place(client, watcher));
     }
 
-    /// The feed begins anew, and each watcher learns from its own catch-up whether it has lost anything.
+    /// Restarts a feed at the current revision after a compaction canceled its watch. Each watcher
+    /// learns from its own catch-up watch whether it has lost events.
     pub(super) fn feed_compacted(&mut self, id: Id) {
         self.detach(id);
         let feed = linked(&mut self.feeds, id);
@@ -206,7 +214,8 @@ impl Engine {
         self.attach(id);
     }
 
-    /// The verdict is for the watchers whose token the feed had. It goes on with another.
+    /// Handles the member's rejection of a shared watch. Ends the watchers whose token the watch
+    /// used, and recreates the watch with another token.
     pub(super) fn feed_refused(&mut self, id: Id, verdict: &Verdict) {
         self.detach(id);
         let feed = &self.feeds[&id];
@@ -220,7 +229,7 @@ impl Engine {
         self.attach(id);
     }
 
-    /// Passes a feed's events to its subscribers. Those without room fall behind.
+    /// Passes a feed's events to its subscribers. Subscribers whose queue is full fall behind.
     pub(super) fn publish(&mut self, id: Id, parts: Vec<WatchResponse>) {
         let feed = linked(&mut self.feeds, id);
         let Some(batch) = Batch::new(parts, feed.next, i64::MAX) else { return };
@@ -241,7 +250,7 @@ impl Engine {
         }
     }
 
-    /// Passes on the events of a catch-up.
+    /// Delivers the events from a lagging watcher's own upstream watch.
     pub(super) fn catch_up(&mut self, id: Id, watch_id: WatchId, parts: Vec<WatchResponse>) {
         let client = linked(&mut self.clients, id);
         let watcher = linked(&mut client.watchers, watch_id);
@@ -252,14 +261,16 @@ impl Engine {
         self.advance(id, watch_id, last);
     }
 
-    /// A catch-up has delivered all events up to a revision.
+    /// Records that a lagging watcher has received all events up to `revision`.
     pub(super) fn advance(&mut self, id: Id, watch_id: WatchId, revision: i64) {
         let watcher = linked(&mut linked(&mut self.clients, id).watchers, watch_id);
         (watcher.next, watcher.is_unproven) = (watcher.next.max(revision + 1), false);
         self.place(id, watch_id);
     }
 
-    /// Lets a watcher that is behind join its feed or catch up. It waits while the feed is unconfirmed or the queue full.
+    /// Joins a lagging watcher to its shared watch (feed) if it has caught up, or else starts a
+    /// catch-up watch. The watcher waits while the feed is unconfirmed or the client's queue is
+    /// full.
     pub(super) fn place(&mut self, id: Id, watch_id: WatchId) {
         let client = linked(&mut self.clients, id);
         let feed = linked(&mut self.feeds, client.watchers[&watch_id].feed);

@@ -7,7 +7,8 @@
 //!   watcher that is behind its feed catches up with a watch of its own, on its client's history stream (`feeds`).
 //! - A progress request is answered with a revision that all feeds of its client have reached (`progress`).
 //!
-//! Both sides of each hand-over are defined by revisions, so there is neither a gap nor an overlap.
+//! A watcher switches between its feed and its catch-up watch at an exact revision, so no event is
+//! lost or repeated.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -36,7 +37,8 @@ use streams::Stream;
 
 /// The time between two calls of [`Engine::tick`].
 pub(super) const TICK_MS: u64 = 100;
-/// Ticks for which a new member may be behind the last one. After that its history counts as diverged.
+/// How many ticks a newly connected member may stay below the highest revision seen. After that,
+/// its history counts as diverged.
 const LAG_TICKS: u64 = 30;
 /// The ID in responses that belong to no watcher.
 const NO_WATCHER: i64 = -1;
@@ -81,16 +83,19 @@ pub(super) struct Engine {
     streams: BTreeMap<Id, Stream>,
     last_id: Id,
     ticks: u64,
-    /// Bytes in a client's queue from which its watchers fall behind.
+    /// The size of a client's queue, in bytes, at which its watchers stop getting live events and
+    /// must catch up later.
     queue_bytes: usize,
     /// The header with the highest revision.
     head: ResponseHeader,
     continuity: Continuity,
-    /// The member, and its last change of permissions that feeds have seen.
+    /// The member's ID, and the last permission change that it reported on a stream of shared
+    /// watches.
     auth_change: (u64, i64),
-    /// Accounts whose guards were not checked since. Feeds wait while there are any.
+    /// The accounts whose permissions the member has yet to recheck. Shared watches pause while
+    /// there are any.
     unchecked: BTreeSet<Id>,
-    /// The last tick at which there were none, or the member answered for one.
+    /// The last tick at which `unchecked` was empty, or the member responded for an account in it.
     checked_at: u64,
     waiting_readers: Vec<Waker>,
     /// Set for a member whose progress responses can overtake events.
@@ -109,7 +114,7 @@ enum Continuity {
     Continues,
 }
 
-/// The entry of an ID that another entry refers to.
+/// Returns the entry for an ID that another entry refers to. Panics if the entry is missing.
 fn linked<T>(map: &mut BTreeMap<Id, T>, id: Id) -> &mut T {
     map.get_mut(&id).expect("the watch engine removes references with their target")
 }
@@ -138,7 +143,8 @@ impl Engine {
         }
     }
 
-    /// All streams to the member are gone. The commands that follow continue every watch on the next one.
+    /// Handles the loss of all upstream streams, and queues the commands that resume every watch on
+    /// the next member.
     pub(super) fn reset(&mut self) {
         let feeds: Vec<Id> = self.feeds.keys().copied().collect();
         feeds.iter().for_each(|feed| self.detach(*feed));
@@ -161,7 +167,7 @@ impl Engine {
         }
     }
 
-    /// Lets [`TICK_MS`] pass.
+    /// Advances the engine's clock by [`TICK_MS`].
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
         if matches!(self.continuity, Continuity::BehindSince(since) if self.ticks > since + LAG_TICKS)
@@ -172,7 +178,8 @@ impl Engine {
         self.tick_progress();
     }
 
-    /// Compares a header of the member with what was seen before.
+    /// Compares a response header with the newest one seen, to detect a cluster that was replaced
+    /// or restored.
     fn observe(&mut self, header: ResponseHeader) {
         let head = self.head;
         let is_behind = header.revision < head.revision;
@@ -189,7 +196,8 @@ impl Engine {
         }
     }
 
-    /// The revisions that watchers have seen mean nothing to this member. Without a proxy their connection would break.
+    /// Ends all client streams that have watchers, because their revisions are not from this
+    /// member's history. Without a proxy, their connections would have broken too.
     fn start_over(&mut self) {
         let status = Status::new(
             Code::Unavailable,

@@ -1,4 +1,5 @@
-//! Progress notifications. One must follow all events up to its revision, and no event after it.
+//! Progress notifications. A notification must come after all events up to its revision, and before
+//! all later events.
 //!
 //! A client's feeds can be on several streams, which are never at the same revision under load. So a *round* picks the
 //! revision first, and holds the client's events back until each stream has reported it.
@@ -15,17 +16,20 @@ use super::clients::Client;
 use super::streams::Role;
 use super::{Command, Continuity, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
 
-/// Ticks between two progress requests for quiet feeds, so that they resume after a recent compaction.
+/// The number of ticks between progress requests for idle shared watches. The responses keep the
+/// resume revision recent, so that it is not compacted.
 const REFRESH_TICKS: u64 = 10;
-/// Ticks for which a round holds events back before it begins anew.
+/// How many ticks a progress round may hold a client's events back before the round is restarted.
 const ROUND_TICKS: u64 = 10;
-/// Progress requests of a client that get a response each. Further ones share these.
+/// The maximum number of pending progress requests per client. Further requests get no response of
+/// their own.
 const REQUESTS_MAX: usize = 1024;
 
 /// A client's progress requests.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// Those that wait for a round, and the member's revision at the last one.
+    /// The number of progress requests that wait for a round. `floor` is the member's revision at
+    /// the latest request.
     requests: usize,
     floor: i64,
     /// The revision of the last response.
@@ -49,7 +53,8 @@ impl Client {
         Some(round)
     }
 
-    /// Called when its watchers or their sources change. The requests wait for the next round.
+    /// Aborts the progress round and releases the held events, as when the client's watchers or
+    /// their upstream watches change. The progress requests wait for the next round.
     pub(super) fn abort_round(&mut self, wakers: &mut Vec<Waker>) {
         let Some(round) = self.take_round() else { return };
         self.progress.requests += round.requests;
@@ -95,7 +100,8 @@ impl Engine {
             return;
         }
         let revision = progress.floor.max(client.highest);
-        // A member ignores these requests too.
+        // Like a member, ignore progress requests if there is no watcher, or one starts at a future
+        // revision.
         if client
             .watchers
             .values()
@@ -113,7 +119,8 @@ impl Engine {
         progress.round =
             Some(Round { requests, revision, began, streams: streams.clone(), held: Vec::new() });
         if self.distrusts_progress {
-            // Such a member answers at once, and cannot be asked for more.
+            // This member's progress responses can overtake events, so waiting for them would
+            // guarantee nothing.
             return client.finish_round(self.head, &mut self.wakers);
         }
         for stream in streams {
@@ -180,7 +187,9 @@ impl Engine {
         waiting.into_iter().for_each(|client| self.begin_round(client));
     }
 
-    /// Asks for progress where it is waited for, as etcd drops requests, and for feeds if `age` ticks have passed.
+    /// Repeats the progress requests that clients wait for, because etcd may drop them. Also
+    /// requests progress on streams of shared watches that were last asked at least `age` ticks
+    /// ago.
     pub(crate) fn refresh(&mut self, age: u64) {
         let mut due = Vec::new();
         for (id, stream) in &mut self.streams {
@@ -215,7 +224,8 @@ impl Engine {
         }
     }
 
-    /// Before a stream ends: tells a watcher how far it is, as its last event may be older than a compaction.
+    /// Sends an idle watcher a progress notification before its stream ends. Otherwise the client
+    /// would resume from its last event, which may be compacted.
     pub(super) fn notify_quiet(&mut self, id: Id, watch_id: WatchId) {
         let client = &self.clients[&id];
         let watcher = &client.watchers[&watch_id];

@@ -1,4 +1,4 @@
-//! The streams to the member, the watches on them, and where their responses go. Not here: probes (`accounts`).
+//! The streams to the member, the watches on them, and where their responses go.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -14,12 +14,12 @@ use super::{Caller, Command, Engine, Id, NO_WATCHER, linked};
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The probes and guards of an account.
+    /// Carries the watches that check this account's permissions (probes and guards).
     Control(Id),
-    /// Feeds.
+    /// Carries shared watches (feeds).
     #[default]
     Live,
-    /// The catch-ups of a client, read only as fast as the client reads.
+    /// Carries this client's catch-up watches, and is read only as fast as the client reads.
     History(Id),
 }
 
@@ -27,7 +27,7 @@ pub(super) enum Role {
 pub(super) struct Stream {
     pub(super) role: Role,
     pub(super) watches: BTreeMap<Id, Watch>,
-    /// Unanswered creations in order, as a refusal has no ID.
+    /// The unanswered create requests, in the order sent, because a rejection has no watch ID.
     opening: VecDeque<Id>,
     /// The number of progress responses, and the revision of the last.
     pub(super) answers: u64,
@@ -40,11 +40,14 @@ pub(super) struct Stream {
 }
 
 pub(super) struct Watch {
-    /// Its feed, or on a history stream its watcher.
+    /// The ID of the feed that this watch supplies or, on a history stream, the ID of the client's
+    /// watcher.
     pub(super) owner: i64,
-    /// The stream's `answers` when the creation was confirmed. In etcd, earlier ones can have overtaken its events.
+    /// The stream's count of progress responses when this watch was confirmed. In etcd, earlier
+    /// progress responses may have overtaken the watch's events.
     pub(super) confirmed: Option<u64>,
-    /// Fragments wait for the last one, so that a break between them repeats none.
+    /// Fragments are buffered until the last one arrives, so that a reconnect between fragments
+    /// duplicates no event.
     parts: Vec<WatchResponse>,
 }
 
@@ -115,7 +118,7 @@ impl Engine {
         Poll::Pending
     }
 
-    /// A response of the member.
+    /// Handles a watch response from the member on upstream stream `id`.
     pub(crate) fn receive(&mut self, id: Id, response: WatchResponse) {
         let header = response.header.unwrap_or_default();
         if header.revision > 0 && self.streams.contains_key(&id) {

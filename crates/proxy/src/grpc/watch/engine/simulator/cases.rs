@@ -1,4 +1,4 @@
-//! Cases that the seeded worlds do not draw, or in which their checker allows too much.
+//! Cases that the random simulation does not generate, or for which its checker is too lenient.
 
 use super::*;
 

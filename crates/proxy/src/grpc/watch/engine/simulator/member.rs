@@ -28,7 +28,8 @@ pub(super) struct Cluster {
 pub(super) struct Stream {
     pub(super) token: Option<Bytes>,
     pub(super) requests: VecDeque<RequestUnion>,
-    /// Each with its next revision; 0 after a compaction.
+    /// The watches by ID, each with its next revision, which is 0 after a compaction has canceled
+    /// the watch.
     pub(super) watches: BTreeMap<i64, (WatchCreateRequest, i64)>,
     generation: Option<usize>,
     /// etcd merges these two queues at random, and keeps events back until their watch's creation is sent.
@@ -58,7 +59,8 @@ impl Cluster {
 }
 
 impl Stream {
-    /// Does some of its work, or `all` of it.
+    /// Processes a random part of the stream's pending requests and events, or everything if `all`
+    /// is set.
     pub(super) fn step(&mut self, cluster: &Cluster, rng: &mut Rng, all: bool) {
         let is_idle = self.requests.is_empty()
             && self.watches.values().all(|(create, _)| create.filters.len() == 2);

@@ -55,7 +55,8 @@ impl Task {
 struct Client {
     token: Option<Bytes>,
     is_paused: bool,
-    /// Places in the history: of unanswered creations, and of running watchers by their IDs.
+    /// Indexes into the history's watches: `creating` for unanswered create requests, and `running`
+    /// by watch ID.
     creating: VecDeque<usize>,
     running: BTreeMap<i64, usize>,
     canceled: BTreeSet<i64>,
@@ -223,7 +224,8 @@ impl World {
         self.cluster.applied = (self.cluster.model.revision() - self.rng.i64(0..5)).max(1);
     }
 
-    /// Lets some streams and clients do some of their work, or `all` all of it.
+    /// Runs a random part of the pending work of streams and clients, or everything if `all` is
+    /// set.
     fn run(&mut self, all: bool) {
         take(&mut self.engine.wakers).into_iter().for_each(Waker::wake);
         for command in take(&mut self.engine.commands) {
