@@ -1,5 +1,5 @@
-//! Alarms: which member has run out of space or has damaged data. They are replicated, so that all members
-//! refuse the same requests. Not here: raising them, and what they forbid (`apply`).
+//! Alarms: which member has run out of space or has damaged data. They are replicated, so that all
+//! members refuse the same requests.
 
 use std::collections::BTreeSet;
 

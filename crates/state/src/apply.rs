@@ -1,8 +1,7 @@
 //! Applies log entries: what each kind of request does to the tables, and its response. The result depends
 //! only on the entry and the tables, never on the clock, the member's role or the caller.
 //!
-//! What lives here: the dispatch, and what alarms and the quota refuse. What does not: transactions (`txn`),
-//! making a batch durable (`state`).
+//! This module dispatches the requests, and enforces alarms and the quota.
 
 use std::sync::Arc;
 
@@ -32,9 +31,10 @@ use crate::{quota, txn};
 /// Effects of an entry other than its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing.
+    /// The entry has no side effect.
     None,
-    /// It was applied, but exceeded the quota: the alarm must be raised before the response is sent.
+    /// The entry was applied, but exceeded the quota: the NOSPACE alarm must be raised before the
+    /// response is sent.
     QuotaExceeded,
     /// An alarm was raised or cleared.
     AlarmsChanged,
@@ -52,11 +52,11 @@ pub enum Effect {
 /// The outcome of one entry.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// The request's ID, which finds its caller.
+    /// The request's ID, which identifies the waiting caller.
     pub id: u64,
     /// The response to the caller.
     pub result: Result<Reply, Error>,
-    /// Its side effect.
+    /// The entry's side effect.
     pub effect: Effect,
     /// The kind of request; `None` if it is unknown.
     pub kind: Option<RequestKind>,
@@ -73,7 +73,8 @@ pub(crate) struct Applying<'a> {
 }
 
 impl Applying<'_> {
-    /// Applies the entry at this index. Unless it `is_awaited`, no key is read for its response.
+    /// Applies the entry at `index`. If no caller waits for the response (`is_awaited` is false),
+    /// no key is read to build it.
     pub fn apply(&mut self, index: u64, entry: &InternalEntry, is_awaited: bool) -> Applied {
         self.batch.kept.clear();
         let (result, effect) = match self.dispatch(index, entry, is_awaited) {
@@ -124,7 +125,8 @@ impl Applying<'_> {
         Ok(if self.tables.quota.allows(cost) { Effect::None } else { Effect::QuotaExceeded })
     }
 
-    /// Counts the work of checking a user's permission for each key of a lease, all of which must be known.
+    /// Prepares to check a non-admin user's permission for each key of a lease: counts the work,
+    /// and requires that all keys of leases are known.
     fn count_lease_check(&mut self, who: Who<'_>, lease: i64) -> Result<(), Error> {
         if lease != 0 && self.auth.check_admin(who).is_err() {
             self.batch.count_visited(self.tables.lessor.key_count(lease) as u64);
@@ -277,7 +279,8 @@ impl Applying<'_> {
     }
 }
 
-/// Removes what only the response needs. It must come after the check of permissions, which depends on these fields.
+/// Removes the reads that only the response needs from a transaction. Call this after the
+/// permission check, which depends on these fields.
 fn strip_reads(request: &mut TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {
@@ -290,7 +293,8 @@ fn strip_reads(request: &mut TxnRequest) {
     }
 }
 
-/// The revision stays: one that cannot be read fails the transaction, and must do so on every member.
+/// Reduces a range request so that it reads no key. The revision is kept, because a compacted or
+/// future revision must fail the transaction on every member.
 fn strip_range(range: &mut RangeRequest) {
     *range = RangeRequest { revision: range.revision, count_only: true, ..RangeRequest::default() };
 }
@@ -340,7 +344,8 @@ mod tests {
         State::open(Arc::clone(file) as Arc<dyn Backend>, &config)
     }
 
-    /// Otherwise it would skip requests that only the newer release knows, and diverge.
+    /// A member that kept running would skip requests that only the newer release knows, and
+    /// diverge.
     #[test]
     #[should_panic(expected = "invalid downgrade; server version is lower than determined")]
     fn i11716_a_cluster_version_above_ours_ends_the_member() {

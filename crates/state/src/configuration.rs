@@ -1,5 +1,5 @@
-//! Raft's configuration according to the log, and its differences from the member table. Up to 3.6 etcd did not rely on
-//! that table, and some releases left it wrong. Not here: the table (`members`), and the log.
+//! Raft's configuration according to the log, and its differences from the member table. Up to 3.6
+//! etcd did not rely on that table, and some releases left it wrong.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,12 +19,14 @@ pub struct Configuration {
 /// How the table of members contradicts raft's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// It votes, and is a learner in the table: etcd 3.5.1 to 3.5.19 did not write promotions there (issue 19557).
+    /// The member is a voter in raft, but a learner in the table: etcd 3.5.1 to 3.5.19 did not
+    /// write promotions there (issue 19557).
     LostPromotion,
-    /// It is a learner, and a voter in the table: up to 3.5.30 and 3.6.11 etcd forgot it when the member got new peer
-    /// URLs (issue 21694).
+    /// The member is a learner in raft, but a voter in the table: up to 3.5.30 and 3.6.11 etcd lost
+    /// the learner flag when the member got new peer URLs (issue 21694).
     LostLearner,
-    /// It was removed, and is in the table: restored by etcdctl 3.4, for example (issue 20967).
+    /// The member was removed from raft but is still in the table, for example after a restore by
+    /// etcdctl 3.4 (issue 20967).
     Removed,
 }
 
@@ -39,7 +41,7 @@ impl fmt::Display for Difference {
 }
 
 impl Configuration {
-    /// That of a snapshot; an empty one at the beginning of the log.
+    /// Starts from a snapshot's `ConfState`, which is empty at the beginning of the log.
     pub fn new(state: &ConfState) -> Self {
         Self {
             voters: state.voters.iter().copied().collect(),
@@ -74,7 +76,7 @@ impl Configuration {
         }
     }
 
-    /// All members by id, learners with them.
+    /// The ids of all voters and learners, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> {
         self.voters.union(&self.learners).copied()
     }
@@ -84,7 +86,7 @@ impl Configuration {
         self.voters.contains(&id)
     }
 
-    /// Whether the log has had the member so far, removed or not.
+    /// Whether the member is a voter or a learner, or was removed by a change seen so far.
     pub fn has_had(&self, id: u64) -> bool {
         self.votes(id) || self.learners.contains(&id) || self.removed.contains(&id)
     }

@@ -1,8 +1,9 @@
 //! The digest of the state after each entry, which members compare. Each part is a sum of row hashes, so a change costs
 //! one subtraction and one addition. Nothing of it is stored. Not here: the comparison (`etch_node::comparison`).
 //!
-//! It leaves out all that may differ between intact members, and hashes fields, not their encoding. Other hashes or
-//! fields need a new version in the path of the page on which members ask each other.
+//! The digest omits everything that may differ between healthy members, and hashes fields, not
+//! their encoding. Changing the hash or its fields requires a new version in the URL path from
+//! which members fetch each other's digests.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,20 +20,21 @@ const KEPT: usize = 1024;
 /// Entries between two checkpoints. Members whose applied indexes are far apart compare checkpoints.
 const CHECKPOINT_INTERVAL: u64 = 256;
 
-/// The state after one entry.
+/// The hashes of the replicated state after one log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The entry's index.
     pub index: u64,
     /// The store's revision.
     pub revision: i64,
-    /// The keys that exist, with all their fields. Old versions depend on the progress of compactions.
+    /// The hash of all live keys, with all their fields. Old versions are omitted, because they
+    /// depend on the progress of compactions.
     pub keys: u64,
-    /// The leases.
+    /// The hash of the leases.
     pub leases: u64,
-    /// Users, roles and permissions.
+    /// The hash of users, roles and permissions.
     pub users: u64,
-    /// The ids of voters and learners, and the alarms.
+    /// The hash of the voter and learner ids, and of the alarms.
     pub members: u64,
 }
 
@@ -64,7 +66,7 @@ impl Digests {
         self.rings().newest.back().copied().unwrap_or_default()
     }
 
-    /// The last digest that other members keep for longer.
+    /// The newest checkpoint digest. Members retain checkpoints longer than other digests.
     pub fn checkpoint(&self) -> Option<Digest> {
         self.rings().checkpoints.back().copied()
     }
@@ -93,7 +95,8 @@ impl Rings {
     }
 }
 
-/// Apply's side of the digests. Users and members change rarely, and are hashed again when they do.
+/// Computes the digest after each applied entry. Users and members change rarely, and are rehashed
+/// only when they do.
 #[derive(Default)]
 pub(crate) struct Recorder {
     /// The auth revision and whether auth was on, when `users` was computed.

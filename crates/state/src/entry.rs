@@ -1,4 +1,4 @@
-//! A committed entry of the log, decoded as far as is needed to order the work. Not here: what its request does (`apply`).
+//! A committed entry of the log, decoded as far as is needed to order the work.
 
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
@@ -19,7 +19,7 @@ const COMPARE_KEY: u32 = 3;
 pub(crate) struct Entry {
     pub index: u64,
     pub term: u64,
-    /// A leader's first entry has none.
+    /// The entry's request, or `None` for the empty entry of a new leader.
     pub request: Option<InternalEntry>,
 }
 
@@ -39,8 +39,9 @@ impl Entry {
         self.request.as_ref().and_then(|request| request.kind).is_some_and(changes_auth)
     }
 
-    /// The key of a put, or the first that a transaction compares, which it usually writes too. Only a hint: it is found
-    /// if the fields come in the order of their numbers, and the rest of the request is not read.
+    /// Returns the key of a put, or the first key that a transaction compares and usually also
+    /// writes. This is only a prefetch hint: the key is found only if the protobuf fields are in
+    /// order, and the rest of the request is not parsed.
     pub fn likely_key(&self) -> Option<&[u8]> {
         let request = self.request.as_ref()?;
         match request.kind? {
@@ -51,8 +52,9 @@ impl Entry {
     }
 }
 
-/// The most work that an entry takes now, with the stored values that it reads. None unless it names only single keys,
-/// at the newest revision.
+/// Returns an upper bound on the work to apply an entry now, including the stored values that it
+/// reads. Returns `None` unless the entry is a lease grant or touches only single keys at the
+/// newest revision.
 pub fn point_request_work(state: &SharedState, data: &Bytes) -> Option<u64> {
     let of_key = |key: &[u8], end: &[u8], reads_value: bool| {
         let value = || if reads_value { work::VALUE + state.store().stored_size(key) } else { 0 };
@@ -95,7 +97,8 @@ pub fn changed_lease(data: &Bytes) -> Option<i64> {
     }
 }
 
-/// The first field of a message that is no integer, if it has this number.
+/// Skips a message's leading varint fields, and returns the next field if it is a bytes field with
+/// this number.
 fn first_bytes(mut message: &[u8], number: u32) -> Option<&[u8]> {
     loop {
         let field = decode_key(&mut message).ok()?;

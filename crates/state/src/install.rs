@@ -1,5 +1,4 @@
-//! Installs a snapshot from the leader: shared handles stay valid and get the new content. Not here: the transfer,
-//! raft's part (`node`), and the file itself (`etch_disk::backend`).
+//! Installs a snapshot from the leader: shared handles stay valid and get the new content.
 
 use std::io;
 use std::path::Path;
@@ -55,7 +54,7 @@ impl Incoming {
         self.content.index
     }
 
-    /// That entry's term.
+    /// The term of the last entry that the file holds.
     pub fn term(&self) -> u64 {
         self.content.term
     }

@@ -28,7 +28,7 @@ use crate::version::Version;
 pub struct Member {
     /// The member's id.
     pub id: u64,
-    /// Where its peers reach it.
+    /// The URLs at which peers reach the member.
     #[serde(
         rename = "peerURLs",
         default,
@@ -36,13 +36,13 @@ pub struct Member {
         deserialize_with = "null_is_empty"
     )]
     pub peer_urls: Vec<String>,
-    /// It receives the log but has no vote.
+    /// Whether the member is a learner, which receives the log but has no vote.
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
     /// Its name; empty until the member has started once.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Where clients reach it.
+    /// The URLs at which clients reach the member.
     #[serde(
         rename = "clientURLs",
         default,
@@ -52,7 +52,7 @@ pub struct Member {
     pub client_urls: Vec<String>,
 }
 
-/// The context of a configuration change that adds or promotes: the member, and which of the two it is.
+/// The context of a configuration change that adds or promotes a member.
 #[derive(Debug, Serialize, Deserialize)]
 struct ChangeContext {
     #[serde(flatten)]
@@ -132,8 +132,8 @@ impl Member {
     }
 }
 
-/// JSON exactly as Go encodes it, with five more escaped characters, which occur only in strings. Otherwise equal
-/// members would have different hashes of the whole file.
+/// Encodes JSON exactly as Go does, which also escapes `<`, `>`, `&`, U+2028 and U+2029. Otherwise
+/// etch and etcd members with equal data would have different database hashes.
 fn go_json(of: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_string(of).expect("a member is plain data");
     for plain in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
@@ -165,7 +165,7 @@ pub struct Downgrade {
     /// The version to go down to; empty if none is under way.
     #[serde(rename = "target-version", default)]
     pub target_version: String,
-    /// True while one is under way.
+    /// Whether a downgrade is in progress.
     #[serde(default)]
     pub enabled: bool,
 }
@@ -177,7 +177,7 @@ pub struct Members {
     removed: BTreeSet<u64>,
     version: Option<Version>,
     downgrade: Downgrade,
-    /// Learners at most. Not replicated: it must be set alike on all members.
+    /// The maximum number of learners. Not replicated: it must be set alike on all members.
     max_learners: usize,
 }
 
@@ -220,7 +220,7 @@ impl Members {
         Ok(table)
     }
 
-    /// The table with another limit of learners: a loaded one allows none.
+    /// Sets the maximum number of learners, which is 0 after loading.
     #[must_use]
     pub fn with_max_learners(self, max_learners: usize) -> Self {
         Self { max_learners, ..self }
@@ -231,7 +231,7 @@ impl Members {
         self.members.values()
     }
 
-    /// A member.
+    /// Looks up a member by id.
     pub fn get(&self, id: u64) -> Option<&Member> {
         self.members.get(&id)
     }
@@ -253,8 +253,8 @@ impl Members {
         (voters.iter().map(|m| m.id).collect(), learners.iter().map(|m| m.id).collect())
     }
 
-    /// A member to be added at this time. One that was added and removed within the same second has used up the id of its
-    /// URLs; etcd refuses the next one as removed.
+    /// Creates a member to add, with an id derived from its peer URLs and the time. If that id was
+    /// already removed, the next second is used; etcd refuses the member in that case.
     pub fn newcomer(&self, peer_urls: &[String], now_unix_s: u64) -> Member {
         (now_unix_s..)
             .map(|second| Member::new("", peer_urls, "", Some(second)))

@@ -1,5 +1,5 @@
-//! Changes that tools make to the state in a file that no server uses: a new cluster from old data, a higher
-//! revision, the user `root`, the storage version. Not here: files (`etch_disk`), the tools (`etchutl`).
+//! Changes that tools make to the state in a file that no server uses: a new cluster from old data,
+//! a higher revision, the user `root`, the storage version.
 //!
 //! Each change is a [`Batch`] for one commit, so that a file has all of it or nothing.
 
@@ -88,7 +88,7 @@ pub fn live_keys(
         let ((_, is_deleted), kv) =
             decoded.ok_or_else(|| damaged("a row of the bucket `key` cannot be read".into()))?;
         let hash = Sha256::digest(kv.key).first_chunk::<16>().copied();
-        // The row of a raised revision has no key.
+        // The row that a revision bump writes has no key.
         if !kv.key.is_empty() && seen.insert(hash) && !is_deleted {
             visit(kv)?;
         }
@@ -117,7 +117,7 @@ pub fn clear(snapshot: &Snapshot, bucket: Bucket, batch: &mut Batch) -> io::Resu
 /// applied again.
 ///
 /// # Errors
-/// Another key was written at one of these revisions, or a revision is none.
+/// The store has different data at one of these revisions, or a key's mod revision is below 1.
 pub fn import(snapshot: &Snapshot, keys: &[KeyValue], index: u64) -> io::Result<Batch> {
     let mut batch = Batch::new();
     for kv in keys {
@@ -162,7 +162,7 @@ pub fn storage_version(snapshot: &Snapshot) -> io::Result<Option<Version>> {
 /// The first etcd that writes its version into the file.
 pub const FIRST_WRITTEN: Version = Version { major: 3, minor: 6, patch: 0 };
 
-/// Writes the storage version, or removes it for an older etcd, which knows none.
+/// Writes the storage version, or removes it for etcd before 3.6, which has no storage version.
 pub fn set_storage_version(batch: &mut Batch, version: Version) {
     if version < FIRST_WRITTEN {
         return batch.delete(Bucket::Meta, STORAGE_VERSION);

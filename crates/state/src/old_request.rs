@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// Out of the log of an etcd 3.5.35.
+    /// An entry captured from the raft log of etcd 3.5.35.
     const ATTRIBUTES: &[u8] = b"\x08\x81\xfe\xe8\x99\xeb\xd2\xa8\x13\x12\x03PUT\
         \x1a&/0/members/db838e70a2cd0026/attributes\
         \"5{\"name\":\"m1\",\"clientURLs\":[\"http://127.0.0.1:43121\"]}\
@@ -94,7 +94,7 @@ mod tests {
         let entry = read(&key.encode_to_vec().into()).unwrap();
         assert_eq!((entry.id, entry.kind), (7, None), "a key of the v2 store");
         assert_eq!(read(&encode_entry(7, RequestKind::Put, b"\x0a\x01a")), None);
-        // An ID in front, as very old entries have it, and a put.
+        // A v3 put with a leading ID field, as very old entries have, is not a v2 request.
         assert_eq!(read(&Bytes::from_static(b"\x08\x07\x22\x03\x0a\x01a")), None);
     }
 }

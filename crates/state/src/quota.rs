@@ -1,5 +1,5 @@
-//! The space quota, and the estimated size of a request by etcd's own rule, so that both refuse at the same
-//! point. Network threads check it. Not here: the alarm (`alarm`).
+//! The space quota, and the estimated size of a request by etcd's own rule, so that both refuse at
+//! the same point. Network threads check it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use etch_disk::backend::Backend;
 
 /// Bytes that a lease takes.
 pub const LEASE_COST: u64 = 64;
-/// Bytes that a key takes beside itself and its value.
+/// The overhead in bytes that a put is charged in addition to its key and value.
 const KEY_COST: u64 = 256;
 
 /// Bytes that a put takes.
@@ -33,7 +33,7 @@ fn op_cost(op: &RequestOp) -> u64 {
 
 /// The space quota. It counts the pages in use, not the size of the file.
 pub struct Quota {
-    /// 0 is no limit.
+    /// The quota in bytes; 0 means no limit.
     limit: u64,
     backend: Arc<dyn Backend>,
     /// Bytes in use at the node's last commit. A defragmentation's commits do not update it.

@@ -1,5 +1,4 @@
-//! The parts of the replicated state that any thread may read, also while entries are applied. Not here: changing them
-//! (`state`, `apply`).
+//! The parts of the replicated state that any thread may read, also while entries are applied.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -81,12 +80,12 @@ pub struct SharedState {
 }
 
 impl SharedState {
-    /// The keys.
+    /// The MVCC key-value store.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
 
-    /// The watches.
+    /// The hub that routes events to watch streams.
     pub fn hub(&self) -> &Arc<Hub> {
         &self.hub
     }

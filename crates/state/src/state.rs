@@ -1,5 +1,4 @@
-//! The replicated state as a whole: loading it, applying entries, and taking commits. Not here: reading it (`shared`),
-//! what requests do (`apply`), and when to commit.
+//! The replicated state as a whole: loading it, applying entries, and taking commits.
 
 use std::io;
 use std::iter::{self, Peekable};
@@ -39,8 +38,8 @@ pub struct StateConfig {
     pub quota_bytes: u64,
     /// The settings of leases.
     pub leases: LessorConfig,
-    /// Do checkpoints of leases survive a restart also in a cluster below 3.6? (feature gate
-    /// `LeaseCheckpointPersist`)
+    /// Whether lease checkpoints are stored even if the cluster version is below 3.6 (feature gate
+    /// `LeaseCheckpointPersist`).
     pub persist_checkpoints: bool,
     /// Learners that the cluster may have (`--max-learners`). Apply refuses more, so all members need the same.
     pub max_learners: usize,
@@ -60,13 +59,14 @@ pub struct State {
     recorder: Recorder,
     index: u64,
     term: u64,
-    /// The index and term of the last commit taken.
+    /// The applied index and term when `take_commit` was last called.
     noted: (u64, u64),
     /// Bytes of the commit that is under way.
     committing: usize,
     /// Why the next entry cannot be applied.
     pub(crate) stall: Option<io::Error>,
-    /// No other member has to reach the same state, whatever the table of members says.
+    /// Whether this is an offline copy that need not match other members, whatever the member table
+    /// says.
     pub(crate) is_detached: bool,
 }
 
@@ -105,7 +105,8 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    /// Reads the rest of a root that has these rows. An error says what is damaged, or why the file is not supported.
+    /// Loads the state from a database snapshot, given the `rows` of its bucket `key`. An error
+    /// says what is damaged, or why the file is not supported.
     pub fn read(snapshot: &Snapshot, rows: Rows, config: &StateConfig) -> io::Result<Self> {
         check_version(snapshot)?;
         let members = Members::load(snapshot)?.with_max_learners(config.max_learners);
@@ -132,7 +133,7 @@ impl State {
         Self::with_rows(backend, rows, config)
     }
 
-    /// Opens the file too, in the same pass over it.
+    /// Opens the database file and loads the state, in a single pass over the file.
     pub fn open_file(
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -189,7 +190,8 @@ impl State {
         self.restart_digests();
     }
 
-    /// Forgets the digests, after a change that no entry has made.
+    /// Discards the recent digests and computes a new one, after the state has changed other than
+    /// through a log entry.
     fn restart_digests(&mut self) {
         self.recorder = Recorder::default();
         self.record_members();
@@ -240,7 +242,7 @@ impl State {
         self.term
     }
 
-    /// Sets that term, for a file that lacks it.
+    /// Sets the term of the last applied entry, for a file that does not store it.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
     }
@@ -254,10 +256,11 @@ impl State {
         self.apply_awaited(entries, &(..), u64::MAX, done);
     }
 
-    /// The same where callers wait only for the requests with these ids. Responses to the others contain no keys, which
-    /// would cost time and memory on every member.
+    /// Like [`apply`](Self::apply), but callers wait only for the request ids in `awaited`. Other
+    /// responses contain no keys, which would cost time and memory on every member.
     ///
-    /// It stops after the entry that exhausts `budget`, in bytes copied or their equivalent. [`State::index`] says where.
+    /// It stops after the entry that exhausts `budget`, in bytes copied or their equivalent.
+    /// [`State::index`] returns the last applied entry's index.
     pub fn apply_awaited<'e>(
         &mut self,
         entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
@@ -289,7 +292,8 @@ impl State {
         done: &mut Vec<Applied>,
     ) -> (Vec<Arc<Event>>, u64) {
         let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
-        // A learner that then differs is replaced, which is better than a sole voter that cannot go on.
+        // A sole voter does not stall on the unknown metadata of a damaged version. A learner may
+        // then diverge and be replaced, which is better than stopping the cluster.
         let must_be_exact = self.store.unknown.has_any()
             && !self.is_detached
             && self.members().voters_and_learners().0.len() > 1;
@@ -360,7 +364,8 @@ impl State {
         }
     }
 
-    /// The same for a state that may be damaged. It stops before an entry whose effect depends on the damage.
+    /// Like [`replay`](Self::replay), for a state that may be damaged. It stops before an entry
+    /// whose effect depends on the damage.
     pub fn try_replay(&mut self, entries: &[raftpb::Entry]) -> io::Result<()> {
         let is_change = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
         let empty = Bytes::new();
@@ -434,7 +439,7 @@ impl State {
         (pending.batch, pending.revision)
     }
 
-    /// The B+tree holds everything up to this revision.
+    /// Records that the B+tree has committed all changes up to this revision.
     pub fn committed(&mut self, revision: i64) {
         self.store.committed(revision);
         self.committing = 0;
@@ -452,15 +457,16 @@ impl State {
         self.writer.is_compacting()
     }
 
-    /// True if the next step of the compaction is one in the index.
+    /// Whether the next compaction step works on the in-memory index.
     pub fn compacts_index(&self) -> bool {
         self.writer.compacts_index()
     }
 
-    /// Does one step of the compaction, with batches of `keys` keys or stored changes. An error costs the
-    /// compaction its hash, and nothing else.
+    /// Does one step of the compaction, with batches of `keys` keys or stored changes. After an
+    /// error, the compaction continues without computing its hash.
     pub fn compaction_step(&mut self, keys: usize) -> io::Result<Step> {
-        // Reads may delay it until the writes have taken half of the space that was free.
+        // Long reads may delay the compaction until new writes have used half of the quota that was
+        // free.
         let quota = &self.shared.tables.quota;
         self.writer.override_holds_if(|written| !quota.allows(written));
         self.writer.compact_step(keys)
@@ -509,7 +515,8 @@ pub(crate) fn number(snapshot: &Snapshot, key: &[u8]) -> io::Result<u64> {
     }
 }
 
-/// Files of a newer release may hold what we would not understand.
+/// Rejects a file with a newer storage version, which may hold data that this release does not
+/// understand.
 fn check_version(snapshot: &Snapshot) -> io::Result<()> {
     let Some(value) = snapshot.get(Bucket::Meta, STORAGE_VERSION)? else { return Ok(()) };
     let text = String::from_utf8_lossy(value);

@@ -1,5 +1,4 @@
-//! Applies entries about users and roles: the permission check, the change, the response. Not here: the
-//! changes themselves (`manage`).
+//! Applies entries about users and roles: the permission check, the change, the response.
 
 use std::sync::Arc;
 
@@ -67,7 +66,8 @@ impl Applying<'_> {
         Ok((self.reply(body.into()), Effect::None))
     }
 
-    /// A change is published at once: what was applied before it is published already.
+    /// Applies a change to users, roles or permissions, and publishes the new view immediately. The
+    /// keys of all earlier entries are already published.
     fn change_auth(&mut self, kind: RequestKind, body: &Bytes) -> Result<(), Error> {
         let view = View::clone(&self.auth);
         let mut editor = Editor { view, batch: self.batch.pending_mut() };
@@ -147,7 +147,7 @@ impl Applying<'_> {
     }
 }
 
-/// A user's roles: for an administrator, and for the user itself.
+/// Returns a user's roles. Only an administrator or the user itself may ask.
 fn user_get(view: &View, who: Who<'_>, request: &pb::AuthUserGetRequest) -> Result<Vec<u8>, Error> {
     view.check_admin(who)
         .or_else(|e| if request.name == who.username { Ok(()) } else { Err(e) })?;
@@ -156,7 +156,7 @@ fn user_get(view: &View, who: Who<'_>, request: &pb::AuthUserGetRequest) -> Resu
     Ok(pb::AuthUserGetResponse { header: None, roles }.encode_to_vec())
 }
 
-/// A role's permissions: for an administrator, and for those who have the role.
+/// Returns a role's permissions. Only an administrator or a user with that role may ask.
 fn role_get(view: &View, who: Who<'_>, request: &pb::AuthRoleGetRequest) -> Result<Vec<u8>, Error> {
     view.check_admin(who).or_else(|e| {
         let has_it = view.user(who.username).is_some_and(|user| user.has_role(&request.role));

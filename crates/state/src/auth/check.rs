@@ -1,5 +1,5 @@
-//! The permissions that each request needs. The same checks run before a read, before a watch, and when an
-//! entry is applied. Not here: the permissions that a caller has (`view`).
+//! The permissions that each request needs. The same checks run before a read, before a watch, and
+//! when an entry is applied.
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::{

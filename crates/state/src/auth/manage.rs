@@ -1,5 +1,5 @@
-//! Changes of users, roles and permissions, one function a request. A change that fails has no effect. Not
-//! here: who may request it (`apply`).
+//! Changes to users, roles and permissions, with one function per request. A change that fails has
+//! no effect. The caller's permission is checked in `apply`, not here.
 
 use std::io;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl Editor<'_> {
         self.set_user(row)
     }
 
-    /// A user gets a role. The role `root` need not exist.
+    /// Grants a role to a user. The role `root` need not exist.
     pub fn grant_role(&mut self, request: &pb::AuthUserGrantRoleRequest) -> Changed {
         let mut row = self.row(&request.user)?;
         if request.role != ROOT && !self.view.roles.contains_key(&*request.role) {
@@ -118,7 +118,7 @@ impl Editor<'_> {
         }
     }
 
-    /// A user loses a role.
+    /// Revokes a role from a user.
     pub fn revoke_role(&mut self, request: &pb::AuthUserRevokeRoleRequest) -> Changed {
         if self.view.enabled && request.name == ROOT && request.role == ROOT {
             return Err(Error::InvalidAuthMgmt);
@@ -160,7 +160,7 @@ impl Editor<'_> {
         Ok(true)
     }
 
-    /// A role gets a permission; one on the same range is replaced.
+    /// Grants a permission to a role, replacing an existing permission on the same range.
     pub fn grant_permission(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Changed {
         let wanted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         if !is_grantable(&wanted.key, &wanted.range_end) {
@@ -181,7 +181,7 @@ impl Editor<'_> {
         self.set_role(row)
     }
 
-    /// A role loses its permission on a range.
+    /// Revokes a role's permission on a range.
     pub fn revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Changed {
         let mut row = self.role(&request.role)?;
         let before = row.key_permission.len();
@@ -234,7 +234,8 @@ fn lose(roles: &mut Vec<String>, role: &str) -> bool {
 /// The longest name that fits a key of the B+tree. etcd exits on a longer one.
 const NAME_MAX: usize = 32_768;
 
-/// Refuses a name that is too long for a new user or role: in apply, and before that for the sake of etcd members.
+/// Rejects a user or role name that is too long. Called in apply, and also before proposing,
+/// because an etcd member would exit on such an entry.
 pub fn check_name_length(name: &str) -> Result<(), Error> {
     if name.len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
 }

@@ -49,7 +49,7 @@ pub struct AuthInfo {
 }
 
 impl AuthInfo {
-    /// Borrows it for a permission check.
+    /// Borrows this identity for a permission check.
     pub fn who(&self) -> Who<'_> {
         Who { username: &self.username, revision: self.revision }
     }
@@ -60,7 +60,7 @@ impl AuthInfo {
 pub struct Auth {
     enabled: AtomicBool,
     revision: AtomicU64,
-    /// Grows with every view that is published, also where the revision stays.
+    /// Incremented for every published view, even if the auth revision is unchanged.
     generation: AtomicU64,
     view: RwLock<Arc<View>>,
     tokens: SimpleTokens,
@@ -94,7 +94,7 @@ impl Auth {
         self.publish(Arc::new(view));
     }
 
-    /// Gives a store that never had a change its first revision.
+    /// Sets the auth revision of a new store to 1.
     pub(crate) fn begin(&self, batch: &mut Batch) {
         let mut view = View::clone(&self.view());
         if view.begin(batch) {

@@ -1,5 +1,4 @@
-//! The combined permissions of a user's roles, and whether they cover a request. Not here: where they come
-//! from.
+//! The combined permissions of a user's roles, and whether they cover a request.
 //!
 //! Apply refuses requests by these verdicts, so the members of a mixed cluster must agree in all of them,
 //! also for ranges that end before they begin and contain no key. For such a range etcd's verdict depends on
@@ -75,7 +74,7 @@ impl Node {
 struct Seen<'a>(Option<Span<'a>>);
 
 impl<'a> Seen<'a> {
-    /// False where there is a gap before this one.
+    /// Extends the union by `next`. Returns `false` if there is a gap before `next`.
     fn add(&mut self, next: Span<'a>) -> bool {
         let Some(seen) = &mut self.0 else {
             self.0 = Some(next);
@@ -299,7 +298,7 @@ mod tests {
         }
     }
 
-    /// Every small set against every small range, key by key.
+    /// Checks every pair of small permissions against every small range, key by key.
     #[test]
     fn agrees_with_a_set_of_keys() {
         let names = ["", "\0", "a", "a\0", "b", "c", "d"];
@@ -321,7 +320,8 @@ mod tests {
                     |key: &str| within(key, first.0, first.1) || within(key, second.0, second.1);
                 for &(key, end) in &grants {
                     let all = universe.iter().filter(|k| within(k, key, end)).all(|k| has(k));
-                    // Between any two keys of the universe lies another that it does not name.
+                    // For ranges only the implication is checked, because a range also has keys
+                    // that are not in `universe`.
                     let got = covers(&set, key, end);
                     assert!(!got || all, "{first:?} {second:?}: {key}..{end}");
                     if end.is_empty() {
@@ -332,8 +332,8 @@ mod tests {
         }
     }
 
-    /// Verdicts of etcd 3.7.1 itself: on each line the grants in their order, then for each key and range end of the
-    /// same letters one digit. A dot is the end of a range without one.
+    /// Compares with results recorded from etcd 3.7.1. Each line has the permissions in order, then
+    /// one digit for each combination of key and range end. A dot stands for an open range end.
     #[test]
     fn says_what_etcd_says_also_of_ranges_that_end_before_they_begin() {
         let bytes = |text: &str| match text {

@@ -44,7 +44,7 @@ impl World {
         Self { disk, backend, state, log: Vec::new() }
     }
 
-    /// With root, whose role is root, and auth on.
+    /// Creates a state with the user `root`, the role `root` and authentication enabled.
     fn enabled() -> Self {
         let mut world = Self::new();
         world.add_user("root");
@@ -96,7 +96,7 @@ impl World {
         self.by("root", K::AuthUserGrantRole, &request).unwrap();
     }
 
-    /// A user with a role of its own that grants these.
+    /// Adds a user, and a role of the same name with the given permissions.
     fn user_with(&mut self, name: &str, grants: &[(Type, &str, &str)]) {
         self.add_user(name);
         self.by("root", K::AuthRoleAdd, &pb::AuthRoleAddRequest { name: name.into() }).unwrap();
@@ -287,7 +287,8 @@ fn a_lost_role_is_lost_at_once_and_everywhere() {
     assert!(world.state.auth().view().user("ann").unwrap().roles().is_empty());
 }
 
-/// CVE-2026-44283, 21683 and 21685: what a put in a transaction shows, and the lease that it takes.
+/// CVE-2026-44283, 21683 and 21685: a put in a transaction needs permissions for `prev_kv` and for
+/// its lease.
 #[test]
 fn i21683_a_put_in_a_transaction_needs_what_a_put_needs() {
     let mut world = World::enabled();
@@ -323,7 +324,7 @@ fn cve_2026_33343_every_branch_is_checked_however_deep() {
             request = txn(Request::RequestTxn(request));
         }
         assert!(denied(&world.by("ann", K::Txn, &request)), "depth {depth}");
-        // The branch that is not taken, too.
+        // The branch that is not taken is checked too.
         let failure = std::mem::take(&mut request.success);
         let request = pb::TxnRequest { failure, ..request };
         assert!(denied(&world.by("ann", K::Txn, &request)), "depth {depth}, failure");
@@ -357,7 +358,7 @@ fn i11651_a_restart_brings_the_same_users_at_the_same_revision() {
     let (before, index) = (world.shown(), world.state.index());
     world.restart();
     assert_eq!((world.shown(), world.state.index()), (before, index));
-    // What was not yet committed is replayed, and comes out alike.
+    // Entries that were not yet committed to the database are replayed, with the same result.
     world.user_with("bob", &[(Type::Write, "b", "")]);
     let before = world.shown();
     world.restart();
@@ -450,7 +451,7 @@ fn who_has_no_password_cannot_log_in() {
     assert_eq!(world.by("", K::Authenticate, &login).unwrap_err(), Error::AuthFailed);
 }
 
-/// Notes the auth revision at the moment when watchers are told.
+/// Records the auth revision at the moment when watchers are woken.
 struct Noting(Arc<Auth>, AtomicU64);
 
 impl Wake for Noting {

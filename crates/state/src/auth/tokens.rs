@@ -1,8 +1,6 @@
-//! Simple tokens: sixteen letters, a dot, and the index before that of the login's entry, as in etcd: the
-//! text must be the same on all members. Each member learns them by applying the entry. They are in memory
-//! only and lost at a restart.
-//!
-//! Not here: signed tokens (`server`), and who may log in (`view`).
+//! Simple tokens: sixteen letters, a dot, and the log index of the `Authenticate` entry minus one,
+//! as in etcd: the text must be the same on all members. Each member learns them by applying the
+//! entry. They are in memory only and lost at a restart.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +11,7 @@ use subtle::ConstantTimeEq as _;
 /// The default TTL.
 const TTL_MS: u64 = 300_000;
 
-/// The time of a token that has not been used yet: apply has no clock.
+/// The expiry time of a new token until its first use or sweep, because apply has no clock.
 const UNARMED: u64 = 0;
 
 struct Token {
@@ -48,7 +46,7 @@ impl Default for SimpleTokens {
     }
 }
 
-/// The index behind a token's dot.
+/// Parses the log index after the dot in a token.
 fn index_of(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     // Only digits, and no second dot; the text as a whole is compared afterwards.
@@ -61,12 +59,12 @@ impl SimpleTokens {
         self.ttl_ms.store(if ttl_ms == 0 { TTL_MS } else { ttl_ms }, Ordering::Release);
     }
 
-    /// How many there are.
+    /// Returns the number of tokens.
     pub fn len(&self) -> usize {
         self.table.read().unwrap_or_else(PoisonError::into_inner).by_index.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no tokens.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -92,7 +90,7 @@ impl SimpleTokens {
         Some(Arc::clone(&known.user))
     }
 
-    /// Drops expired tokens, and starts the time of those that have not been used yet.
+    /// Drops expired tokens, and starts the TTL of tokens that have not been used yet.
     pub fn sweep(&self, now_ms: u64) {
         if self.is_empty() {
             return;
@@ -109,7 +107,7 @@ impl SimpleTokens {
         });
     }
 
-    /// Gives a user the token that begins with `prefix`, by the entry at this index.
+    /// Creates a user's token from `prefix` and the log index of the `Authenticate` entry.
     pub(super) fn assign(&self, prefix: &str, index: u64, user: &str) -> String {
         let before = index - 1;
         let text = format!("{prefix}.{before}");

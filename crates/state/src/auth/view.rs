@@ -1,5 +1,5 @@
-//! Users, roles and permissions at one revision, as an immutable value, and the permissions of a caller. Not
-//! here: what a request needs (`check`), changes (`manage`).
+//! Users, roles and permissions at one revision, as an immutable value, and the permissions of a
+//! caller.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,9 +25,9 @@ pub(super) const REVISION: &[u8] = b"authRevision";
 /// What a caller wants to do with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Read them.
+    /// Read access.
     Read,
-    /// Change them.
+    /// Write access.
     Write,
 }
 
@@ -43,8 +43,8 @@ struct Granted {
 pub struct User {
     pub(super) row: authpb::User,
     granted: Granted,
-    /// The auth revision at which it was added or got its password. Not stored: for a user that was read from the
-    /// file it is the file's revision.
+    /// The auth revision at which the user was added or last changed password. It is not stored: a
+    /// user loaded from the file gets the file's auth revision.
     password_revision: u64,
 }
 
@@ -59,27 +59,27 @@ impl fmt::Debug for User {
 }
 
 impl User {
-    /// The bcrypt hash of its password.
+    /// The bcrypt hash of the user's password.
     pub fn password_hash(&self) -> &[u8] {
         &self.row.password
     }
 
-    /// Whether it is known to have had its present password at this auth revision.
+    /// Whether the user is known to have had its present password at this auth revision.
     pub fn had_password_at(&self, revision: u64) -> bool {
         self.password_revision <= revision
     }
 
-    /// True if it has no password, and logs in by a certificate alone.
+    /// Whether the user has no password, and can authenticate only with a certificate.
     pub fn has_no_password(&self) -> bool {
         self.row.options.as_ref().is_some_and(|options| options.no_password)
     }
 
-    /// Its roles, in order.
+    /// The user's roles, sorted by name.
     pub fn roles(&self) -> &[String] {
         &self.row.roles
     }
 
-    /// Whether it has this role.
+    /// Whether the user has this role.
     pub fn has_role(&self, role: &str) -> bool {
         self.row.roles.iter().any(|r| r == role)
     }
@@ -130,9 +130,10 @@ impl View {
         Ok(view)
     }
 
-    /// Its part of the digest. Password hashes are left out, since up to etcd 3.4 each member salted them by itself. So
-    /// are the order and the repetitions of permissions, which depend on an unstable sort in etcd, and the revision while
-    /// it has no effect.
+    /// Hashes users, roles and permissions for the state digest. Password hashes are omitted,
+    /// because up to etcd 3.4 each member salted them separately. The order and duplicates of
+    /// permissions are ignored, because they depend on an unstable sort in etcd. The auth revision
+    /// counts only while authentication is enabled.
     pub(crate) fn digest(&self) -> u64 {
         mutant!(DigestWithoutUsers, return 0);
         let mut rows = Vec::from_iter(self.enabled.then(|| hash_row(&[], &[self.revision])));
@@ -155,7 +156,7 @@ impl View {
         rows.into_iter().fold(0, u64::wrapping_add)
     }
 
-    /// For mutants: keeps the old permissions instead of those in the file.
+    /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.
     pub(super) fn keep_permissions(&mut self, before: &View) {
         for (name, user) in &mut self.users {
             let old = before.users.get(name).map(|old| old.granted.clone());
@@ -223,7 +224,7 @@ impl View {
         self.revision
     }
 
-    /// A user.
+    /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
     }
@@ -255,7 +256,7 @@ impl View {
         if user.has_role(ROOT) { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
-    /// Whether the caller may do this with all keys of a range.
+    /// Checks that the caller has the given access to all keys of a range.
     pub(super) fn check(
         &self,
         who: Who<'_>,

@@ -1,5 +1,5 @@
-//! A follower that gets snapshots while it is read, watched and shrunk, and while the machine crashes. Not here: how
-//! raft asks for one.
+//! A follower that gets snapshots while it is read, watched and shrunk, and while the machine
+//! crashes.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,7 +128,7 @@ impl Member {
         self.state.install(incoming)
     }
 
-    /// All that the file keeps, as text.
+    /// Formats the member's whole persistent state as text, for comparisons.
     fn shown(&self) -> String {
         let (state, store) = (&self.state, self.state.store());
         let mut leases = state.lessor().leases(0);
@@ -441,7 +441,7 @@ fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
             kind: io::ErrorKind::Other,
             forever: true,
         }));
-        // Raft writes its note of the snapshot into the log once the file is durable.
+        // Raft records the snapshot in the WAL once the file is durable.
         let sent = leader.send(&disk);
         let noted = sent.is_ok();
         let installed = sent.and_then(|path| {

@@ -1,15 +1,17 @@
-//! The deadline of a lease, as one atomic number that is valid for one period of leadership (an *epoch*). So a change of
-//! leadership voids all deadlines without visiting a lease. Not here: which deadlines are set (`leader`).
+//! The deadline of a lease, as one atomic number that is valid for one period of leadership (an
+//! *epoch*). So a change of leadership voids all deadlines without visiting a lease.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering::SeqCst};
 
-/// The deadline of a lease whose time does not run: on a follower, and on the leader until it has armed the lease.
+/// The deadline of a lease whose TTL is not counting down: on a follower, and on the leader until
+/// it has set a deadline.
 pub(super) const UNARMED: u64 = u64::MAX;
 /// The deadline of a lease that has expired and awaits its revocation. It stays for the rest of the epoch.
 pub(super) const EXPIRED: u64 = 0;
 
-/// Bits of the milliseconds: 8,900 years, of which the longest TTL takes 285. The epoch has the rest.
+/// The number of bits for the time in milliseconds. They cover 8,900 years, and the longest TTL is
+/// 285 years. The other bits hold the epoch.
 const TIME_BITS: u32 = 48;
 const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
 
@@ -23,7 +25,7 @@ impl Epoch {
         self.0.fetch_add(1, SeqCst);
     }
 
-    /// Never 0, which is the tag of a deadline that was never set.
+    /// Returns the current epoch's tag. It is never 0, which marks a deadline that was never set.
     fn tag(&self) -> u64 {
         u64::from(self.0.load(SeqCst) % u16::MAX) + 1
     }
@@ -34,12 +36,12 @@ impl Epoch {
 pub(super) struct Deadline(AtomicU64);
 
 impl Deadline {
-    /// [`UNARMED`] unless it was set in this epoch.
+    /// Returns the deadline, or [`UNARMED`] if it was not set in the current leadership epoch.
     pub fn get(&self, epoch: &Epoch) -> u64 {
         unpack(self.0.load(SeqCst), epoch.tag())
     }
 
-    /// Updates it atomically with `change`, unless that fails.
+    /// Updates the deadline atomically with `change`, unless that fails.
     pub fn update<E>(
         &self,
         epoch: &Epoch,
@@ -47,7 +49,8 @@ impl Deadline {
     ) -> Result<u64, E> {
         let mut packed = self.0.load(SeqCst);
         loop {
-            // After the value: a slow thread must not overwrite the deadline of a newer epoch with one of an older.
+            // Read the epoch after the value, so that a slow thread cannot overwrite a newer
+            // epoch's deadline with a stale one.
             let tag = epoch.tag();
             let deadline = change(unpack(packed, tag))?.min(TIME_MAX);
             match self.0.compare_exchange_weak(packed, tag << TIME_BITS | deadline, SeqCst, SeqCst)
@@ -58,13 +61,14 @@ impl Deadline {
         }
     }
 
-    /// Starts the time: the lease ends at `at_ms`, or later if it was renewed meanwhile. Returns the deadline.
+    /// Starts the countdown: the lease ends at `at_ms`, or later if it was renewed meanwhile.
+    /// Returns the deadline.
     pub fn arm(&self, epoch: &Epoch, at_ms: u64) -> u64 {
         let Ok(armed) = self.update(epoch, |old| Ok::<_, Infallible>(later(old, at_ms)));
         armed
     }
 
-    /// No renewal succeeds from here on.
+    /// Marks the lease as expired, so that no later renewal succeeds.
     pub fn expire(&self, epoch: &Epoch) {
         let Ok(_) = self.update(epoch, |_| Ok::<_, Infallible>(EXPIRED));
     }

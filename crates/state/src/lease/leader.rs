@@ -13,7 +13,8 @@ use super::table::{Lease, SHARDS, lock};
 use super::wheel::{Entry, Wheel};
 use crate::watch::Wake;
 
-/// A new leader arms about this many leases in one step, which takes a few milliseconds.
+/// A new leader sets the deadlines of about this many leases in one step, which takes a few
+/// milliseconds.
 const ARM_STEP_LEASES: usize = 16 << 10;
 
 /// Why a lease was not renewed.
@@ -23,10 +24,10 @@ pub enum RenewError {
     NotFound,
     /// This member is not the leader.
     NotPrimary,
-    /// It has expired and is about to be revoked. Call [`Lessor::wait_revoked`], then retry.
+    /// The lease has expired and is about to be revoked. Call [`Lessor::wait_revoked`], then retry.
     Expired,
-    /// An applied or pending checkpoint has less than its TTL. A checkpoint of 0 must be applied first, or a later
-    /// leader would cut the renewed lease short.
+    /// An applied or pending checkpoint records less than the lease's full TTL. A checkpoint of 0
+    /// must be applied first, or a later leader would cut the renewed lease short.
     Checkpointed,
 }
 
@@ -47,7 +48,7 @@ pub(super) struct Leader {
 struct Arming {
     promoted_ms: u64,
     extend_ms: u64,
-    /// See [`Lessor::resume`].
+    /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: HashMap<i64, u64>,
     /// Leases from this number on were granted after the promotion.
     end_number: u64,
@@ -155,7 +156,7 @@ impl Lessor {
     ///
     /// # Errors
     ///
-    /// If it cannot be renewed, here or now.
+    /// Returns a [`RenewError`] if this member cannot renew the lease now.
     pub fn renew(&self, id: i64, now_ms: u64) -> Result<i64, RenewError> {
         let ttl = self.extend(id, now_ms)?;
         self.counts.renewed.fetch_add(1, Ordering::Relaxed);
@@ -201,7 +202,8 @@ impl Lessor {
     /// The seconds that a lease has left, rounded down; `None` if there is no such lease. Only the leader
     /// knows; elsewhere, and for a lease that was just granted, all of its time is left.
     ///
-    /// Some time has always passed since the grant, as in etcd: clients rely on less than the TTL.
+    /// The result is computed as if at least 1 ms had passed, because clients of etcd rely on it
+    /// being less than the granted TTL.
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
         let lease = self.table.get(id)?;
         let left = match lease.deadline.get(&self.epoch) {
@@ -237,7 +239,7 @@ impl Lessor {
         for (id, number) in leader.fresh.drain(..) {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             let whole = now_ms.saturating_add(lease.span_ms());
-            // Unless it was renewed in between.
+            // Set the first deadline, unless a renewal has already set one.
             let first = |deadline| if deadline == UNARMED { Ok(whole) } else { Err(()) };
             let _ = lease.deadline.update(&self.epoch, first);
             wheel.insert(whole, (id, number));
@@ -279,7 +281,8 @@ impl Lessor {
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
-            // A renewal changes the deadline and then reads this, so at least one side sees the other.
+            // A renewal changes the deadline and then reads `pending_checkpoints`, so at least one
+            // side sees the other.
             lease.pending_checkpoints.fetch_add(1, Ordering::SeqCst);
             let deadline = lease.deadline.get(&self.epoch);
             let left = deadline.saturating_sub(now_ms).div_ceil(1000);

@@ -80,10 +80,10 @@ pub struct Lessor {
     /// Whether this member ends and renews leases.
     primary: AtomicBool,
     epoch: Epoch,
-    /// See [`Lessor::hold_expiry`].
+    /// Leases with a deadline after this time do not expire; see [`Lessor::hold_expiry`].
     held_since_ms: AtomicU64,
     leader: Mutex<Leader>,
-    /// See [`Lessor::resume`].
+    /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
     ends: Mutex<Ends>,
     /// Whether `ends` has an unpublished revocation.
@@ -101,7 +101,7 @@ struct Ends {
 }
 
 impl Lessor {
-    /// No leases, on a follower.
+    /// Creates a lessor without leases, in the follower role.
     pub fn new(config: LessorConfig) -> Arc<Self> {
         Arc::new(Self {
             config,
@@ -140,7 +140,7 @@ impl Lessor {
     ///
     /// # Errors
     ///
-    /// If it is not a lease.
+    /// If the value is not an encoded lease.
     pub fn load(&self, value: &[u8]) -> Result<(), prost::DecodeError> {
         let row = leasepb::Lease::decode(value)?;
         let ttl = row.ttl.max(self.config.min_ttl);
@@ -172,9 +172,9 @@ impl Lessor {
         Ok(lease.ttl)
     }
 
-    /// Applies a revocation: the lease is gone, and the keys that it held are returned in order. The
-    /// caller deletes them, in the same batch and in one revision, and calls [`published`](Self::published)
-    /// when that can be read.
+    /// Applies a revocation: the lease is gone, and the keys that it held are returned in order.
+    /// The caller deletes them, in the same batch and in one revision, and calls
+    /// [`published`](Self::published) once the deletion is visible to readers.
     ///
     /// # Errors
     ///
@@ -270,7 +270,7 @@ impl Lessor {
         all.into_iter().map(|(.., id)| id).collect()
     }
 
-    /// The leases' part of the digest.
+    /// The hash of all leases, for the state digest.
     pub(crate) fn digest(&self) -> u64 {
         mutant!(DigestWithoutLeases, return 0);
         self.table.digest()

@@ -1,5 +1,5 @@
-//! The table of leases, in shards, so that threads that renew different leases do not block each other. Not
-//! here: deadlines (`leader`).
+//! The table of leases, in shards, so that threads that renew different leases do not block each
+//! other.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -12,7 +12,8 @@ use super::deadline::Deadline;
 use crate::digest::hash_row;
 
 pub(super) const SHARDS: usize = 64;
-/// Each member raises a TTL to 1.5 of its own election timeouts, which are at most 50 s. So shorter TTLs may differ.
+/// Shorter TTLs are hashed as this many seconds, because they may differ between members: each
+/// member raises a TTL to 1.5 times its own election timeout, which is at most 50 s.
 const COMPARED_TTL_MIN: i64 = 75;
 
 /// One lease.
@@ -20,9 +21,10 @@ pub(super) struct Lease {
     pub id: i64,
     /// The grant's sequence number, which distinguishes leases that reuse an id.
     pub number: u64,
-    /// In seconds.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// From the last checkpoint, in seconds; 0 if none was made since the last renewal.
+    /// The remaining TTL at the last checkpoint, in seconds; 0 if there was no checkpoint since the
+    /// last renewal.
     pub remaining: AtomicI64,
     /// Checkpoints of less than the TTL that are proposed but not applied yet.
     pub pending_checkpoints: AtomicU32,
@@ -31,19 +33,20 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Whether the remaining time is stored depends on flags, so it is left out.
+    /// Hashes the lease for the state digest. The remaining TTL is omitted, because flags decide
+    /// whether a member stores it.
     fn row_hash(&self) -> u64 {
         hash_row(&[], &[self.id as u64, self.ttl.max(COMPARED_TTL_MIN) as u64])
     }
 
-    /// What is left of the TTL as far as the log knows, in milliseconds.
+    /// The remaining TTL at the last checkpoint, or else the full TTL, in milliseconds.
     pub(super) fn span_ms(&self) -> u64 {
         let remaining = self.remaining.load(Ordering::Acquire);
         let seconds = if remaining > 0 { remaining } else { self.ttl };
         seconds.max(0) as u64 * 1000
     }
 
-    /// Whether a later leader may be told, now or soon, that less than the TTL remains.
+    /// Whether an applied or pending checkpoint would make a later leader shorten the lease.
     pub(super) fn is_checkpointed(&self) -> bool {
         let mut pending_checkpoints = self.pending_checkpoints.load(Ordering::SeqCst) > 0;
         mutant!(RenewalIgnoresCheckpoint, pending_checkpoints = false);
@@ -91,7 +94,7 @@ impl Table {
         read(self.shard(id)).get(&id).cloned()
     }
 
-    /// The lease of this id if it is the one with this number.
+    /// Returns the lease with this id if it also has this grant sequence number.
     pub(super) fn get_exact(&self, id: i64, number: u64) -> Option<Arc<Lease>> {
         self.get(id).filter(|lease| lease.number == number)
     }
@@ -140,7 +143,7 @@ impl Table {
         loop {
             let before = self.swaps.load(Ordering::Acquire);
             let seen = read_shards();
-            // The shards' locks order this after what was seen in them.
+            // The shards' locks order this load after the reads of the shards.
             if self.swaps.load(Ordering::Acquire) == before {
                 return seen;
             }

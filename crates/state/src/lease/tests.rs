@@ -1,5 +1,5 @@
-//! Tests of leases: rules one by one, and everything at random against a naive model in virtual time. Not
-//! here: the wheel, which is tested beside its code.
+//! Tests of leases: rules one by one, and everything at random against a naive model in virtual
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,7 +128,7 @@ fn i14758_an_expired_lease_is_not_renewed_but_waited_for() {
     let bell = Arc::new(Bell::default());
     assert!(lessor.wait_revoked(2, bell.clone()));
     lessor.revoke(2, &mut Batch::new()).unwrap();
-    // Its keys are still visible, so neither waiters nor queries may learn that it is gone.
+    // The lease's keys are still visible, so neither waiters nor queries may learn that it is gone.
     assert_eq!(bell.0.load(Ordering::Relaxed), 0);
     assert_eq!(lessor.renew(2, 5), Err(RenewError::Expired));
     assert!(lessor.wait_revoked(2, bell.clone()));
@@ -233,7 +233,7 @@ fn a_lease_is_not_renewed_while_a_checkpoint_of_it_is_on_its_way() {
         lessor.demote();
         lessor.promote(1000, 0);
     }
-    // A checkpoint without information is skipped, and blocks no renewal.
+    // A checkpoint that would record the full TTL is skipped, and blocks no renewal.
     assert_eq!(lessor.renew(1, 2900), Ok(3));
     assert!(lessor.due_checkpoints(2000, 10).is_empty());
     assert_eq!(lessor.renew(1, 2900), Ok(3));
@@ -272,7 +272,7 @@ fn many_leases_are_armed_in_steps_and_none_ends_early() {
     }
     assert_eq!(lessor.expired(60_000, usize::MAX).len(), LEASES as usize);
 
-    // The deadlines of the first term are void, also where the second has set none yet.
+    // The first term's deadlines are void, even for leases that have no new deadline yet.
     lessor.demote();
     lessor.promote(100_000, 0);
     assert!((1..=LEASES).all(|id| lessor.renew(id, 100_001) == Ok(10)));
@@ -325,7 +325,7 @@ fn the_leases_of_a_snapshot_take_the_place_of_these() {
 /// What the model knows of a lease.
 struct Known {
     ttl: u64,
-    /// The time of its last grant, renewal or election. It must live for its TTL from then.
+    /// The time of the last grant, renewal or election. The lease must live for its TTL from then.
     since: u64,
     named: Option<u64>,
     keys: BTreeSet<String>,

@@ -11,7 +11,7 @@ const SLOTS: usize = 1 << BITS;
 const LEVELS: usize = 4;
 const FARTHEST: u64 = (1 << (BITS * LEVELS as u32)) - 1;
 
-/// A lease in the wheel, by id and number.
+/// A lease in the wheel, by id and grant sequence number.
 pub(super) type Entry = (i64, u64);
 
 struct Timed {

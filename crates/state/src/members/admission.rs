@@ -13,9 +13,9 @@ const CONNECTED_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// What a member knows when it is asked to change the membership.
 pub struct Admission<'a> {
-    /// Its table of members.
+    /// This member's membership table.
     pub table: &'a Members,
-    /// Its own id.
+    /// This member's id.
     pub us: u64,
     /// Refuse changes that would cost the quorum (`--strict-reconfig-check`).
     pub is_strict: bool,

@@ -1,4 +1,4 @@
-//! The member that a data directory has, as it is known before a start. Not here: reading the files (`etch_node`).
+//! The identity and log position of the member in a data directory, as read before it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +9,27 @@ use super::Member;
 /// The member in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredMember {
-    /// Its cluster's id.
+    /// The cluster's id.
     pub cluster: u64,
-    /// Its id.
+    /// The member's id.
     pub id: u64,
-    /// The term and index of its last entry.
+    /// The term and index of the member's last log entry.
     pub last: (u64, u64),
-    /// The index of its database.
+    /// The applied index of the member's database.
     pub applied: u64,
-    /// The revision of its database.
+    /// The revision of the member's database.
     pub revision: i64,
-    /// Its table, with the changes that are only in the log. On a doubt a member counts as a voter.
+    /// The membership table, including changes that are only in the log. If its role is uncertain,
+    /// a member counts as a voter.
     pub members: BTreeMap<u64, Member>,
-    /// The members that it knows to be removed.
+    /// The ids of the members that are known to be removed.
     pub removed: BTreeSet<u64>,
-    /// A majority had other data when it was last compared.
+    /// Whether this member's data differed from the majority's at the last comparison.
     pub was_outvoted: bool,
 }
 
 impl StoredMember {
-    /// Takes a change from the part of the log that is not applied.
+    /// Updates the membership with a configuration change that is logged but not yet applied.
     pub fn follow(&mut self, change: &ConfChange, is_committed: bool) {
         let id = change.node_id();
         let logged: Member = serde_json::from_slice(change.context()).unwrap_or_default();

@@ -1,5 +1,4 @@
-//! Reads for browsing: the versions of a key, and keys by a substring. Both need only the index. Not here: the reads of
-//! the API (`read`).
+//! Reads for browsing: the versions of a key, and keys by a substring. Both need only the index.
 
 use std::ops::ControlFlow;
 
@@ -12,7 +11,7 @@ use super::store::{Store, WALK};
 /// The keys that a search has found.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Matches {
-    /// In ascending order.
+    /// The matching keys and their versions, in ascending key order.
     pub keys: Vec<(Vec<u8>, Version)>,
     /// The key after which the search goes on; `None` at the end of the range.
     pub next: Option<Vec<u8>>,
@@ -24,7 +23,7 @@ impl Store {
     pub fn versions(&self, key: &[u8], until: i64, max: usize) -> Vec<(i64, Option<Version>)> {
         let (until, compacted) = (until.min(self.revision()), self.compact_revision());
         let index = self.index();
-        // A compaction under way has not removed the older ones yet.
+        // A running compaction may not have removed the versions before `base` yet.
         let base = index.get(key, compacted).map(|version| version.modified.main);
         let revisions = index.revisions_of(key, until);
         let kept = revisions

@@ -1,5 +1,4 @@
-//! Compaction, in short steps so that writes never wait long. Not here: when to compact, and the size of a
-//! step (`pace`).
+//! Compaction, in short steps so that writes never wait long.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -17,7 +16,8 @@ use super::store::{Store, WALK, put_meta_revision};
 use super::tree::Tree;
 use super::write::{State, WriteBatch, Writer};
 
-/// Bytes that are requested from the disk beyond those of a step. Writes wait while a step waits for the disk.
+/// How many bytes are read ahead beyond what a compaction step needs. Writes are blocked while a
+/// step waits for the disk.
 const READ_AHEAD_BYTES: usize = 2 << 20;
 /// The bytes that a change takes in the B+tree beside its `KeyValue`.
 const ROW_BYTES: usize = 33;
@@ -27,7 +27,7 @@ const ROW_BYTES: usize = 33;
 pub enum Step {
     /// There is more to do, after a pause.
     Again,
-    /// There is more to do, after the writes that wait and without a pause.
+    /// There is more to do. The next step runs after the waiting writes, without a pause.
     Yields,
     /// There is more to do, once the earlier deletes are committed.
     Waits,
@@ -39,17 +39,18 @@ pub enum Step {
     Idle,
 }
 
-/// A compaction under way: older reads end, then comes the index, then a scan for the hash. The deletes follow the scan
-/// closely, so that the commit finds their pages in the page cache. A compaction that is lost is found again when the
-/// store is opened.
+/// A running compaction. It waits for older reads, compacts the index, and then scans the history
+/// to compute the hash. The deletes follow the scan closely, so that the commit finds their pages
+/// in the page cache. An interrupted compaction resumes when the store is opened.
 #[derive(Debug)]
 pub(super) struct Job {
     at: i64,
     phase: Phase,
     /// The changes to delete; complete after the index phase.
     dropped: Dropped,
-    /// The hash, unless the compaction before was not complete when this one came: a hash must be over everything
-    /// since that one (etcd's rule), and over nothing that it dropped.
+    /// The hash being computed. It is `None` if the previous compaction was incomplete when this
+    /// one was requested: by etcd's rule, the hash must cover all changes since the previous
+    /// compaction and none that it dropped.
     hash: Option<Hashing>,
 }
 
@@ -59,13 +60,14 @@ struct Hashing {
     next: Revision,
     /// Whether any key is kept. If none is, etcd also hashes the dropped changes.
     any_kept: bool,
-    /// The same for a member that has not compacted to this revision yet, which counts fewer changes as kept.
+    /// Whether any key is kept, as seen by a member that has not compacted to this revision yet.
+    /// Such a member counts fewer changes as kept.
     keeps_key: bool,
 }
 
 /// The progress of the scan for the hash.
 enum Scan {
-    /// It has read this much, and goes on at this revision.
+    /// The scan has done this much work, and continues at this revision.
     More(Work, Revision),
     /// The deletes of the previous compaction are not committed yet.
     Waits,
@@ -74,7 +76,7 @@ enum Scan {
 
 #[derive(Debug)]
 enum Phase {
-    /// Older reads have to end. This many bytes were written meanwhile.
+    /// Waiting for older reads to end. The value is the number of bytes written meanwhile.
     Readers(u64),
     Index(Compaction),
     Scan,
@@ -103,7 +105,8 @@ impl WriteBatch<'_> {
         state.compacted = at;
         state.scheduled = Some(at);
         put_meta_revision(&mut state.pending, SCHEDULED, at);
-        // It replaces a queued compaction, which has no hash either, and so saves a walk of the whole index.
+        // The new compaction replaces a queued one that has not started. Neither has a hash, and
+        // this saves a walk of the whole index.
         state.jobs.truncate(1);
         state.jobs.push_back(Job::new(at, hash));
         Ok(())
@@ -116,12 +119,12 @@ impl Writer {
         !self.state.jobs.is_empty()
     }
 
-    /// Whether a compaction has deletes, found or not, that no commit has taken.
+    /// Whether a compaction is running, or has deletes that are not yet part of a commit.
     pub(crate) fn has_deletes_to_commit(&self) -> bool {
         self.is_compacting() || self.state.pace.pending_deletes > 0
     }
 
-    /// Whether the next step is one in the index.
+    /// Whether the next compaction step works on the in-memory index.
     pub fn compacts_index(&self) -> bool {
         self.state
             .jobs
@@ -129,7 +132,8 @@ impl Writer {
             .is_some_and(|job| matches!(job.phase, Phase::Readers(_) | Phase::Index(_)))
     }
 
-    /// Ends a compaction's wait for older reads, if `is_too_much` says so of the bytes that were written meanwhile.
+    /// Ends a compaction's wait for older reads, if `is_too_much` returns true for the bytes that
+    /// were written meanwhile.
     pub(crate) fn override_holds_if(&mut self, is_too_much: impl FnOnce(u64) -> bool) {
         if let Some(Job { at, phase: Phase::Readers(written), .. }) = self.state.jobs.front()
             && is_too_much(*written)
@@ -182,7 +186,7 @@ impl Job {
                 state.pace.reset();
                 return Ok(Step::Held);
             }
-            // As in etcd, there are no pauses in the index.
+            // As in etcd, compacting the index has no pauses.
             Phase::Index(_) => {
                 state.pace.pay(self.compact_index(store, allowed.rows));
                 return Ok(Step::Yields);
@@ -244,7 +248,8 @@ impl Job {
         Work::rows(seen)
     }
 
-    /// Deletes the oldest dropped changes, so that no tombstone goes before the puts under it.
+    /// Deletes the oldest dropped changes, so that no tombstone is removed before the puts that it
+    /// hides.
     fn delete(&mut self, store: &Store, state: &mut State, limit: usize, below: Option<Revision>) {
         let changes = self.dropped.take(limit, below);
         store.stats().compacted_keys.add(changes.len() as u64);

@@ -1,5 +1,4 @@
-//! The store's knowledge of damaged versions. Not here: finding damaged bytes (`etch_disk::backend`), and what a member
-//! does about them.
+//! The store's knowledge of damaged versions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +14,7 @@ use super::index::Version;
 use super::store::Store;
 use super::tree::{Tree, corrupt};
 
-/// The beginning of the message of a request that has met damage.
+/// The prefix of the error message for a request that has read damaged data.
 pub const DAMAGED: &str = "the data of this member is damaged";
 
 /// The status for a failed read. After damage a client may retry it with another member.
@@ -51,7 +50,7 @@ impl Unknown {
         self.rows.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fails if the version at this revision is one of them.
+    /// Fails if the version at this revision was damaged when the index was built.
     pub fn check(&self, revision: Revision) -> io::Result<()> {
         if self.has_any() && self.rows().contains_key(&revision) {
             return Err(corrupt(revision, "is damaged"));
@@ -59,12 +58,14 @@ impl Unknown {
         Ok(())
     }
 
-    /// Fails if the index lacks the create revision and the number of this version.
+    /// Fails if the index lacks the create revision and the version number, because the row is
+    /// damaged.
     pub fn check_numbers(&self, version: &Version) -> io::Result<()> {
         if version.version > 0 { Ok(()) } else { self.check(version.modified) }
     }
 
-    /// Fails if a key exists that may belong to any lease. `newest` looks a key up.
+    /// Fails if the newest version of any key is damaged, because that key might belong to any
+    /// lease. `newest` looks up a key's newest version.
     pub fn check_leases(&self, newest: impl Fn(&[u8]) -> Option<Version>) -> io::Result<()> {
         let keys: Vec<Bytes> = self.rows().values().cloned().collect();
         keys.iter().filter_map(|key| newest(key)).try_for_each(|live| self.check(live.modified))

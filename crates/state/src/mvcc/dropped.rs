@@ -1,12 +1,11 @@
-//! Revisions that a compaction deletes. They are found in key order and deleted in revision order, one
-//! stretch of history at a time, so that no step has to sort all of them. Not here: which ones (`index`), the
-//! deletion (`compact`).
+//! Revisions that a compaction deletes. They are found in key order and deleted in revision order,
+//! one stretch of history at a time, so that no step has to sort all of them.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Revision;
 
-/// Main revisions per stretch.
+/// The number of main revisions whose dropped changes are sorted together.
 const STRETCH: i64 = 4096;
 
 /// A change that is dropped, and whether it is a tombstone.
@@ -43,7 +42,7 @@ impl Dropped {
         }
     }
 
-    /// Whether a change is among them.
+    /// Whether the compaction drops this change.
     pub(super) fn contains(&mut self, change: Change) -> bool {
         let Some(stretch) = self.stretches.get_mut(&(change.0.main / STRETCH)) else {
             return false;
@@ -52,7 +51,8 @@ impl Dropped {
         stretch.changes.binary_search(&change).is_ok()
     }
 
-    /// Takes the oldest out, at most `limit`, and only those below a revision if one is given.
+    /// Removes and returns the oldest changes, at most `limit`, and only those below a revision if
+    /// one is given.
     pub(super) fn take(&mut self, limit: usize, below: Option<Revision>) -> Vec<Change> {
         let mut taken = Vec::new();
         while taken.len() < limit
@@ -70,7 +70,7 @@ impl Dropped {
         taken
     }
 
-    /// Whether there are none.
+    /// Whether no dropped changes remain.
     pub(super) fn is_empty(&self) -> bool {
         self.stretches.is_empty()
     }
@@ -87,7 +87,7 @@ mod tests {
             .flat_map(|main| [0, 1].map(|sub| (Revision::new(main, sub), main % 3 == 0)))
             .collect();
         let mut dropped = Dropped::default();
-        // Two halves in no order, with a look at the first stretch in between.
+        // Add two shuffled halves, with lookups in between that sort the first stretch.
         let in_first = |i: &usize| all[*i].0.main < STRETCH;
         let scattered =
             |half: usize| (0..all.len()).map(|i| i * 101 % all.len()).skip(half).step_by(2);

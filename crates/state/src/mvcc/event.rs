@@ -1,5 +1,4 @@
-//! One change of one key, as apply passes it to watchers, and its wire form. Not here: the watchers, and the rest of
-//! the response.
+//! One change of one key, as apply passes it to watchers, and its wire form.
 
 use std::sync::OnceLock;
 
@@ -9,7 +8,7 @@ use etch_api::wire;
 use super::Revision;
 use super::index::Version;
 
-/// `WatchResponse.events`.
+/// The protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
 /// The fields of `mvccpb.Event`.
 const TYPE: u32 = 1;
@@ -21,14 +20,14 @@ pub(super) const HEAD: usize = 14;
 /// What happened to the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
 impl EventKind {
-    /// Its number in `mvccpb.Event`.
+    /// The value of `mvccpb.Event.type` for this kind.
     fn number(self) -> u64 {
         match self {
             Self::Put => 0,
@@ -51,22 +50,23 @@ impl EventKind {
 pub struct Event {
     /// The revision of the change.
     pub revision: Revision,
-    /// What happened.
+    /// Whether the change is a put or a delete.
     pub kind: EventKind,
     /// The key.
     pub key: Bytes,
     /// The version that this change replaced or deleted, if the key was alive: what `prev_kv` shows.
     pub previous: Option<Revision>,
-    /// The length of that version's `KeyValue`.
+    /// The length of the previous version's encoded `KeyValue`.
     pub(crate) previous_len: u32,
     /// The `events` field of a watch response (tag, length, `mvccpb.Event`) without `prev_kv`. It ends with the
     /// `KeyValue`, so that the store and the watchers use the same bytes.
     pub(crate) field: Bytes,
-    /// Where the `KeyValue` begins in it.
+    /// The offset of the `KeyValue` in `field`.
     kv_at: u8,
-    /// See [`Encoded::chunk`].
+    /// The arena chunk that this event keeps alive; see [`Encoded::chunk`].
     pub(crate) chunk: u32,
-    /// The field with `prev_kv`, encoded by the first thread that needs it, unless that value is much the larger.
+    /// The `events` field including `prev_kv`, cached by the first thread that needs it. It is not
+    /// cached if the previous value is much larger than the new one.
     pub(crate) with_previous: OnceLock<Bytes>,
 }
 
@@ -94,7 +94,7 @@ impl Event {
         Self { revision, kind, key, previous, previous_len, field, kv_at, chunk, with_previous }
     }
 
-    /// The same change, of a key that had this version.
+    /// Records the version of the key that this change replaces.
     pub(super) fn replacing(self, previous: Option<Version>) -> Self {
         let previous_len = previous.map_or(0, |version| version.size);
         Self { previous: previous.map(|version| version.modified), previous_len, ..self }
@@ -114,7 +114,7 @@ impl Event {
         &self.field[usize::from(self.kv_at)..]
     }
 
-    /// The same, sharing the event's memory.
+    /// Returns the encoded `KeyValue` as `Bytes` that share the event's memory.
     pub(super) fn shared_kv(&self) -> Bytes {
         self.field.slice(usize::from(self.kv_at)..)
     }
@@ -133,12 +133,13 @@ impl Event {
 /// The bytes of a change.
 pub(super) struct Encoded {
     pub kind: EventKind,
-    /// Its field of a watch response.
+    /// The change, encoded as an `events` field of a watch response.
     pub field: Bytes,
-    /// The length of the `KeyValue` at the end of that.
+    /// The length of the `KeyValue` at the end of `field`.
     pub kv_len: usize,
     pub key: Bytes,
-    /// The number of the chunk of the arena that it keeps alive; 0 if it has memory of its own.
+    /// The number of the arena chunk that `field` keeps alive, or 0 if `field` has its own
+    /// allocation.
     pub chunk: u32,
 }
 

@@ -1,5 +1,5 @@
-//! Reads the history in a database file for tools, from the oldest change to the newest, in memory that does
-//! not grow with the number of keys. Not here: a store that serves requests, which has the index.
+//! Reads the history in a database file for tools, from the oldest change to the newest, in memory
+//! that does not grow with the number of keys.
 //!
 //! Finding each key's newest change takes several passes. For a count, each pass covers the keys of one hash range
 //! ([`Newest`]). For a hash, where order matters, each pass takes a stretch of old changes and removes those that a
@@ -24,17 +24,17 @@ use super::value::KeyValue;
 /// Keys per pass. Their table takes 42 MiB, twice that with many deletions, and half as much again while it grows.
 pub const KEYS_PER_PASS: usize = (1 << 21) / 8 * 7;
 
-/// The most changes of a stretch, per key of its capacity. Each takes a bit.
+/// A `Stretch` holds at most this many changes per key of its capacity. Each change takes one bit.
 const ROWS_PER_KEY: usize = 32;
 
 /// A change as the file has it.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'s> {
-    /// Its revision.
+    /// The change's revision.
     pub revision: Revision,
-    /// Whether it deletes its key.
+    /// Whether the change deletes its key.
     pub tombstone: bool,
-    /// Its content. The row of a revision bump has an empty key.
+    /// The decoded `KeyValue`. The row of a revision bump has an empty key.
     pub kv: KeyValue<'s>,
     /// The key in the bucket.
     pub stored_key: &'s [u8],
@@ -123,7 +123,7 @@ impl<V> Newest<V> {
         Self { of: Table::default(), room: room.max(1), low: 0, high: u64::MAX }
     }
 
-    /// The key's id, where it belongs to this pass.
+    /// Returns the key's hash, or `None` if the key does not belong to this pass.
     fn id(&self, key: &[u8]) -> Option<Id> {
         let pass = half(key, 0);
         (self.low..=self.high).contains(&pass).then(|| Id::join(pass, key))
@@ -189,16 +189,19 @@ impl LiveKeys {
 
 /// Consecutive old changes, and which of them are still the newest of their keys.
 struct Stretch {
-    /// By the change's number in the stretch. One bit each.
+    /// A bitmap of the changes that are kept, indexed by position in the stretch.
     kept: Vec<u64>,
     rows: usize,
-    /// The number of each key's newest change, while no later one is known.
+    /// The position of each key's newest change in the stretch. It is removed when a later change
+    /// is seen.
     newest: Table<u32>,
-    /// The first revision after it; `None` while it grows, or if it reaches the end of the file.
+    /// The first revision after the stretch; `None` while the stretch grows, or if it reaches the
+    /// end of the file.
     end: Option<Revision>,
 }
 
-/// The key was deleted in the last hashed transaction. etcd counts no version of it as kept, even if it was rewritten.
+/// Marks a key that was deleted in the last hashed transaction. etcd counts no version of it as
+/// kept, even if it was rewritten.
 const DELETED: u32 = u32::MAX;
 
 impl Stretch {
@@ -439,7 +442,8 @@ impl FileScan {
             }
             let last = main == hasher.to;
             match open {
-                // The transaction began in the stretch before, which has forgotten what it deleted.
+                // The transaction began in the previous stretch, so its earlier deletes must be
+                // read from the file again.
                 true if last && start.main == main && self.deletes(start, row.kv.key)? => {
                     stretch.skip();
                 }

@@ -1,4 +1,4 @@
-//! Hashes with which members compare their keys; the values are exactly etcd's. Not here: the comparison.
+//! Hashes with which members compare their keys; the values are exactly etcd's.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -24,9 +24,9 @@ pub struct HashKv {
     pub hash: u32,
     /// The revision to which the store was compacted, or -1: hashes compare only where it is the same.
     pub compact_revision: i64,
-    /// The revision up to which was hashed.
+    /// The highest revision that the hash covers.
     pub hash_revision: i64,
-    /// The store's revision when it was asked for.
+    /// The store's revision when the hash was requested.
     pub current_revision: i64,
     /// Every member with the same history and compacted revision has this hash. False if no key is kept at the hashed
     /// revision: etcd's hash then includes what compactions have not deleted yet.
@@ -37,7 +37,8 @@ pub struct HashKv {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hasher {
     crc: u32,
-    /// Versions up to this revision count only where `keeps` says so.
+    /// The compacted revision. A version up to this revision is hashed only if a compaction would
+    /// keep it.
     pub compacted: i64,
     pub to: i64,
 }
@@ -65,7 +66,8 @@ impl Hasher {
         self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, key), value);
     }
 
-    /// `keeps_key`: the index names a key to keep at the hashed revision.
+    /// Returns the hash. `keeps_key` says whether a compaction at the hashed revision would keep
+    /// any key.
     pub fn finish(self, current_revision: i64, keeps_key: bool) -> HashKv {
         let Self { crc: hash, compacted: compact_revision, to: hash_revision } = self;
         let mut is_comparable = compact_revision <= 0 || keeps_key;
@@ -74,16 +76,16 @@ impl Hasher {
     }
 }
 
-/// The smallest revision after one.
+/// The smallest revision greater than `revision`.
 fn after(revision: Revision) -> Revision {
     Revision::new(revision.main, revision.sub + 1)
 }
 
 /// What a compaction keeps of the versions at or below some revision.
 struct Kept {
-    /// Ascending.
+    /// The revisions of the kept versions, in ascending order.
     revisions: Vec<Revision>,
-    /// Whether anything is kept, even above that revision.
+    /// Whether any version is kept, even one above the compacted revision.
     any: bool,
 }
 
@@ -100,7 +102,7 @@ struct Stored {
     to: i64,
     max: usize,
     tree: Tree,
-    /// The main revision from which they are in `tail`.
+    /// Changes from this main revision on are read from `tail`, and older ones from `tree`.
     boundary: i64,
     tail: Vec<Arc<Event>>,
 }
@@ -156,7 +158,8 @@ impl Store {
         self.hash_kv_until(revision, &|| false)
     }
 
-    /// The same until it is canceled. Compactions wait only while it reads the index.
+    /// Like [`hash_kv`](Self::hash_kv), but fails once `is_canceled` returns true. It delays
+    /// compactions only while it reads the index.
     pub fn hash_kv_until(
         &self,
         revision: i64,

@@ -29,11 +29,12 @@ const DENSE_RANGE_SHARE: u64 = 4;
 /// The limits of one read of history. A revision is never split: one that exceeds them is returned alone.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Events.
+    /// The maximum number of events.
     pub events: usize,
-    /// Bytes of their `KeyValue`s, with the previous ones.
+    /// The maximum size of the events' `KeyValue`s in bytes, including previous values.
     pub bytes: usize,
-    /// Changes looked at, whether they match or not. Also the most keys that are examined in the index.
+    /// The maximum number of changes examined, whether they match or not. Also the most keys that
+    /// are examined in the index.
     pub visited: usize,
 }
 
@@ -126,7 +127,8 @@ impl Store {
         } else {
             self.scan_history(range, from, to, &mut gather)
         };
-        // After the reads: a compaction that has overtaken them must not look like history without events.
+        // Check this after reading, so that a concurrent compaction is not mistaken for a history
+        // without events.
         if from < self.compact_revision() {
             return Err(Error::Compacted.into());
         }
@@ -207,7 +209,8 @@ impl Store {
         }
         let recent = self.recent();
         if recent.tail.first().is_none_or(|first| first > next) {
-            // Trimmed meanwhile: the next call finds it in the tree.
+            // The changes were committed and left the in-memory tail meanwhile. The next call finds
+            // them in the B+tree.
             return Ok(next);
         }
         for event in recent.tail.from(Revision::new(next, 0)) {
@@ -251,7 +254,7 @@ impl Store {
                     broken = Some(corrupt(revision, "is damaged"));
                     return ControlFlow::Break(());
                 };
-                // The row of a raised revision has no key, and is no event.
+                // The row that a revision bump writes has no key, and is not an event.
                 if !kv.key.is_empty() && range.contains(kv.key) {
                     let key = Bytes::copy_from_slice(kv.key);
                     gather.push(self.event_of(revision, tombstone, key, value));
@@ -262,7 +265,7 @@ impl Store {
         broken.map_or(Ok(stopped), Err)
     }
 
-    /// An event made from what is stored.
+    /// Builds an event from a stored row.
     fn event_of(
         &self,
         revision: Revision,

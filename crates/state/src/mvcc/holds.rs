@@ -1,6 +1,6 @@
-//! Reads that take long hold their revision: a compaction refuses new reads at once, but removes nothing until the
-//! older ones have ended. New reads are at or above its revision, so they cannot keep it waiting. Not here: the reads
-//! (`read`), the bound on what is written meanwhile (`State::compaction_step`).
+//! Holds, which keep a revision readable during a long read. A compaction refuses new reads below
+//! its revision immediately, but removes nothing until older reads have ended. New reads therefore
+//! cannot delay it. `State::compaction_step` limits how much is written during the wait.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -13,7 +13,8 @@ use etch_disk::mutant;
 pub(super) struct Holds {
     /// The number of holds of each revision.
     counts: Mutex<BTreeMap<i64, usize>>,
-    /// Versions that only reads below this revision see may be gone. Raised before any is removed.
+    /// The lowest revision that is still fully readable. It is raised before any version is
+    /// removed.
     floor: AtomicI64,
 }
 
@@ -55,7 +56,7 @@ impl Holds {
         is_free
     }
 
-    /// The same regardless of holds.
+    /// Allows the removal of history below a revision, even if a read holds it.
     pub fn set_floor(&self, to: i64) {
         self.floor.store(to, Ordering::Release);
     }

@@ -1,6 +1,6 @@
-//! The writer's hold on the index. It keeps the write lock from one small change to the next, and gives it up for long
-//! work: readers run on the threads that also renew leases. They read at a published revision, so they do not see the
-//! newer changes in the index. Not here: the index itself (`index`).
+//! The writer's lock on the index. The write lock is kept across small changes and released for
+//! long work, because readers run on the threads that also renew leases. Readers use a published
+//! revision, so they do not see newer changes in the index.
 
 use std::cell::RefCell;
 use std::sync::RwLockWriteGuard;
@@ -30,7 +30,7 @@ impl<'a> IndexLock<'a> {
         self.held.take();
     }
 
-    /// A short read.
+    /// Runs a short read of the index, and keeps the write lock if it is held.
     pub fn read<T>(&self, read: impl FnOnce(&Index) -> T) -> T {
         match &*self.held.borrow() {
             Some(index) => read(index),
@@ -38,7 +38,7 @@ impl<'a> IndexLock<'a> {
         }
     }
 
-    /// A read that may take long, beside other readers.
+    /// Releases the write lock, and runs a long read of the index under the read lock.
     pub fn scan<T>(&self, read: impl FnOnce(&Index) -> T) -> T {
         self.release();
         read(&self.store.index())

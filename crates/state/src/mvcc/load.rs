@@ -1,5 +1,5 @@
-//! Opens the store: builds the index with one scan of the bucket `key`, and continues an interrupted
-//! compaction. Not here: the tables of other buckets.
+//! Opens the store: builds the index with one scan of the bucket `key`, and continues an
+//! interrupted compaction.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -34,9 +34,9 @@ pub struct Loaded {
 /// The compaction revisions in the bucket `meta`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Marks {
-    /// The revision of the last requested one.
+    /// The revision of the last requested compaction.
     pub scheduled: Option<i64>,
-    /// The revision of the last one that is complete.
+    /// The revision of the last completed compaction.
     pub finished: Option<i64>,
 }
 
@@ -82,12 +82,12 @@ pub(crate) struct Rows {
     last: i64,
     /// The puts whose values are damaged: the file gives only their keys.
     unknown: BTreeMap<Revision, Bytes>,
-    /// The first damage. Later rows are ignored.
+    /// The error of the first invalid row. Later rows are ignored.
     damage: Option<io::Error>,
 }
 
 impl Rows {
-    /// Scans a root of a file that is open already.
+    /// Collects the rows from a snapshot of an open database.
     pub fn scan(snapshot: &Snapshot) -> io::Result<Self> {
         let (mut rows, mut cursor) = (Self::default(), snapshot.cursor(Bucket::Key)?);
         while let Some((key, value)) = cursor.next()? {
@@ -120,7 +120,7 @@ impl Rows {
 }
 
 impl Content {
-    /// The content of a root that has these rows.
+    /// Builds the in-memory content from a database snapshot and its collected rows.
     pub fn new(snapshot: Snapshot, rows: Rows) -> io::Result<Self> {
         let marks = Marks::read(&Tree::new(snapshot))?;
         if let Some(error) = rows.damage {
@@ -223,7 +223,8 @@ impl Writer {
         let store = &self.store;
         let mut index = store.index.write().expect("a thread panicked with the index locked");
         let mut recent = store.recent_mut();
-        // Raised first: a reader that misses something then finds that it is compacted.
+        // Raise the compacted revision first, so that a reader that misses a version finds it
+        // compacted.
         store.compacted.store(self.state.compacted, Ordering::Release);
         store.holds.set_floor(self.state.compacted);
         store.revision.store(content.revision, Ordering::Release);

@@ -1,5 +1,5 @@
-//! Multi-version keys: the index in memory, values that are not committed yet, and the store that combines
-//! them with the B+tree. Not here: the meaning of a transaction (`txn`), watches (`watch`).
+//! Multi-version keys: the index in memory, values that are not committed yet, and the store that
+//! combines them with the B+tree.
 
 mod browse;
 mod compact;

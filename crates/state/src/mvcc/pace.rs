@@ -8,13 +8,14 @@ use etch_disk::mutant;
 const UNIT_BYTES: usize = 1 << 10;
 /// The units of work that a compaction owes for each unit that is written while it runs.
 const DEBT_FACTOR: usize = 4;
-/// The bytes that a step reads for the hash, but for the last value: without a debt, and with any debt. Writes wait
+/// The minimum and maximum number of bytes that a compaction step reads for the hash; its last
+/// value may exceed the limit. Steps grow when the compaction lags behind writes. Writes wait
 /// during a step.
 const STEP_BYTES: (usize, usize) = (1 << 20, 16 << 20);
 /// A batch of large values ends after this many bytes.
 const BATCH_BYTES: usize = 8 << 20;
-/// Only the debt is worked off while this number of deletes waits for a commit. Each may rewrite a leaf, and the WAL's
-/// syncs queue behind a large commit.
+/// While this many deletes wait for a commit, a compaction does only the work needed to keep up
+/// with writes. Each delete may rewrite a leaf, and WAL syncs queue behind a large commit.
 const PENDING_DELETES_MAX: usize = 1000;
 
 /// An amount of work.
@@ -39,7 +40,7 @@ impl Work {
 /// Decides how much work the next step does.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Units of work that are owed for writes.
+    /// The units of work that the compaction must do to keep up with the writes made while it runs.
     debt: usize,
     /// The work since the last pause.
     batch: Work,
@@ -61,7 +62,8 @@ impl Pace {
 
     /// The work of the next step, with batches of `limit` rows. `None` if it has to wait for a commit.
     pub fn allowance(&self, limit: usize) -> Option<Work> {
-        // A part of the debt, so that a step takes no longer than the writes before it.
+        // Do only a part of the work that is owed for writes, so that a step takes no longer than
+        // the writes before it.
         let owed = (self.debt / DEBT_FACTOR).max(self.debt.min(limit));
         let free =
             if self.awaits_commit() { 0 } else { limit.saturating_sub(self.batch.rows).max(1) };
@@ -69,7 +71,7 @@ impl Pace {
         Some(Work { rows: owed.max(free), bytes }).filter(|work| work.rows > 0)
     }
 
-    /// Records work that is part of no batch.
+    /// Subtracts completed work from the debt, without counting it towards the next pause.
     pub fn pay(&mut self, done: Work) {
         self.debt = self.debt.saturating_sub(done.units());
     }
@@ -86,7 +88,7 @@ impl Pace {
         self.debt < limit && (is_full || self.awaits_commit())
     }
 
-    /// Whether enough deletes wait for a commit.
+    /// Whether so many deletes are pending that the compaction should wait for a commit.
     pub fn awaits_commit(&self) -> bool {
         self.pending_deletes >= PENDING_DELETES_MAX
     }

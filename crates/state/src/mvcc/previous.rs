@@ -1,5 +1,5 @@
-//! The previous values of many events, which are read one by one while the events are sent. Not here: the events, and
-//! the previous value of a single one (`store`).
+//! The previous values (`prev_kv`) of many events, which are read one by one while the events are
+//! sent.
 
 use std::io;
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use super::{Event, Paging};
 
 /// Keeps the previous values of some events readable, whatever is compacted meanwhile.
 pub(crate) struct PreviousValues {
-    /// The compacted revision when it was created.
+    /// The store's compacted revision when this struct was created.
     compacted: i64,
-    /// Those that may not be in `tree`, in the order of revisions.
+    /// The previous versions that may not be committed to `tree` yet, in revision order.
     recent: Vec<Arc<Event>>,
     tree: Tree,
 }
@@ -26,7 +26,8 @@ impl PreviousValues {
         let tree = Tree::new(newest.backend.snapshot());
         drop(newest);
         recent.sort_unstable_by_key(|event| event.revision);
-        // Read after the root was taken: what is missing there is known to be compacted.
+        // Read the compacted revision after taking the B+tree snapshot, so that any version missing
+        // from the snapshot is known to be compacted.
         Self { compacted: store.compact_revision(), recent, tree }
     }
 
@@ -41,7 +42,8 @@ impl PreviousValues {
         is_there.then_some(event.previous_len as usize)
     }
 
-    /// The encoded `KeyValue` of that length.
+    /// Returns an event's previous value as an encoded `KeyValue`; `None` if there was none, or if
+    /// it is compacted.
     pub fn get(&self, event: &Event) -> io::Result<Option<&[u8]>> {
         let (Some(at), Some(len)) = (event.previous, self.len_of(event)) else { return Ok(None) };
         let value = match self.recent.binary_search_by_key(&at, |recent| recent.revision) {
@@ -55,8 +57,9 @@ impl PreviousValues {
         }
     }
 
-    /// Moves to the newest root of the B+tree, so that the pages of the old one can be reused. False, and nothing has
-    /// changed, if that may lack previous values of events from the main revision `from` on.
+    /// Moves to the newest root of the B+tree, so that the pages of the old one can be reused.
+    /// Returns `false` and changes nothing if the new root may lack previous values of events from
+    /// the main revision `from` on.
     pub fn renew(&mut self, store: &Store, from: i64) -> bool {
         let newest = store.recent();
         let boundary = newest.tail.first().unwrap_or(i64::MAX);

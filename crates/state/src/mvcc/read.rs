@@ -1,5 +1,5 @@
-//! Keys at a revision, for readers and for the writer's own transactions alike, and why a read fails. Not here: requests
-//! for ranges (`select`, `search`).
+//! Views of the keys at a revision, for readers and for the writer's transactions, and the errors
+//! of reads.
 
 use std::cell::Cell;
 use std::io;
@@ -18,7 +18,8 @@ use super::store::Store;
 use super::tree::Tree;
 use super::write::WriteBatch;
 
-/// The most attempts of a read. One with a hold restarts only after a snapshot from the leader or a lack of space.
+/// The maximum number of attempts of a read. A read that holds its revision against compaction
+/// restarts only after a snapshot from the leader or a lack of space.
 pub(super) const ATTEMPTS: usize = 3;
 /// The steps that a read may take in one go on an event loop: a few milliseconds.
 const INLINE_STEPS_MAX: usize = 128;
@@ -265,7 +266,7 @@ impl Store {
     /// The store as it is published now.
     pub(crate) fn view<'a>(&'a self, reading: Reading<'a>) -> Pinned<'a> {
         let compacted = self.compact_revision();
-        // A snapshot publishes its compacted revision first.
+        // Installing a snapshot raises the compacted revision before the store's revision.
         let revision = self.revision().max(compacted);
         Pinned { store: self, revision, compacted, reading, steps: Cell::new(0) }
     }

@@ -1,5 +1,5 @@
-//! The response to a range. Its length is known before the first byte, and it is written in pieces as there
-//! is room. Not here: which keys it has (`select`), its header.
+//! The response to a range. Its length is known before the first byte, and it is written in pieces
+//! as there is room.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,23 +35,26 @@ pub(super) enum Body {
     Empty,
     /// One version, found among the newest changes.
     Recent(Bytes),
-    /// One version, to be found in this root.
+    /// One version, to be read from this B+tree snapshot.
     Tree(Tree, Item),
-    /// Versions in the order of the answer. Boxed: most answers have one key, and are moved.
+    /// Several versions, in response order. Boxed to keep `Body` cheap to move, since most
+    /// responses have one key.
     Items(Box<Items>),
     /// `kvs` fields that are encoded already, or the rest of one.
     Encoded(Bytes),
-    /// The same in blocks.
+    /// The encoded `kvs` fields of a keys-only response, in blocks.
     Keys(VecDeque<Bytes>),
 }
 
-/// Versions, and where they are found. The root stays alive until the last is sent.
+/// The versions of a response, and the sources of their values. The B+tree snapshot stays alive
+/// until the last version is sent.
 pub(super) struct Items {
     items: Blocks,
     /// The items that may not be in `tree`, in the items' order.
     recent: Peekable<std::vec::IntoIter<Arc<Event>>>,
     tree: Option<Tree>,
-    /// Items that were taken, and whose pages were not cached. They come first.
+    /// Items whose read failed because a page was not cached. They are retried before the remaining
+    /// items.
     deferred: VecDeque<(Item, Option<Arc<Event>>)>,
     /// The rest of a partly sent item.
     begun: Option<Bytes>,
@@ -82,7 +85,7 @@ pub struct RangeReply {
     pub revision: i64,
     /// How many keys match, whatever the limit.
     pub count: i64,
-    /// The limit cut keys off.
+    /// Whether more keys match than the limit allows.
     pub more: bool,
     /// How many keys are in the answer.
     pub kvs: usize,
@@ -155,8 +158,9 @@ impl RangeReply {
         Ok(self.filled < self.len)
     }
 
-    /// Like [`fill`](Self::fill), but it never waits for the disk. At a page that is not cached it ends with an error of
-    /// the kind `WouldBlock`: what it has appended counts, and the next call goes on from there.
+    /// Like [`fill`](Self::fill), but it never waits for the disk. At a page that is not cached it
+    /// ends with an error of the kind `WouldBlock`: the bytes appended so far are valid, and the
+    /// next call continues after them.
     pub fn fill_cached(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
         let set_paging =
             |reply: &mut Self, paging| reply.tree().map(|tree| tree.set_paging(paging));
@@ -199,7 +203,8 @@ impl RangeReply {
         Ok(())
     }
 
-    /// The fields after the last key, once there is room for them; they are a few bytes, written at once.
+    /// Appends as much of the `more` and `count` fields, which follow the last key, as fits before
+    /// `target`.
     fn trailer(&mut self, out: &mut BytesMut, target: usize) {
         if out.len() == target {
             return;
@@ -245,7 +250,8 @@ impl RangeReply {
         true
     }
 
-    /// Copies the unsent part and releases the root, for when [`renew`](Self::renew) fails.
+    /// Copies the unsent part and releases the B+tree snapshot, for when [`renew`](Self::renew)
+    /// fails.
     pub fn detach(&mut self) -> io::Result<()> {
         let rest = self.remaining().saturating_sub(self.trailer_len());
         let copied = match &mut self.body {
@@ -286,7 +292,8 @@ fn begin(kv: &[u8], out: &mut BytesMut, target: usize) -> Body {
 }
 
 impl Items {
-    /// Versions, of which `recent` has those that may not be in `tree`.
+    /// Creates a reader of `items`. `recent` has the versions that may not be committed to `tree`
+    /// yet.
     pub fn new(items: VecDeque<Vec<Item>>, recent: Vec<Arc<Event>>, tree: Option<Tree>) -> Self {
         let items = Blocks { block: Vec::new().into_iter(), later: items };
         Self {

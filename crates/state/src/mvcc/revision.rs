@@ -15,7 +15,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// A revision.
+    /// Creates a revision from its main and sub parts.
     pub const fn new(main: i64, sub: i64) -> Self {
         Self { main, sub }
     }
@@ -49,7 +49,7 @@ impl Revision {
         }
         let main = i64::from_be_bytes(key[..8].try_into().ok()?);
         let sub = i64::from_be_bytes(key[9..REVISION_LEN].try_into().ok()?);
-        // Others are never written: a file that has them is damaged.
+        // Numbers outside these ranges are never written, so they indicate a damaged file.
         let sound = (0..i64::MAX).contains(&main) && (0..1 << 31).contains(&sub);
         sound.then_some((Self { main, sub }, tombstone))
     }

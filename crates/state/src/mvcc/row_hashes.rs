@@ -1,5 +1,4 @@
-//! The hashes of single keys, with which members find the keys that make their digests differ. Not here: that search
-//! (`etch_node::comparison`), etcd's hash (`hash`).
+//! The hashes of single keys, with which members find the keys that make their digests differ.
 
 use etch_api::Error;
 use etch_disk::backend::Paging;

@@ -1,5 +1,6 @@
-//! Copies the intact keys of a damaged database into a new one. The copy has only their newest versions, and is compacted
-//! to its revision, so no older value takes the place of one that is left out. Not here: files, and the commands.
+//! Copies the intact keys of a damaged database into a new one. The copy has only their newest
+//! versions, and is compacted to its revision, so no older value takes the place of one that is
+//! left out.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -18,19 +19,21 @@ use super::tree::{Tree, revision_of};
 use super::{KeyValue, Paging, Revision, Store, View as _, WALK, resolve};
 use crate::{State, StateConfig, offline};
 
-/// The bytes of one commit.
+/// The batch size in bytes at which the copy is committed.
 const BATCH_BYTES: usize = 16 << 20;
 
-/// What a copy lacks. It displays as one line for each loss.
+/// The data that could not be salvaged from a damaged database. It displays as one line for each
+/// loss.
 #[derive(Debug, Default)]
 pub struct Losses {
     /// The keys whose newest version is damaged.
     pub keys: Vec<Bytes>,
     /// The log entries whose effect depends on a damaged version.
     pub entries: Vec<u64>,
-    /// The first and last revision of each run of changes whose keys are unknown. The last of the file is `i64::MAX`.
+    /// The first and last revision of each run of changes whose keys are unknown. A run that
+    /// reaches the end of the file ends at `i64::MAX`.
     pub gaps: Vec<(i64, i64)>,
-    /// Keys in the copy that one of those changes may have overwritten or deleted.
+    /// Keys in the copy that a lost change in `gaps` may have overwritten or deleted.
     pub doubtful: Vec<Bytes>,
 }
 
@@ -66,7 +69,7 @@ pub fn from_store(store: &Store, to: &dyn Backend) -> io::Result<Losses> {
     copy_live(store, to, Losses::default(), 0)
 }
 
-/// The keys whose newest committed version is damaged. It reads all of them.
+/// The keys whose newest committed version is damaged. It reads the values of all live keys.
 pub fn damaged_keys(store: &Store) -> io::Result<Vec<Bytes>> {
     let (root, revision) = newest_root(store)?;
     let (tree, live) = (Tree::new(root), live_versions(store, revision)?);
@@ -85,7 +88,8 @@ pub fn from_files(
     let mut losses = Losses { gaps: copy_history(root, work.as_ref())?, ..Losses::default() };
     let mut state = State::open(Arc::clone(work), config)?;
     state.is_detached = true;
-    // A compacted change has left no older version of its key behind.
+    // A gap up to the compacted revision makes no key doubtful: the compaction has removed the
+    // versions that the lost changes replaced.
     let compacted = Marks::read(&Tree::new(root.clone()))?.finished.unwrap_or(0);
     let last_gap = losses.gaps.last().filter(|(_, to)| *to > compacted);
     let doubtful_until = last_gap.map_or(0, |(from, _)| *from);
@@ -106,7 +110,8 @@ pub fn from_files(
     copy_live(state.store(), to, losses, doubtful_until)
 }
 
-/// Copies all readable rows, and of damaged values the key, as a start would see them. Returns the gaps.
+/// Copies all readable rows. A row with a damaged value keeps only its key, as when a member
+/// starts. Returns the revision ranges of the unreadable rows.
 fn copy_history(root: &Snapshot, to: &dyn Backend) -> io::Result<Vec<(i64, i64)>> {
     let mut batch = copy_tables(root)?;
     let (mut gaps, mut last, mut is_in_gap) = (Vec::new(), 1, false);
@@ -160,13 +165,14 @@ fn copy_live(
     to.commit(&mut batch).map(|_| losses)
 }
 
-/// The newest root and its revision.
+/// The newest snapshot of the B+tree, and its revision.
 fn newest_root(store: &Store) -> io::Result<(Snapshot, i64)> {
     let (published, recent) = (store.revision(), store.recent());
     let committed = recent.tail.first().map_or(published, |first| first - 1);
     let root = recent.backend.snapshot();
     drop(recent);
-    // If its last row is damaged, no commit has added one just now, so the tail begins right after it.
+    // If the last row is damaged, no concurrent commit has added a row, so the uncommitted changes
+    // begin right after this snapshot.
     match offline::revision(&root) {
         Err(error) if Damage::of(&error).is_some() => Ok((root, committed)),
         revision => Ok((root, revision?)),
@@ -189,7 +195,8 @@ fn live_versions(store: &Store, revision: i64) -> io::Result<BTreeMap<Revision, 
     live.map_err(io::Error::other)
 }
 
-/// All rows but those of keys. None may be left out: a copy without its users would be open to every client.
+/// Copies all buckets except `key`. Any damage is an error, because a copy without its users would
+/// be open to every client.
 fn copy_tables(root: &Snapshot) -> io::Result<Batch> {
     let mut batch = Batch::new();
     for bucket in Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key) {

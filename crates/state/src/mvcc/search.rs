@@ -1,6 +1,5 @@
-//! Range requests on the published store, answered in steps between which nothing is locked, so that a thread can serve
-//! other requests. All steps read at one revision, which the search holds. Not here: what is selected (`select`),
-//! sending the reply (`reply`).
+//! Range requests on the published store, answered in steps between which nothing is locked, so
+//! that a thread can serve other requests. All steps read at one revision, which the search holds.
 
 use std::io;
 use std::mem::take;
@@ -21,7 +20,7 @@ use super::{Event, Paging};
 /// The result of a step.
 #[derive(Debug)]
 pub enum Searched {
-    /// The reply.
+    /// The search is complete, with this response.
     Found(RangeReply),
     /// There is more to do.
     More(Box<Search>),
@@ -45,7 +44,7 @@ pub struct Search {
 #[derive(Debug)]
 struct Progress {
     selection: Selection,
-    /// The selected versions that were in the tail, in their order.
+    /// The selected versions that were found among the recent changes in memory, in response order.
     recent: Vec<Arc<Event>>,
     /// The last step needed a value that is not in the page cache.
     is_cold: bool,
@@ -102,13 +101,14 @@ fn begin(
 }
 
 impl Search {
-    /// Whether the next step waits for the disk, to sort by values. No other step does.
+    /// Whether the next step may block on the disk. This happens only when sorting by values that
+    /// are not cached.
     pub fn is_cold(&self) -> bool {
         self.progress.is_cold
     }
 
-    /// Runs the next step. If its hold was overridden, a request for a given revision fails, and one for the latest
-    /// revision restarts.
+    /// Runs the next step. If the search's revision was compacted despite its hold, a request for a
+    /// given revision fails, and one for the latest revision restarts.
     pub fn resume(mut self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
         let paging = if self.is_cold() { Paging::Wait } else { Paging::Refuse };
         let Self { request, range, at, step, progress, attempt, .. } = &mut *self;
@@ -129,8 +129,8 @@ impl Search {
 impl Progress {
     /// Takes a step. The last one returns the reply, which is valid only if its revision is still intact afterwards.
     ///
-    /// A change is trimmed from the tail when a root of the B+tree has it: what a step does not find there is in any root
-    /// that is taken later.
+    /// A change leaves the in-memory tail only after it is committed, so a version that is not in
+    /// the tail is in every later B+tree snapshot.
     fn step(&mut self, view: &Pinned<'_>, query: Query<'_>) -> io::Result<Option<RangeReply>> {
         let selection = &mut self.selection;
         let known = selection.items.len();
@@ -185,7 +185,7 @@ fn single(
     let reply = |count, kvs, body| RangeReply::new((view.revision, count, false), at, kvs, body);
     let Some(version) = view.get(key, at) else { return Some(reply(0, (0, 0), Body::Empty)) };
     if !passes(request, &version) {
-        // The general path reports it.
+        // If the version is damaged, fall back to the general path, which reports the error.
         view.store.unknown.check_numbers(&version).ok()?;
         return Some(reply(1, (0, 0), Body::Empty));
     }

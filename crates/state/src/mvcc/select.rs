@@ -1,6 +1,6 @@
-//! Which versions a range request selects, and in which order: filters, order, limit and count as in etcd 3.7. It is
-//! found out in steps, each of a bounded number of keys. Readers and the writer's own transactions use the same code.
-//! Not here: who takes the steps (`search`, transactions), sending the result (`reply`).
+//! Which versions a range request selects, and in which order: filters, order, limit and count as
+//! in etcd 3.7. It is found out in steps, each of a bounded number of keys. Readers and the
+//! writer's own transactions use the same code.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -23,7 +23,7 @@ use super::value::KeyValue;
 /// A step that reads values visits fewer keys, by this factor.
 const VALUE_COST_FACTOR: usize = 20;
 
-/// A version that is selected, by where it is stored.
+/// A selected version: the revision under which it is stored, and its encoded length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub revision: Revision,
@@ -44,9 +44,9 @@ pub(crate) struct Query<'a> {
     pub range: &'a KeyRange,
     /// The revision that is read.
     pub at: i64,
-    /// Keys that the limit cuts off count too.
+    /// Whether `count` includes the keys beyond the limit.
     pub counts_all: bool,
-    /// Keys of a step, at most.
+    /// The maximum number of keys visited per step.
     pub step: usize,
 }
 
@@ -121,7 +121,7 @@ enum Rank {
 struct Ranked {
     rank: Rank,
     item: Item,
-    /// Its encoding, for a keys-only response.
+    /// The encoded `KeyValue`, for a keys-only response.
     kv: Bytes,
 }
 
@@ -141,7 +141,7 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct Selection {
     phase: Phase,
-    /// The store's revision when it began.
+    /// The store's revision when the selection began.
     pub revision: i64,
     /// The last key that was visited, where there is more to visit.
     after: Option<Vec<u8>>,
@@ -258,7 +258,7 @@ impl Selection {
                 count += 1;
                 if passes(query.request, version) {
                     passed += 1;
-                    // One beyond the limit only tells that there is more.
+                    // A key beyond the limit is visited only to set `more`.
                     if passed <= limit {
                         *last = Some(version.into());
                         if keys_only {
@@ -315,7 +315,8 @@ impl Selection {
         }
         (self.count, self.passed) = (count, self.passed + run.len());
         run.sort_by(|a, b| a.rank.cmp(&b.rank));
-        // The rest cannot be in the answer, and would all be freed in the last step.
+        // Versions beyond the limit cannot be in the response. Free them now, not all at once in
+        // the last step.
         run.truncate(query.limit());
         if let Some(first) = run.first() {
             self.heads.push(Reverse((first.rank.clone(), self.runs.len())));

@@ -1,4 +1,4 @@
-//! The store's numbers for metrics and the quota. Not here: the names of the metrics.
+//! The store's numbers for metrics and the quota.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ impl Counter {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// Its value now.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

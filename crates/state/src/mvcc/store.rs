@@ -1,5 +1,5 @@
-//! The store that all threads share: the index, the newest changes, the B+tree below them, and the published
-//! revisions. Not here: writing (`write`), loading (`load`), requests (`read`).
+//! The store that all threads share: the index, the newest changes, the B+tree below them, and the
+//! published revisions.
 
 use std::io;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -16,7 +16,7 @@ use super::tail::Tail;
 use super::tree::Tree;
 use super::{Event, Revision, Stats};
 
-/// How many keys a reader visits before it lets a writer have the index.
+/// How many keys a reader visits before it releases the index lock for the writer.
 pub(crate) const WALK: usize = 1000;
 
 /// The reading side of the multi-version store.
@@ -36,7 +36,7 @@ pub struct Store {
     stats: Stats,
 }
 
-/// The tail, and the backend with the older changes.
+/// The recent changes in memory (the tail), and the backend with the older changes.
 pub(super) struct Recent {
     pub tail: Tail,
     pub backend: Arc<dyn Backend>,
@@ -45,7 +45,7 @@ pub(super) struct Recent {
 /// Where a version's bytes were found.
 pub(super) enum Found {
     Recent(Arc<Event>),
-    /// In this root, if anywhere.
+    /// The version must be read from this B+tree snapshot, which may not have it.
     Tree(Tree),
 }
 
@@ -93,7 +93,7 @@ impl Store {
         self.index().live()
     }
 
-    /// Counters.
+    /// The store's counters for metrics.
     pub fn stats(&self) -> &Stats {
         &self.stats
     }
@@ -167,7 +167,7 @@ pub fn commit(store: &Store, pending: &mut super::Pending) -> io::Result<()> {
     Ok(())
 }
 
-/// The value of a key in the meta bucket that holds a revision.
+/// Writes a main revision under `key` in the `meta` bucket.
 pub(super) fn put_meta_revision(batch: &mut Batch, key: &'static [u8], main: i64) {
     batch.put(Bucket::Meta, key, Bytes::copy_from_slice(&Revision::new(main, 0).encode()));
 }

@@ -17,19 +17,21 @@ use super::store::Store;
 use super::value::KeyValue;
 use super::{Paging, RangeReply};
 
-/// Keys of the first chunk.
+/// The maximum number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: i64 = 10;
 
-/// One message's content.
+/// One response of a `RangeStream`.
 #[derive(Debug)]
 pub struct Chunk {
-    /// The revision for the header, which only the last chunk has. It is the store's at the start.
+    /// The revision for the header, which only the last chunk has. It is the store's revision when
+    /// the stream began.
     pub header_revision: Option<i64>,
     /// The `RangeResponse` without its header. All but the last chunk have only `kvs`.
     pub reply: RangeReply,
 }
 
-/// The chunks of a RangeStream. From the first to the last, compactions wait for it.
+/// Produces the chunks of a `RangeStream`. Compactions beyond its revision wait until the last
+/// chunk is read.
 #[derive(Debug)]
 pub struct RangeChunks {
     store: Arc<Store>,
@@ -95,7 +97,8 @@ impl RangeChunks {
         self.hold.is_some() && self.request.revision < self.store.compact_revision()
     }
 
-    /// Releases the hold of a slow client. A compaction beyond its revision then ends the stream with an error.
+    /// Stops delaying compactions, for a slow client. A compaction beyond the stream's revision
+    /// then ends the stream with an error.
     pub fn release(&mut self) {
         self.hold = None;
     }
@@ -172,7 +175,8 @@ fn after(stored: &[u8]) -> io::Result<Bytes> {
     Ok([kv.key, &[0]].concat().into())
 }
 
-/// What etcd counts beside the keys: a header with the revision, `more` and the count.
+/// The bytes that etcd adds to a chunk's size besides the keys: a header with the revision, `more`
+/// and `count`.
 fn message_rest(revision: i64, count: u64) -> usize {
     2 + wire::field_varint_len(3, revision as u64) + 2 + wire::field_varint_len(4, count)
 }

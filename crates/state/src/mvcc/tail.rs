@@ -1,5 +1,5 @@
-//! The newest changes in revision order: published, but possibly not in the newest root of the B+tree yet,
-//! like a memtable. Not here: locks, the B+tree.
+//! The newest changes in revision order: published, but possibly not in the newest root of the
+//! B+tree yet, like a memtable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -94,7 +94,7 @@ impl World {
 
     /// Stops as if the process were killed: what was not committed is gone.
     pub fn reopen(&mut self) -> io::Result<Vec<(Bytes, i64)>> {
-        // The lock on the file goes with the last handle.
+        // Drop the old store first, to release its lock on the file.
         let (store, writer, _) = Store::open(open_bolt(&Arc::new(MemDisk::new())))?;
         (self.store, self.writer) = (store, writer);
         let (store, writer, loaded) = Store::open(open_bolt(&self.disk))?;

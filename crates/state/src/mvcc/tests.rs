@@ -1,4 +1,4 @@
-//! The store compared with a model that keeps every version. Not here: the rules of transactions.
+//! The store compared with a model that keeps every version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,8 +118,8 @@ impl Model {
         RangeResponse { kvs, more, count, ..RangeResponse::default() }
     }
 
-    /// What a compaction to a revision would keep, as hashes see it: a key that the transaction there has deleted is gone
-    /// for them, even if the same one has put it again (etcd's rule).
+    /// The keys that etcd's hash counts as kept by a compaction to `to`. A key that the transaction
+    /// at `to` deleted is excluded, even if that transaction put it again.
     fn kept(&self, to: i64) -> BTreeMap<Vec<u8>, (Revision, mvccpb::KeyValue)> {
         let mut keys = self.alive(to);
         for change in self.all.iter().filter(|change| change.at.main == to && change.kv.is_none()) {
@@ -190,7 +190,7 @@ impl Run {
         }
     }
 
-    /// A batch of transactions, in both.
+    /// Applies a batch of random transactions to both the store and the model.
     fn write(&mut self) {
         let txns = 1 + self.rng.below(4);
         let mut events = Vec::new();
@@ -372,7 +372,8 @@ impl Run {
             next = piece.next;
         }
         let (stored, compacted) = (self.model.stored(), self.model.compacted);
-        // Until its deletes are committed, a compaction leaves what the transaction at its revision has itself replaced.
+        // Until a compaction's deletes are committed, history still has versions that were
+        // overwritten within the transaction at the compacted revision.
         events.retain(|event: &Arc<Event>| {
             event.revision.main != compacted || stored.iter().any(|c| c.at == event.revision)
         });
@@ -389,7 +390,8 @@ impl Run {
         if self.world.store.hashes().iter().any(|hash| hash.hash_revision == to) {
             return;
         }
-        // Where nothing is kept, etcd's hash is over what happens to be stored.
+        // If no key is kept, etcd's hash covers all stored rows, and so depends on the compaction's
+        // progress.
         if self.model.kept(to).is_empty() {
             if self.world.writer.is_compacting() {
                 return;
@@ -652,8 +654,9 @@ fn a_stream_is_the_range_in_pieces() {
     assert!(chunks.next_chunk(Paging::Wait).unwrap().is_none());
 }
 
-/// With something to sort by and no direction, etcd sorts ten keys and the next one, sends ten, and goes on after the last of
-/// those. Here the fourth key is the eleventh by its version: it is never sent.
+/// With a sort target but no sort order, etcd sorts ten keys and the next one, sends ten, and goes
+/// on after the last of those. Here the fourth key is the eleventh by its version: it is never
+/// sent.
 #[test]
 fn a_stream_goes_on_after_the_last_key_of_a_sorted_chunk() {
     let mut world = World::new();

@@ -1,4 +1,5 @@
-//! One root of the B+tree as the store reads it: values by revision. Not here: the newer changes in the tail.
+//! Reads values by revision from one snapshot (root) of the B+tree, which lacks the uncommitted
+//! changes in the tail.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -15,7 +16,7 @@ const CURSOR_DISTANCE_MAX: u64 = 128;
 /// A callback for stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.
 pub(super) type Visit<'v> = &'v mut dyn FnMut(Revision, bool, &[u8], &[u8]) -> ControlFlow<()>;
 
-/// A root of the B+tree.
+/// A read-only snapshot of the B+tree.
 pub(super) struct Tree(Snapshot);
 
 /// The error for a stored version that is missing or damaged.
@@ -39,7 +40,8 @@ impl Tree {
         Self(snapshot)
     }
 
-    /// Records the error with the file if it is damage. The file itself does not know that a row is missing.
+    /// Reports damage that the backend cannot detect itself, such as a missing row, to the backend.
+    /// Other errors are ignored.
     pub fn report(&self, error: &io::Error) {
         mutant!(MissingRowIgnored, return);
         if let Some(damage) = Damage::of(error).filter(|damage| damage.page == 0) {

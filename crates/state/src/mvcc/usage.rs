@@ -1,4 +1,4 @@
-//! The space used by the keys of a prefix, and its largest groups. Not here: the sums, which the index keeps.
+//! The space used by the keys of a prefix, and its largest groups.
 
 use bytes::Bytes;
 use etch_api::range::KeyRange;
@@ -18,9 +18,9 @@ pub enum Order {
     Bytes,
     /// Bytes of the latest versions.
     LiveBytes,
-    /// Versions.
+    /// The number of stored versions.
     Versions,
-    /// Keys.
+    /// The number of live keys.
     Keys,
 }
 
@@ -38,7 +38,7 @@ impl Order {
 /// The largest groups below a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Largest {
-    /// The largest first; equals in the order of keys.
+    /// The groups in descending order of size. Ties are ordered by prefix.
     pub groups: Vec<Group>,
     /// The space used by all other groups.
     pub others: Usage,

@@ -1,5 +1,5 @@
-//! The encoded `mvccpb.KeyValue`: computing its length, writing it once, and reading its numbers without a
-//! copy. Not here: storing the bytes.
+//! The encoded `mvccpb.KeyValue`: computing its length, writing it once, and reading its numbers
+//! without a copy.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::wire;
@@ -19,15 +19,15 @@ const LEASE: u32 = 6;
 pub struct KeyValue<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// The main revision that began its generation.
+    /// The key's create revision.
     pub created: i64,
-    /// The main revision that wrote it.
+    /// The key's mod revision.
     pub modified: i64,
-    /// Its number in its generation, from 1.
+    /// The version number, which is 1 when the key is created.
     pub version: i64,
     /// The value.
     pub value: &'a [u8],
-    /// The lease that it is attached to, or 0.
+    /// The lease that the key is attached to, or 0.
     pub lease: i64,
 }
 
@@ -50,9 +50,10 @@ impl<'a> KeyValue<'a> {
         Some(kv)
     }
 
-    /// Its part of the digest. 32 bits fit into the padding of the index's record.
+    /// Hashes this version for the state digest. 32 bits fit into the padding of the index's
+    /// record.
     pub(super) fn row_hash(&self) -> u32 {
-        // Not a key, but the row with which a restore has raised the revision.
+        // The row that a restore writes to bump the revision has no key, and is not hashed.
         if self.key.is_empty() {
             return 0;
         }
@@ -123,7 +124,7 @@ pub fn stored_tombstone(event: &[u8], modified: i64) -> &[u8] {
 #[derive(Debug, Default)]
 pub(super) struct Arena {
     chunk: BytesMut,
-    /// Counts the chunks.
+    /// The sequence number of the current chunk.
     number: u32,
 }
 

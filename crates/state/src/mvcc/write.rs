@@ -40,7 +40,7 @@ pub trait LeaseHook {
 pub struct Pending {
     /// The writes.
     pub batch: Batch,
-    /// Its newest main revision, for [`Store::committed`].
+    /// The batch's newest main revision, for [`Store::committed`].
     pub revision: i64,
 }
 
@@ -130,7 +130,7 @@ pub struct WriteBatch<'a> {
     read_work: Cell<u64>,
     /// The versions that this entry's puts need for `ignore_value` or `ignore_lease`, read before its first write.
     pub(crate) kept: Vec<(Revision, Bytes)>,
-    /// Why the effect of this entry is unknown. It has changed nothing.
+    /// The read error that prevents applying the current entry. The entry has changed nothing.
     pub(crate) unreadable: Option<io::Error>,
     /// Whether an entry must stall if it needs the unknown metadata of a damaged version, which other voters have.
     pub(crate) must_be_exact: bool,
@@ -192,7 +192,7 @@ impl WriteBatch<'_> {
         &mut self.state.pending
     }
 
-    /// Counters.
+    /// The store's counters for metrics.
     pub fn stats(&self) -> &super::Stats {
         self.store.stats()
     }
@@ -246,7 +246,7 @@ impl WriteBatch<'_> {
         if let KeyRange::Single(key) = range {
             return u64::from(self.delete(leases, key));
         }
-        // In steps, to avoid a copy of all keys.
+        // Delete in steps, to avoid copying all keys at once.
         let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
         loop {
             let at = self.read_revision();
@@ -314,7 +314,8 @@ impl WriteBatch<'_> {
         self.store.unknown.check_leases(newest).map_err(|error| self.stall(error))
     }
 
-    /// The stored `KeyValue` of a version, wherever it is by now.
+    /// Reads a version's encoded `KeyValue` from this batch, the recent changes in memory, or the
+    /// B+tree.
     pub(crate) fn value(&self, revision: Revision) -> io::Result<Bytes> {
         if let Some((_, value)) = self.kept.iter().find(|(at, _)| *at == revision) {
             return Ok(value.clone());

@@ -29,9 +29,10 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
 /// Why a RangeStream is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamRefusal {
-    /// It is an invalid range request.
+    /// The range request is invalid.
     Request(Error),
-    /// It is not supported for streams; the message for `Unimplemented`.
+    /// The request has an option that streams do not support. The value is the message of the
+    /// `Unimplemented` status.
     Unimplemented(&'static str),
 }
 
@@ -107,8 +108,8 @@ struct Writes<'a> {
 impl<'a> Writes<'a> {
     /// Collects a branch's writes. Fails if a put overlaps another write.
     ///
-    /// A nested transaction's own deletes are looked at only by what comes after it: a put in an earlier one and
-    /// a delete of the key in a later one pass, as in etcd.
+    /// As in etcd, a put in one nested transaction does not conflict with a delete of that key in a
+    /// later nested transaction.
     fn of(ops: &'a [RequestOp]) -> Result<Self, Error> {
         let mut writes = Self::default();
         for op in ops {

@@ -1,5 +1,5 @@
-//! Evaluates the comparisons of a transaction and of the nested ones, before anything is written, to choose
-//! their branches. Not here: running them.
+//! Evaluates the comparisons of a transaction and of the nested ones, before anything is written,
+//! to choose their branches.
 
 use std::cmp::Ordering;
 use std::io;
@@ -17,7 +17,7 @@ use crate::mvcc::{KeyValue, View, WALK};
 /// A transaction's chosen branch, and what was chosen in the transactions nested in it, in their order.
 pub(super) struct Choice<'a> {
     pub succeeded: bool,
-    /// Comparisons made for it, each of which reads a range.
+    /// The number of comparisons evaluated, including nested ones. Each counts as a range read.
     pub compared: u64,
     pub ops: &'a [RequestOp],
     pub nested: Vec<Choice<'a>>,
@@ -45,7 +45,7 @@ pub(super) fn choose<'a>(view: &impl View, request: &'a TxnRequest) -> io::Resul
     Ok(Choice { succeeded, compared, ops, nested })
 }
 
-/// Whether a comparison needs more of a key than the index has.
+/// Whether a comparison needs the key's value or lease, which the index does not have.
 pub(crate) fn reads_value(compare: &Compare) -> bool {
     matches!(compare.target.try_into(), Ok(CompareTarget::Value | CompareTarget::Lease))
 }

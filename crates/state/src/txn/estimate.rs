@@ -26,29 +26,32 @@ const LISTED: u64 = 32;
 const RANKED: u64 = 160;
 /// The tag and length of a `KeyValue` in a response, at most.
 const FIELD: u64 = 5;
-/// The same with the numbers of a `KeyValue` without a value, at most.
+/// The maximum size of a `KeyValue` in a response besides its key and value: tags, lengths and
+/// numeric fields.
 const NUMBERS: u64 = 40;
 
-/// What a request needs at most, if the store does not change before it runs.
+/// Upper bounds on the keys and memory that a request needs, if the store does not change before it
+/// runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// Keys that it finds or deletes.
+    /// The number of keys that the request finds or deletes.
     pub keys: u64,
-    /// Bytes of its response.
+    /// The size of the response in bytes.
     pub response: u64,
-    /// Bytes of the values that it reads in order to sort them.
+    /// Bytes of the values that the request reads in order to sort them.
     pub sorted: u64,
-    /// Memory for the lists of the keys that it finds, and of what it has read for them.
+    /// The bytes of memory for the lists of matching keys, and for the data that is read for them.
     pub lists: u64,
-    /// Keys that it deletes.
+    /// The number of keys that the request deletes.
     pub deleted: u64,
-    /// Bytes that it copies from the store into changes: the deleted keys, and the values that puts keep.
+    /// Bytes that the request copies from the store into changes: the deleted keys, and the values
+    /// of puts with `ignore_value`.
     pub copied: u64,
 }
 
 impl Estimate {
-    /// For a range. A first estimate comes from the sums of the index. Unless `is_enough` accepts it, the keys are
-    /// searched for a closer one.
+    /// Estimates a range request. A rough estimate comes from the index's usage sums. Unless
+    /// `is_enough` accepts it, the keys are searched for a tighter bound.
     pub fn of_range(
         store: &Store,
         request: &RangeRequest,
@@ -57,7 +60,7 @@ impl Estimate {
         Estimator::run(store, is_enough, |estimator| estimator.range(request))
     }
 
-    /// The same for a delete.
+    /// Estimates a delete request, like [`of_range`](Self::of_range).
     pub fn of_delete(
         store: &Store,
         request: &DeleteRangeRequest,
@@ -66,13 +69,14 @@ impl Estimate {
         Estimator::run(store, is_enough, |estimator| estimator.delete(request))
     }
 
-    /// The same for a transaction, whichever branches are taken.
+    /// Estimates a transaction, like [`of_range`](Self::of_range). The bound holds for any choice
+    /// of branches.
     pub fn of_txn(store: &Store, request: &TxnRequest, is_enough: impl Fn(&Self) -> bool) -> Self {
         let puts = Puts::of(request);
         Estimator::run(store, is_enough, |estimator| estimator.txn(request, &puts))
     }
 
-    /// Memory for its changes, until they are in the B+tree.
+    /// Memory for the request's changes, until they are in the B+tree.
     pub fn changes(&self) -> u64 {
         self.deleted * CHANGE_BYTES as u64 + self.copied
     }
@@ -138,7 +142,8 @@ impl<'s> Estimator<'s> {
                 }
             }
             Some(Request::RequestDeleteRange(delete)) => {
-                // Its previous values are copied once more, behind the header of the operation's response.
+                // In a transaction, a delete's previous values are copied once more, to follow the
+                // header of the operation's response.
                 let delete = self.delete(delete);
                 Estimate { lists: delete.lists + delete.response, ..delete }
             }
@@ -166,7 +171,7 @@ impl<'s> Estimator<'s> {
         let (all, bytes) = match (is_past, &range) {
             (false, _) => (usage.keys, usage.live_bytes),
             (true, KeyRange::Single(_)) => (usage.versions.min(1), usage.bytes),
-            // There may have been more keys, and larger ones.
+            // At a past revision, there may have been more keys and larger values.
             (true, _) => (usage.versions, usage.bytes),
         };
         let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -177,7 +182,7 @@ impl<'s> Estimator<'s> {
         let by_value = request.sort_target == SortTarget::Value as i32;
         let sorted = if by_value { keys.saturating_mul(longest.version).min(bytes) } else { 0 };
         let is_exact = !is_past && !request.keys_only && !has_revision_filters(request);
-        // A search in the order of values would read them.
+        // Do not search if the request sorts by value, because that would read the values.
         if !(by_value || all == 0 || is_exact && answered == all)
             && (is_past || keys as usize <= self.steps * STEP)
             && let Some(found) = self.search(request, &range, is_past)
@@ -188,7 +193,8 @@ impl<'s> Estimator<'s> {
             || request.sort_order == SortOrder::Descend as i32;
         let mut lists = keys * if is_ranked { RANKED } else { LISTED };
         if request.keys_only {
-            // They are encoded as they are found; for another order, all of them.
+            // Keys-only results are encoded as they are found. With a custom sort order, that
+            // includes the keys beyond the limit.
             lists += if is_ranked { keys.saturating_mul(each).min(bytes) } else { response };
         }
         Estimate { keys, response, sorted, lists, ..Estimate::default() }
@@ -212,8 +218,8 @@ impl<'s> Estimator<'s> {
     }
 }
 
-/// The puts of a transaction, whose ranges may read them again and again: the keys in order, each with the bytes of the
-/// puts up to it.
+/// The puts of a transaction, which each of its ranges may return: the sorted keys, each with the
+/// cumulative size of the puts so far.
 struct Puts<'r>(Vec<(&'r [u8], u64)>);
 
 impl<'r> Puts<'r> {

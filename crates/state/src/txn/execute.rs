@@ -1,5 +1,4 @@
-//! Runs a transaction: choose the branch, check it, write, and build the response. Not here: comparisons,
-//! single requests.
+//! Runs a transaction: choose the branch, check it, write, and build the response.
 
 use std::io;
 
@@ -40,7 +39,7 @@ fn commit(
     choice: &Choice<'_>,
 ) -> Result<Reply, Error> {
     batch.txn_begin();
-    // Enough for the usual one, with a single put.
+    // Enough for the response of a typical transaction with a single put.
     let mut body = BytesMut::with_capacity(32);
     let responded = run(batch, leases, choice, &mut body);
     let revision = batch.txn_end();

@@ -1,5 +1,5 @@
-//! Reads the stored versions on which the effect of a write depends, before it is proposed. In the log it could only be
-//! applied or stall the member. Not here: applying it (`execute`).
+//! Checks the stored versions that a write depends on for damage, before the write is proposed.
+//! Once in the log, the write can no longer be rejected, and would stall the member.
 
 use std::io;
 
@@ -22,7 +22,7 @@ impl<'a> Inputs<'a> {
         Self { store, compares: Vec::new(), puts: Vec::new() }
     }
 
-    /// Adds those of a put.
+    /// Adds a put, if it depends on the key's stored value or lease.
     #[inline]
     pub fn add_put(&mut self, put: &'a PutRequest) {
         if put.ignore_value || put.ignore_lease {
@@ -30,7 +30,8 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Adds those of all branches of a transaction: which one runs is not known yet.
+    /// Adds the comparisons and puts of a transaction that depend on stored versions. All branches
+    /// count, because none is chosen yet.
     pub fn add_txn(&mut self, txn: &'a TxnRequest) {
         let has_unknown = self.store.unknown.has_any();
         self.compares.extend(txn.compare.iter().filter(|c| has_unknown || reads_value(c)));
@@ -43,12 +44,13 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Whether the index alone decides the write, as for most.
+    /// Whether the write depends only on the index and on no stored version, as most writes do.
     pub fn is_empty(&self) -> bool {
         self.compares.is_empty() && self.puts.is_empty()
     }
 
-    /// Fails if one is damaged. It waits for the pages of single keys; for those of a range only if damage is known.
+    /// Fails if a version that the write depends on is damaged. It waits for the disk for single
+    /// keys, but for a range only if the file is known to be damaged.
     pub fn check(&self) -> Result<(), ReadError> {
         for compare in &self.compares {
             let may_wait =

@@ -4,8 +4,9 @@
 //! A request is refused before it writes anything; once it writes it cannot fail. It depends on the store
 //! alone, so that every member gives the same response.
 //!
-//! If its effect depends on a damaged version, it stalls before its first write. If only its response does, it has its
-//! whole effect, and the caller gets the error of a write whose outcome is unknown.
+//! If a request's effect depends on a damaged version, apply stalls before the first write. If only
+//! the response depends on it, the request is applied completely, and the caller gets a timeout
+//! error, which means that the outcome is unknown.
 
 mod check;
 mod compare;
@@ -110,7 +111,8 @@ impl Store {
         execute::read(self, request, paging.into())
     }
 
-    /// The same on a thread that may block, until it is canceled.
+    /// Runs a read-only transaction on a thread that may block. Fails once `is_canceled` returns
+    /// true.
     pub fn read_txn_until(
         &self,
         request: &TxnRequest,

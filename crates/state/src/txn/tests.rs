@@ -1,4 +1,4 @@
-//! Tables of requests and their responses, as etcd 3.7 gives them. Not here: the store (`mvcc`).
+//! Tables of requests and their responses, as etcd 3.7 gives them.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::Error;
@@ -114,7 +114,7 @@ fn put_answers_and_refuses() {
     assert_eq!(world.put(&missing), Err(Error::KeyNotFound));
     let unknown = PutRequest { lease: 8, ..put("a", "3") };
     assert_eq!(world.put(&unknown), Err(Error::LeaseNotFound));
-    // The lease is looked at first.
+    // The lease is checked before the key.
     assert_eq!(world.put(&PutRequest { lease: 8, ..missing }), Err(Error::LeaseNotFound));
     assert_eq!(world.store.revision(), 4, "what is refused changes nothing");
 
@@ -261,7 +261,8 @@ fn comparisons() {
     }
 }
 
-/// Nested comparisons are made before the first write, though that would change them.
+/// Nested comparisons are evaluated before the first write, even if that write would change their
+/// result.
 #[test]
 fn nested_comparisons_come_first() {
     use CompareResult::Equal;
@@ -327,7 +328,8 @@ fn wrong_transactions() {
     let puts = |n: usize| (0..n).map(|i| op(put(&format!("k{i}"), ""))).collect::<Vec<_>>();
     assert_eq!(check(&then(puts(128)), 128), Ok(()));
     assert_eq!(check(&then(puts(129)), 128), Err(Error::TooManyOps));
-    // The outer one has one operation; what is left is for the inner.
+    // The outer transaction uses one operation of the limit, and the nested transaction gets the
+    // rest.
     assert_eq!(check(&then(vec![op(then(puts(127)))]), 128), Ok(()));
     assert_eq!(check(&then(vec![op(then(puts(128)))]), 128), Err(Error::TooManyOps));
     assert_eq!(check(&then(vec![RequestOp::default()]), 128), Err(Error::KeyNotFound));
@@ -350,7 +352,7 @@ fn wrong_transactions() {
         (then(vec![op(then(vec![op(put("a", ""))])), op(then(vec![op(put("a", ""))]))]), twice),
         (then(vec![op(then(vec![op(del("a", ""))])), op(put("a", ""))]), twice),
         (then(vec![op(then(vec![op(put("a", ""))])), op(del("a", ""))]), twice),
-        // The later nested delete is not held against the earlier nested put.
+        // The later nested delete does not conflict with the earlier nested put.
         (then(vec![op(then(vec![op(put("a", ""))])), op(then(vec![op(del("a", ""))]))]), Ok(())),
         (then(vec![op(then(vec![op(del("a", ""))])), op(then(vec![op(put("a", ""))]))]), twice),
     ];

@@ -1,5 +1,5 @@
-//! Watchers that are behind: they read history as fast as their client reads, then return to the queue of
-//! live events. Not here: live events (`deliver`).
+//! Watchers that are behind: they read history as fast as their client reads, then return to the
+//! queue of live events.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,7 +22,7 @@ const READ_COST: usize = 512;
 const VISIT_COST: usize = 48;
 /// The number of history reads that are cached for other watchers.
 const KEPT_SCANS: usize = 8;
-/// A read with more events is a single large revision, which no budget limits.
+/// A history read with more events than this is a single large revision, which no budget limits.
 const LARGE_SCAN: usize = 8192;
 
 /// A cached read of history.
@@ -84,9 +84,9 @@ impl Hub {
 enum Step {
     /// There is more to read.
     Behind,
-    /// It has caught up, and gets further events from the queue.
+    /// The watcher has caught up, and gets further events from the queue.
     Synced,
-    /// What it needs is compacted.
+    /// The history that the watcher needs is compacted, up to this revision.
     Compacted(i64),
 }
 
@@ -137,8 +137,8 @@ impl StreamState {
         self.join(at, source, left, out)
     }
 
-    /// Joins the queue of the watcher's range. What happened between the last read and the first event
-    /// that the queue brings is read first; if that is too much for the budget, the watcher stays behind.
+    /// Switches a watcher from history to live events. First reads the history up to the first
+    /// revision that the queue delivers. If that exceeds the budget, the watcher stays behind.
     fn join(
         &mut self,
         at: u32,
@@ -197,7 +197,8 @@ impl StreamState {
             *left = left.saturating_sub(batch.len);
             let sent = batch.count() as u64;
             self.hub.counters().events_total.fetch_add(sent, Ordering::Relaxed);
-            // Not `to`: some clients resume after the revision in the header.
+            // The header gets the last revision covered, not `to`, because some clients resume
+            // after the header's revision.
             let covered = watcher.next - 1;
             send(watcher, batch, covered, &self.config, out);
         }

@@ -1,5 +1,5 @@
-//! Events that are encoded only while they are sent. A response has whole revisions, and one revision can delete all
-//! keys: with their previous values it is as large as the store. Not here: the events of other responses (`encode`).
+//! Events that are encoded only while they are sent. A response has whole revisions, and one
+//! revision can delete all keys: with their previous values it is as large as the store.
 
 use std::io;
 use std::ops::Range;
@@ -17,7 +17,7 @@ pub struct Deferred {
     /// The part of the history with the events, before filtering.
     pub(super) span: Range<usize>,
     pub(super) shape: Shape,
-    /// Their number after filtering.
+    /// The number of events after filtering.
     pub(super) count: usize,
 }
 
@@ -37,7 +37,8 @@ impl Deferred {
         all.filter(|(_, event)| self.shape.wants(event))
     }
 
-    /// Starts to read them. This decides which previous values are compacted, and so the exact length.
+    /// Creates a reader that encodes the events. This decides which previous values are compacted,
+    /// and so the exact length.
     pub fn read(&self, store: &Store) -> EventReader {
         let events = || self.events().map(|(_, event)| event);
         let previous = self.shape.previous.then(|| PreviousValues::new(store, events()));
@@ -89,7 +90,8 @@ impl EventReader {
     ///
     /// # Errors
     ///
-    /// Also `WouldBlock`, at a page that is not cached: what it has appended counts, and the next call goes on from there.
+    /// Also fails with `WouldBlock` at a page that is not cached. The bytes appended so far are
+    /// valid, and the next call continues after them.
     pub fn fill_cached(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
         self.set_paging(Paging::Refuse);
         let more = self.fill(out, max);
@@ -121,7 +123,8 @@ impl EventReader {
         self.previous.as_mut().is_none_or(|previous| previous.renew(store, from))
     }
 
-    /// Copies what is still to be sent, and releases the root: for when [`renew`](Self::renew) fails.
+    /// Copies what is still to be sent, and releases the B+tree snapshot, for when
+    /// [`renew`](Self::renew) fails.
     ///
     /// # Errors
     ///

@@ -1,5 +1,4 @@
-//! Distributes the events in a stream's queue to its watchers, and builds the responses. Not here: history
-//! (`catchup`).
+//! Distributes the events in a stream's queue to its watchers, and builds the responses.
 
 use std::io;
 use std::ops::Range;
@@ -16,11 +15,13 @@ use super::stream::{Shape, StreamState, Subscription, Watcher};
 use super::{Deferred, HistorySource, StreamConfig};
 use crate::mvcc::{Event, History};
 
-/// The least that an event counts against the budget, so that filtered ones do not come for free.
+/// The minimum cost of an event in a poll's budget, so that filtered events count too.
 const WEIGHT_MIN: usize = 16;
-/// A smaller response is never deferred, since deferring takes memory too.
+/// A response smaller than this is always encoded immediately, because deferring the encoding takes
+/// memory too.
 const DEFERRED_BYTES_MIN: usize = 4 << 10;
-/// A response with more events is always deferred, because each stream would hold a long list of pieces.
+/// A response with more events than this is encoded only while it is sent, because each stream
+/// would otherwise hold a long list of encoded events.
 const EAGER_EVENTS_MAX: usize = 2048;
 
 impl StreamState {
@@ -31,7 +32,8 @@ impl StreamState {
         left: &mut usize,
         out: &mut Vec<OutMessage>,
     ) -> io::Result<()> {
-        // A failed read of a previous value left events behind: they go first.
+        // If reading a previous value failed in the last poll, first send the events that are still
+        // staged.
         let mut touched: Vec<u32> = Vec::new();
         if self.retry {
             let all = self.subscriptions.iter().enumerate();
@@ -208,7 +210,8 @@ impl StreamState {
         self.release(subscription);
     }
 
-    /// Ends the subscriptions that have gaps, and lets their watchers read history from the gaps.
+    /// Ends the subscriptions whose events were not all queued, and makes their watchers read
+    /// history from the first missing revision.
     pub(super) fn fall_back(&mut self) {
         for gap in std::mem::take(&mut self.gaps) {
             // The subscription may be gone, or a newer subscription may have its number by now.
@@ -271,7 +274,8 @@ pub(super) fn batch(
     source: &dyn HistorySource,
 ) -> io::Result<Option<Arc<EventBatch>>> {
     let wanted = || events.as_slice().iter().filter(|event| shape.wants(event));
-    // Each watcher's response has its own list of the pieces. Only those with a previous value are copies.
+    // Each watcher's response has its own list of encoded events. Only events with a previous value
+    // are copied.
     let list = events.as_slice().len() * size_of::<Bytes>();
     let copy = |event: &Arc<Event>| event.previous.map_or(0, |_| event.field_len(true));
     let copies: usize = if shape.previous { wanted().map(copy).sum() } else { 0 };

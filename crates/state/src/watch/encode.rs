@@ -1,5 +1,4 @@
-//! An event as watchers want it: with or without the previous value, encoded once for all of them. Not here: the wire
-//! form (`mvcc::event`), the rest of the response (`message`).
+//! An event as watchers want it: with or without the previous value, encoded once for all of them.
 
 use std::io;
 
@@ -33,14 +32,16 @@ impl Event {
             Some(previous) => self.encode_with(&previous),
             None => self.field.clone(),
         };
-        // The bounds of the store's tail and of the queues count an event without its previous value.
+        // Do not cache a large previous value, because the memory bounds of the store's tail and of
+        // the queues do not count it.
         if self.previous_len as usize > self.kv().len() + SHARED_EXCESS {
             return Ok(field);
         }
         Ok(self.with_previous.get_or_init(|| field).clone())
     }
 
-    /// The length of its field, with the previous value if that is wanted and unless it is compacted.
+    /// The event's encoded length in a response. With `with_previous`, this assumes that the
+    /// previous value is not compacted.
     pub(super) fn field_len(&self, with_previous: bool) -> usize {
         let previous = self.previous.filter(|_| with_previous);
         self.len_with(previous.map(|_| self.previous_len as usize))

@@ -24,9 +24,9 @@ const FEW_DELIVERIES: usize = 256;
 pub struct Counters {
     /// Open streams.
     pub streams: AtomicI64,
-    /// Watchers.
+    /// The number of watchers on all streams.
     pub watchers: AtomicI64,
-    /// Those of them that read history.
+    /// The number of watchers that are catching up from history.
     pub slow_watchers: AtomicI64,
     /// Events in the streams' queues.
     pub pending_events: AtomicI64,
@@ -49,7 +49,7 @@ struct Slot {
 
 #[derive(Default)]
 struct Inner {
-    /// Events up to here are in the queues.
+    /// The revision up to which events were passed to the streams' queues.
     notified: i64,
     slots: Vec<Option<Slot>>,
     free: Vec<u32>,

@@ -18,14 +18,15 @@ pub struct EventBatch {
     pub pieces: Vec<Bytes>,
     /// The events in place of `pieces`, if they are to be encoded while they are sent.
     pub deferred: Option<Deferred>,
-    /// Their length together. Deferred events are shorter if previous values turn out to be compacted.
+    /// The total encoded length of the events. Deferred events are shorter if previous values turn
+    /// out to be compacted.
     pub len: usize,
-    /// The revision of the last one.
+    /// The revision of the last event.
     pub last: i64,
 }
 
 impl EventBatch {
-    /// How many events it has.
+    /// The number of events in the batch.
     pub(super) fn count(&self) -> usize {
         self.deferred.as_ref().map_or(self.pieces.len(), |deferred| deferred.count)
     }
@@ -89,7 +90,7 @@ impl OutMessage {
         self.events.as_ref()?.deferred.as_ref()
     }
 
-    /// How many events it has.
+    /// The number of events in the response.
     pub fn event_count(&self) -> usize {
         self.events.as_ref().map_or(0, |batch| batch.count())
     }

@@ -63,7 +63,7 @@ pub trait Wake: Send + Sync {
 /// Why history cannot be read.
 #[derive(Debug)]
 pub enum HistoryError {
-    /// It was compacted; this is the compacted revision.
+    /// The requested history is compacted. The value is the compacted revision.
     Compacted(i64),
     /// A read of the disk failed.
     Io(io::Error),

@@ -1,4 +1,4 @@
-//! Ends the watchers of a stream that have lost their permission. Not here: permissions (`auth`).
+//! Ends the watchers of a stream that have lost their permission.
 
 use std::borrow::Cow;
 
@@ -26,7 +26,8 @@ impl StreamState {
             self.ids.remove(&id);
             self.remove(at);
             out.retain(|message| message.watch_id != id || is_control(message));
-            // Before the progress of the whole stream, which would cover the dropped events.
+            // Insert the cancellation before any progress notification for the whole stream, which
+            // would otherwise imply that the dropped events were sent.
             let progress = out
                 .iter()
                 .position(|message| message.watch_id == NO_WATCHER && !is_control(message));

@@ -1,5 +1,5 @@
-//! Between the node's thread and a network thread: one bounded queue a stream, and one doorbell a network
-//! thread. Not here: writing to the queue (`hub`), reading from it (`stream`).
+//! Passes events from the node's thread to the network threads: a bounded queue per stream, and a
+//! doorbell that wakes each network thread.
 
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::Wake;
 use crate::mvcc::Event;
 
-/// Chunks of the store's arena, of 256 KiB, that the events of a queue may keep alive. Rare events have one each, however
-/// small they are. No fewer than the responses that etcd keeps for a stream.
+/// How many 256 KiB chunks of the store's arena the events in one queue may keep alive. Infrequent
+/// events keep one chunk each, however small they are. The limit is no less than the number of
+/// responses that etcd buffers for a stream.
 pub(super) const CHUNKS: usize = 128;
 
 /// The most entries for which an empty buffer of events keeps room. Each stream has several buffers.
@@ -80,7 +81,7 @@ pub(super) struct QueueBound {
 struct Inner {
     entries: Vec<Delivery>,
     bytes: usize,
-    /// The chunks that they keep alive.
+    /// The number of arena chunks that the queued events keep alive.
     chunks: usize,
     /// At most one gap for each subscription.
     gaps: Vec<Gap>,
@@ -98,7 +99,7 @@ pub(super) struct Queue {
 
 /// The result of appending a batch.
 pub(super) struct Appended {
-    /// How many events went in.
+    /// The number of events that were queued.
     pub events: usize,
     /// The stream must be marked as ready at its doorbell.
     pub signal: bool,

@@ -17,7 +17,7 @@ struct Node<V> {
     left: u32,
     right: u32,
     height: u8,
-    /// The node of this subtree that reaches farthest.
+    /// The node with the greatest range end in this subtree.
     farthest: u32,
 }
 

@@ -1,4 +1,4 @@
-//! The store as a source of history for watchers. Not here: reading it (`mvcc`).
+//! The store as a source of history for watchers.
 
 use std::io;
 
@@ -64,7 +64,7 @@ impl HistorySource for CachedOnly<'_> {
 
 fn history_error(store: &Store, error: ReadError) -> HistoryError {
     match error {
-        // The only request that can fail here is one for what is compacted.
+        // Reading history is refused only if the revision is compacted.
         ReadError::Request(_) => HistoryError::Compacted(store.compact_revision()),
         ReadError::Io(error) => HistoryError::Io(error),
     }

@@ -1,5 +1,5 @@
-//! One gRPC watch stream: its watchers, the client's requests, progress, and the order of responses. Owned by
-//! the network thread of its connection. Not here: live events (`deliver`), history (`catchup`).
+//! One gRPC watch stream: its watchers, the client's requests, progress, and the order of
+//! responses. Owned by the network thread of its connection.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -29,7 +29,7 @@ pub struct StreamConfig {
     pub queue_events: usize,
     /// Bytes that the queue holds.
     pub queue_bytes: usize,
-    /// One read of history.
+    /// The limits of one read of history.
     pub history: Budget,
     /// Where responses are cut for watchers that want fragments: `max-request-bytes` + 512 KiB.
     pub fragment_limit: usize,
@@ -85,15 +85,17 @@ pub(super) struct Watcher {
     pub id: i64,
     pub range: KeyRange,
     pub shape: Shape,
-    /// The revision that the client asked for; 0 if for none.
+    /// The start revision that the client requested; 0 if it gave none.
     pub start: i64,
-    /// The first revision that it still needs.
+    /// The first revision that the watcher still needs.
     pub next: i64,
     /// The earliest revision from which its client may resume after a lost connection: the one after its last event.
     pub resumes_at: i64,
-    /// Its subscription and its position there, if it is synced.
+    /// If the watcher is synced: its subscription's number, and its position in that subscription's
+    /// watcher list.
     pub synced: Option<(u32, u32)>,
-    /// For a watcher with periodic progress: whether the next notice is due, as nothing else was sent.
+    /// `None` unless the watcher wants periodic progress notifications. `Some(true)` if it got no
+    /// event in this interval, so that a notification is due at the next tick.
     pub progress: Option<bool>,
 }
 
@@ -131,22 +133,25 @@ pub struct StreamState {
     pub(super) by_range: HashMap<KeyRange, u32>,
     /// Watchers that read history.
     pub(super) unsynced: VecDeque<u32>,
-    /// Taken from the queue, last first.
+    /// The events taken from the queue, in reverse order so that `pop` returns the oldest.
     pub(super) inbox: Vec<Delivery>,
-    /// Taken from the queue, and handled once the inbox is empty.
+    /// The subscriptions whose events were not all queued. They fall back to history once the inbox
+    /// is empty.
     pub(super) gaps: Vec<Gap>,
     /// The last revision that left the inbox.
     pub(super) delivered: i64,
-    /// Making messages failed; some events wait at their subscriptions.
+    /// Whether building responses failed in the last poll, so that subscriptions still have unsent
+    /// events.
     pub(super) retry: bool,
-    /// See [`StreamState::defer_beyond`], and what is left of that in this poll.
+    /// How many bytes of events a poll may encode immediately (see [`StreamState::defer_beyond`]),
+    /// and how many remain in this poll.
     eager_bytes: Option<usize>,
     pub(super) eager_left: Option<usize>,
     control: Vec<OutMessage>,
     /// Progress requests of the client that were not answered yet.
     manual: u32,
-    /// The store's revision at the first poll after the newest of them. The client may have read at that revision, so
-    /// the answer waits until the hub has reached it.
+    /// The store's revision at the first poll after the newest progress request. The client may
+    /// have read at that revision, so the answer waits until the hub has reached it.
     requested_at: Option<i64>,
     /// Watchers whose periodic progress notification is due.
     due: Vec<i64>,
@@ -201,8 +206,8 @@ impl StreamState {
         self.eager_bytes = Some(bytes);
     }
 
-    /// A client's request for a watcher, whose id it returns. `permission` is what authorization says about the request's
-    /// key and range end.
+    /// Handles a create request, and returns the watcher's id unless it is refused. `permission` is
+    /// the result of the authorization check for the request's key range.
     pub fn create(
         &mut self,
         request: &WatchCreateRequest,
@@ -246,7 +251,7 @@ impl StreamState {
         Some(id)
     }
 
-    /// What a watcher watches.
+    /// Returns the key range of the watcher with this id.
     pub fn range(&self, id: i64) -> Option<&KeyRange> {
         self.ids.get(&id).map(|&at| &self.watcher(at).range)
     }
@@ -308,8 +313,8 @@ impl StreamState {
         (self.notifying > 0).then_some(self.next_tick)
     }
 
-    /// Messages that wait for [`poll`](Self::poll) because the client asked for them. The server reads no
-    /// more requests while there are many.
+    /// The number of `created` and `canceled` responses that wait for [`poll`](Self::poll). The
+    /// server stops reading requests while there are many.
     pub fn backlog(&self) -> usize {
         self.control.len()
     }
@@ -329,8 +334,8 @@ impl StreamState {
     ///
     /// # Errors
     ///
-    /// If history or a previous value cannot be read. What it has appended must be sent all the same; the next
-    /// call goes on from there.
+    /// If history or a previous value cannot be read. The messages already appended to `out` must
+    /// still be sent; the next call continues after them.
     pub fn poll(
         &mut self,
         source: &dyn HistorySource,
@@ -381,14 +386,16 @@ impl StreamState {
                 return Ok(None);
             }
             self.fall_back();
-            // The hub's revision is read first: what it covers is in the queue by then.
+            // Read the hub's revision before taking the queue, so that all events up to that
+            // revision are taken.
             let horizon = self.hub.notified();
             self.gaps = self.queue.take(&mut self.inbox);
             let taken = self.inbox.len() as i64;
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
             self.inbox.reverse();
             if self.inbox.is_empty() && self.gaps.is_empty() {
-                // The hub fills the queues before it raises its revision, each with a whole batch at once.
+                // The hub queues a whole batch before it raises its revision, so `delivered` can be
+                // ahead of `horizon` and is complete.
                 return Ok(Some(horizon.max(self.delivered)));
             }
         }
@@ -546,13 +553,13 @@ impl StreamState {
 /// A watcher's readiness for a progress notification, most ready first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Readiness {
-    /// All up to the revision was sent.
+    /// All events up to the revision were sent to the watcher.
     Ready,
-    /// It has read history beyond the hub's revision, which the hub is about to reach.
+    /// The watcher has read history beyond the hub's revision, which the hub is about to reach.
     Shortly,
-    /// It reads history.
+    /// The watcher is still catching up from history.
     Behind,
-    /// The revision that it starts at is yet to come.
+    /// The watcher's start revision is in the future.
     Future,
 }
 

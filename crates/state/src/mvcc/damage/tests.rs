@@ -23,7 +23,7 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
-/// None if the entry stalls.
+/// Applies one request. Returns `None` if apply stalls on damaged data.
 fn apply(
     state: &mut State,
     kind: RequestKind,
@@ -36,7 +36,8 @@ fn apply(
     done.pop().map(|applied| applied.result.map(drop))
 }
 
-/// One of `members` voters beside a learner. It has started with these values of the key `a`; `SPOILED` is damaged.
+/// Writes `values` to the key `a`, damages each value `SPOILED` on disk, and reopens the state. The
+/// cluster has `members` voters and one learner.
 fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/db"));
     let config = StateConfig::default();

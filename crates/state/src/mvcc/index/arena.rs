@@ -1,4 +1,4 @@
-//! An arena: nodes and histories refer to each other by numbers of four bytes. Not here: their contents.
+//! An arena: nodes and histories refer to each other by numbers of four bytes.
 
 /// Slots of one chunk; chunks never move, so that growing never copies what is there.
 const CHUNK: usize = 1024;

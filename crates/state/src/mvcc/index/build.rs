@@ -1,12 +1,11 @@
-//! Fills an index from the database. Its changes come in revision order; they are collected, sorted by key
-//! and inserted in that order, so that each insertion is next to the previous one. Not here: reading the
-//! database.
+//! Fills an index from the database. Its changes come in revision order; they are collected, sorted
+//! by key and inserted in that order, so that each insertion is next to the previous one.
 
 use super::Index;
 use super::log::Log;
 use super::types::Restored;
 
-/// Changes and bytes of keys that are sorted together.
+/// The maximum numbers of changes and of key bytes that are sorted in one batch.
 const GATHER: usize = 1 << 17;
 const GATHER_TEXT: usize = 16 << 20;
 /// Runs with a common prefix up to this length are sorted by comparing whole keys.
@@ -78,7 +77,7 @@ impl Sorted {
         &text[self.start as usize + depth..self.start as usize + self.len as usize]
     }
 
-    /// The eight bytes, and how many bytes there were; 9 stands for all above 8.
+    /// The sort key at `depth`: the key's next eight bytes, and its remaining length capped at 9.
     fn seen(&self, depth: usize) -> (u64, usize) {
         (self.bytes, (self.len as usize - depth).min(9))
     }

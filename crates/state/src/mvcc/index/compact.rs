@@ -1,5 +1,5 @@
-//! Removes from the index what no read can see any more, a few leaves at a time. Not here: removing it from
-//! the database.
+//! Compacts the in-memory index, a few leaves at a time. The caller deletes the dropped revisions
+//! from the database.
 
 use super::Index;
 use super::arena::NONE;
@@ -12,11 +12,11 @@ impl Index {
     /// One step of a compaction: goes through about `max_keys` keys, and adds the revisions (and
     /// whether they are tombstones) that are gone to `dropped`. True if the compaction is done.
     ///
-    /// A key loses everything up to the compaction's revision but the last change, and that too if it
-    /// is a tombstone below exactly that revision. A tombstone at that revision also stays under the put that
-    /// followed it in the same transaction. Reads at that revision and above are right before,
-    /// between and after the steps. What one step drops must leave the backend together: a tombstone
-    /// that is gone before the puts under it would bring the key back at the next start.
+    /// Each key loses all changes up to the compaction's revision except the last. The last is
+    /// dropped too if it is a tombstone below that revision. A tombstone at that revision is also
+    /// kept if a put followed it in the same transaction. Reads at or above that revision are
+    /// correct before, between and after the steps. A tombstone must not leave the backend before
+    /// the puts that it hides, or the key would reappear at the next start.
     pub fn compact_step(
         &mut self,
         compaction: &mut Compaction,

@@ -1,5 +1,5 @@
-//! The space used by groups of keys, computed in steps. Inner nodes have the sums of their subtrees, so the cost does
-//! not depend on a group's size. Not here: which groups are shown (`mvcc::usage`).
+//! The space used by groups of keys, computed in steps. Inner nodes have the sums of their
+//! subtrees, so the cost does not depend on a group's size.
 
 use std::ops::ControlFlow;
 
@@ -19,9 +19,10 @@ const GROUP_COST_KEYS: usize = 16;
 pub struct Group {
     /// The common prefix of its keys.
     pub prefix: Vec<u8>,
-    /// It has only the keys with too few levels for any deeper group.
+    /// Whether the group has only the leftover keys of its prefix, which have too few path levels
+    /// for a deeper group.
     pub is_rest: bool,
-    /// The space that they use.
+    /// The space that the group's keys use.
     pub usage: Usage,
 }
 

@@ -1,14 +1,13 @@
-//! The sorted keys of one node in compact form: their common prefix once, the rest of each, and the next four
-//! bytes of each as a number, which decides most comparisons without reading the text. Not here: the records
-//! of the keys.
+//! The sorted keys of one node in compact form: their common prefix once, the rest of each, and the
+//! next four bytes of each as a number, which decides most comparisons without reading the text.
 
 use std::cmp::Ordering;
 
 use etch_disk::fs::prefetch;
 
-/// Bytes by which a node's text grows: few, since most nodes do not change.
+/// The growth step of a node's key buffer, in bytes. It is small because most nodes do not change.
 const TEXT_STEP: usize = 192;
-/// The same for its arrays, in keys.
+/// The growth step of a node's per-key arrays, in keys.
 pub(super) const KEY_STEP: usize = 8;
 /// Bytes of text that a search prefetches: all of it if the suffixes are short.
 const TEXT_AHEAD: usize = 384;
@@ -25,7 +24,7 @@ pub(super) struct Keys {
     prefix: u32,
 }
 
-/// How many bytes two texts share at their start.
+/// The length of the common prefix of two byte strings.
 pub(super) fn shared(a: &[u8], b: &[u8]) -> usize {
     let words = a.chunks_exact(8).zip(b.chunks_exact(8)).take_while(|(a, b)| a == b).count() * 8;
     words + a[words..].iter().zip(&b[words..]).take_while(|(a, b)| a == b).count()
@@ -60,7 +59,7 @@ impl Keys {
         self.heads.len()
     }
 
-    /// Bytes of text.
+    /// The total length of the common prefix and all suffixes, in bytes.
     pub fn text_len(&self) -> usize {
         self.text.len()
     }
@@ -79,7 +78,7 @@ impl Keys {
         &self.text[self.start(i)..self.ends[i] as usize]
     }
 
-    /// A key, whole.
+    /// The key at position `i`, including the prefix.
     pub fn key(&self, i: usize) -> Vec<u8> {
         let mut key = Vec::with_capacity(self.prefix as usize + self.rest(i).len());
         key.extend_from_slice(self.prefix());

@@ -49,7 +49,7 @@ pub struct Index {
     /// The main revision of the last change.
     last: i64,
     longest: Longest,
-    /// The sum of the hashes of all records.
+    /// The sum of the hashes of all live keys, for the state digest.
     digest: u64,
 }
 
@@ -84,8 +84,8 @@ impl Index {
         self.digest
     }
 
-    /// Writes a version. `measure` is asked for the length and the hash of its encoded KeyValue, once its numbers are
-    /// known.
+    /// Writes a version. `measure` is asked for the length and the hash of its encoded KeyValue,
+    /// once its create revision and version number are known.
     pub fn put(
         &mut self,
         key: &[u8],

@@ -25,8 +25,8 @@ fn at(history: &[Entry], at: i64) -> Option<Version> {
     history.iter().rev().find(|e| e.revision.main <= at)?.alive
 }
 
-/// The entries that a compaction keeps of those at or below its revision: the last, unless it is an older delete, and
-/// before it the delete after which the transaction there wrote the key again.
+/// The entries at or below `at` that a compaction keeps: the last entry, unless it is a delete
+/// below `at`. If the transaction at `at` deleted and rewrote the key, that delete is kept too.
 fn kept(history: &[Entry], at: i64) -> &[Entry] {
     let upto = &history[..history.partition_point(|e| e.revision.main <= at)];
     let ends = |e: &Entry| e.revision.main == at && e.alive.is_none();

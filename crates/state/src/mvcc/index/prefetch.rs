@@ -1,6 +1,6 @@
-//! Fetches what the next puts will need of the index into the processor's caches. A put alone waits for memory half a
-//! dozen times, each after the other; here all keys make each step together, so their waits overlap. Not here: anything
-//! that changes a result.
+//! Prefetches the index nodes for upcoming puts into the CPU caches. A single put has about six
+//! consecutive cache misses. Here all keys descend the tree together, so their misses overlap.
+//! Prefetching never changes a result.
 
 use etch_disk::fs::prefetch;
 
@@ -32,7 +32,7 @@ impl Index {
                     prefetch(&leaf.records[i..=i]);
                     *record = Some(&leaf.records[i]);
                 }
-                // These will be moved.
+                // Inserting the new key will shift these records.
                 Err(i) => prefetch(&leaf.records[i..]),
             }
         }

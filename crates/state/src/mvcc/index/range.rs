@@ -1,5 +1,4 @@
-//! A key range as the tree needs it: the first key, and the key before which it ends. Not here: the form in a
-//! request.
+//! A key range as the index uses it: an inclusive start and an exclusive end.
 
 use etch_api::range::KeyRange;
 
@@ -13,11 +12,11 @@ pub(super) struct Span<'a> {
 /// Where a span ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End<'a> {
-    /// It is the one key at the start.
+    /// The span has only its start key.
     Single,
-    /// Before this key.
+    /// The span ends before this key.
     Before(&'a [u8]),
-    /// It is unbounded.
+    /// The span has no upper bound.
     Never,
 }
 
@@ -28,7 +27,8 @@ impl<'a> Span<'a> {
             KeyRange::HalfOpen(_, end) => End::Before(end),
             KeyRange::From(_) | KeyRange::All => End::Never,
         };
-        // The row of a raised revision has the empty key. etcd hashes it, and shows it to no client.
+        // Skip the empty key, which the row of a revision bump has. etcd hashes that row, but shows
+        // it to no client.
         Self { start: if *range == KeyRange::All { b"\0" } else { range.start() }, end }
     }
 

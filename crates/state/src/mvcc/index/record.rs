@@ -1,5 +1,4 @@
-//! The changes of one key: the latest in a record of fixed size, older ones in a history. Not here: the key,
-//! and its place in the tree.
+//! The changes of one key: the latest in a record of fixed size, older ones in a history.
 
 use std::ops::RangeInclusive;
 
@@ -23,28 +22,28 @@ pub(super) struct Record {
     version: i64,
     latest: Item,
     history: u32,
-    /// The latest version's part of the digest; 0 for a tombstone.
+    /// The latest version's hash for the state digest; 0 for a tombstone.
     pub hash: u32,
 }
 
 const _: () = assert!(size_of::<Record>() == 40);
 
-/// One change, without the numbers that follow from its generation.
+/// One change to a key. Its create revision and version number are derived from its generation.
 #[derive(Clone, Copy, Debug)]
 struct Item {
     main: i64,
     sub: u32,
-    /// Its stored length.
+    /// The length of the stored `KeyValue`.
     size: u32,
 }
 
 /// A generation that ended before the latest change.
 #[derive(Clone, Copy, Debug)]
 struct Ended {
-    /// Where in `older` its tombstone is.
+    /// The position of the generation's tombstone in `History::older`.
     tombstone: u32,
     created: i64,
-    /// The version of its last put.
+    /// The version of the generation's last put.
     version: i64,
 }
 
@@ -76,8 +75,9 @@ impl Item {
         self.sub & TOMBSTONE != 0
     }
 
-    /// Whether a compaction at `at` keeps this, the last change up to there. A tombstone stays at
-    /// exactly that revision, so that a watcher from there on is told of it.
+    /// Whether a compaction at `at` keeps this change, given that it is the key's last change up to
+    /// `at`. A tombstone is kept only at exactly `at`, so that a watcher starting there sees the
+    /// delete.
     fn survives(&self, at: i64) -> bool {
         mutant!(TombstoneCompacted, return !self.is_tombstone());
         !self.is_tombstone() || self.main == at
@@ -128,7 +128,7 @@ impl Record {
         (record, Put { created: new.created, version: new.version, previous: None })
     }
 
-    /// The oldest change that the backend still has of a key.
+    /// Creates a key's record from its oldest change in the backend.
     pub fn restored(change: &Restored) -> Self {
         let Restored { revision, tombstone, created, version, size, hash } = *change;
         let (created, version) = if tombstone { (0, 0) } else { (created, version) };
@@ -205,7 +205,7 @@ impl Record {
             let Self { created, version, .. } = *self;
             history.ended.push(Ended { tombstone, created, version });
         }
-        // Doubling from one: most histories are short.
+        // The capacity starts at one and doubles, because most histories are short.
         let len = history.older.len();
         grow(&mut history.older, 1, len);
         history.older.push(self.latest);
@@ -221,7 +221,8 @@ impl Record {
     ) -> Put {
         let previous = self.alive();
         self.archive(revision, histories);
-        // After a damaged version whose numbers are unknown, the key counts as new.
+        // After a damaged version whose create revision and version number are unknown, the key
+        // counts as new.
         let new = match previous.filter(|p| (p.created, p.version) != (0, 0)) {
             Some(p) => NewVersion { created: p.created, version: p.version + 1 },
             None => NewVersion { created: revision.main, version: 1 },

@@ -213,7 +213,7 @@ impl Pair {
         assert_eq!(kept, expected);
     }
 
-    /// A member starts again on what the backend holds.
+    /// Simulates a restart by rebuilding the index and the model from the backend.
     fn restart(&mut self) {
         let mut builder = Builder::new();
         let mut model = model::Builder::new();
@@ -372,7 +372,8 @@ fn a_restart_takes_up_interrupted_compactions() {
     assert_eq!(dropped, expected);
 }
 
-/// Its hash depends on that. Searching for a live key afterwards could visit all keys in one step.
+/// A compaction's hash depends on whether any key was alive. Searching for a live key afterwards
+/// could visit all keys in one step.
 #[test]
 fn a_compaction_finds_out_whether_a_key_was_alive() {
     let mut index = Index::new();
@@ -410,7 +411,8 @@ fn the_last_change_of_a_transaction_counts() {
     assert_eq!(index.count(&KeyRange::All, 1), 0);
 }
 
-/// A watcher that is far behind reads the history of its key in pieces: none may cost as much as all of them.
+/// A watcher that is far behind reads its key's history in pieces. One piece must not cost as much
+/// as the whole history.
 #[test]
 fn no_more_changes_of_a_key_are_listed_than_are_wanted() {
     let mut index = Index::new();

@@ -1,5 +1,4 @@
-//! The B+tree of keys: leaves with records, and inner nodes with the space used below each child. Not here: the meaning
-//! of a record, visits of many keys (`walk`, `compact`).
+//! The B+tree of keys: leaves with records, and inner nodes with the space used below each child.
 //!
 //! All leaves have the same depth, only the root can be empty, and leaves are chained in key order. A
 //! separator is the shortest text that is above everything to its left and not above the smallest key to its
@@ -16,11 +15,13 @@ use super::usage::{Sums, Usage};
 const ENTRIES_MAX: usize = 64;
 /// A node with fewer entries is merged with a sibling.
 const MERGE_THRESHOLD: usize = 16;
-/// A node with more key bytes is also full, which bounds the bytes that an insertion moves.
+/// A node with more key bytes than this counts as full, which bounds the bytes that an insertion
+/// moves.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 /// A node always has room for this number of keys, however long.
 const SPLIT_THRESHOLD: usize = 8;
-/// An unreachable height: a split node has at least four children.
+/// A bound on the tree's height. It cannot be reached, because a split node has at least four
+/// children.
 const LEVELS: usize = 24;
 
 /// Keys and their records.
@@ -41,7 +42,7 @@ struct Inner {
     sums: Sums,
 }
 
-/// The tree.
+/// The in-memory B+tree that maps keys to their records.
 #[derive(Debug)]
 pub(super) struct Tree {
     leaves: Arena<Leaf>,
@@ -109,7 +110,8 @@ impl Inner {
     }
 }
 
-/// The shortest text above all keys of `left` and not above those of `right`.
+/// The shortest byte string that is greater than all keys of `left`, and not greater than any key
+/// of `right`.
 fn separator(left: &Keys, right: &Keys) -> Vec<u8> {
     let mut first = right.key(0);
     let last = left.key(left.len() - 1);
@@ -151,7 +153,8 @@ impl Tree {
         node
     }
 
-    /// The same for several keys, level by level. Stores each key's leaf in `searches`, and prefetches it.
+    /// Finds the leaves of several keys, level by level. Stores each key's leaf in `searches`, and
+    /// prefetches it.
     pub fn find_together(&self, searches: &mut [(&[u8], u32)]) {
         searches.iter_mut().for_each(|(_, node)| *node = self.root);
         for level in 1..=self.height {
@@ -185,7 +188,8 @@ impl Tree {
         (path, node)
     }
 
-    /// The same, with the upper bound of that leaf's keys.
+    /// Returns the path to a key's leaf, the leaf, and the exclusive upper bound of the leaf's
+    /// keys.
     pub fn find_with_bound(&self, key: &[u8]) -> (Path, u32, Option<Vec<u8>>) {
         let (path, id) = self.find_path(key);
         let end = path.steps[..path.len].iter().rev().find_map(|(node, child)| {
@@ -333,7 +337,8 @@ impl Tree {
         self.replace_right(node, i, between, id, taken);
     }
 
-    /// The path's child at `level` and a sibling: their parent, the position of the left one, and both.
+    /// Pairs the path's child at `level` with a sibling. Returns their parent, the left node's
+    /// position in the parent, the left node and the right node.
     fn neighbours(&self, path: &Path, level: usize) -> (u32, usize, u32, u32) {
         let (node, child) = path.steps[level];
         let children = &self.inners[node].children;

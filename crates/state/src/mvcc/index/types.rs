@@ -5,22 +5,22 @@ use crate::mvcc::Revision;
 /// One version of a key that is (or was) alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// Where it was written: the key of its value in the backend.
+    /// The mod revision, under which the value is stored in the backend.
     pub modified: Revision,
-    /// The main revision that began its generation.
+    /// The key's create revision.
     pub created: i64,
-    /// Its number in its generation, from 1.
+    /// The version number, which is 1 when the key is created.
     pub version: i64,
     /// Length of the encoded `mvccpb.KeyValue`.
     pub size: u32,
 }
 
-/// The numbers of a new version, for encoding it.
+/// The create revision and version number that are needed to encode a new version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewVersion {
-    /// The main revision that began its generation.
+    /// The key's create revision.
     pub created: i64,
-    /// Its number in its generation, from 1.
+    /// The version number, which is 1 when the key is created.
     pub version: i64,
 }
 
@@ -38,18 +38,18 @@ pub struct Put {
 /// One change in a key's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its revision.
+    /// The change's revision.
     pub revision: Revision,
-    /// It is a delete.
+    /// Whether the change is a delete.
     pub tombstone: bool,
 }
 
 /// A change as it is found in the backend when a member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Its revision; later than that of every change restored before it.
+    /// The change's revision, later than that of every change restored before it.
     pub revision: Revision,
-    /// It is a delete; `created` and `version` mean nothing then.
+    /// Whether the change is a delete. If so, `created` and `version` are meaningless.
     pub tombstone: bool,
     /// `create_revision` of the stored KeyValue.
     pub created: i64,
@@ -57,16 +57,16 @@ pub struct Restored {
     pub version: i64,
     /// Length of the encoded KeyValue.
     pub size: u32,
-    /// Its part of the digest; 0 for a delete.
+    /// The version's hash for the state digest; 0 for a delete.
     pub hash: u32,
 }
 
 /// The greatest lengths that an index has seen. They do not fall when keys are deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Longest {
-    /// Of a key.
+    /// The length of the longest key.
     pub key: u64,
-    /// Of an encoded `KeyValue`.
+    /// The length of the longest encoded `KeyValue`.
     pub version: u64,
 }
 
@@ -82,23 +82,24 @@ impl Longest {
 pub enum Walked {
     /// Every key was seen.
     End,
-    /// The visitor stopped it.
+    /// The visitor stopped the walk.
     Stopped,
     /// The budget is spent: go on after this key.
     More(Vec<u8>),
 }
 
-/// A compaction under way. Begin one with [`Compaction::new`] and hand it to `Index::compact_step`
-/// until that says it is done. A caller finishes one before it begins the next; an interrupted one
-/// may be dropped, and one to a higher revision does its work.
+/// The progress of an index compaction. Create it with [`Compaction::new`], and call
+/// `Index::compact_step` until that returns true. Only one compaction may run at a time. An
+/// unfinished compaction may be dropped, because a later one to a higher revision does its work.
 #[derive(Clone, Debug)]
 pub struct Compaction {
     pub(super) at: i64,
     /// The key to go on from.
     pub(super) from: Option<Vec<u8>>,
-    /// A key was found that is alive at that revision.
+    /// Whether a key was found that is alive at the compaction's revision.
     pub(super) finds_alive: bool,
-    /// One of them was not deleted and written again at that revision.
+    /// Whether a live key was found that was not deleted and rewritten at the compaction's
+    /// revision.
     pub(super) finds_kept: bool,
 }
 
@@ -113,12 +114,13 @@ impl Compaction {
         self.at
     }
 
-    /// Whether any key is alive at that revision, once the compaction is done.
+    /// Whether any key is alive at the compaction's revision, once the compaction is done.
     pub fn finds_alive(&self) -> bool {
         self.finds_alive
     }
 
-    /// Whether `Index::keep` lists any key at that revision, once the compaction is done.
+    /// Whether `Index::keep` lists any key at the compaction's revision, once the compaction is
+    /// done.
     pub fn finds_kept(&self) -> bool {
         self.finds_kept
     }

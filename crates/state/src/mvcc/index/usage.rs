@@ -1,4 +1,4 @@
-//! The space that keys use in the database, and its sums for the children of a node. Not here: the records.
+//! The space that keys use in the database, and its sums for the children of a node.
 
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -11,16 +11,16 @@ use etch_disk::fs::prefetch;
 pub struct Usage {
     /// Keys that are alive.
     pub keys: u64,
-    /// Bytes of their latest versions.
+    /// The size of the live keys' latest versions, in bytes.
     pub live_bytes: u64,
-    /// Versions that are stored: also older ones, until a compaction, and deletes.
+    /// The number of stored versions, including uncompacted old versions and tombstones.
     pub versions: u64,
     /// Bytes of all versions.
     pub bytes: u64,
 }
 
 impl Usage {
-    /// Replaces one term of this sum.
+    /// Subtracts `before` from this sum and adds `after`.
     pub(super) fn change(&mut self, before: Usage, after: Usage) {
         *self += after;
         *self -= before;
@@ -72,12 +72,13 @@ impl Sum for Usage {
 /// The space used below each child of a node.
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// A separate array, since most requests only count keys.
+    /// The number of live keys below each child. It is a separate array because most requests only
+    /// count keys.
     keys: Vec<u64>,
     rest: Vec<Rest>,
 }
 
-/// A [`Usage`] without its keys.
+/// A [`Usage`] without the key count.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
     live_bytes: u64,
@@ -119,7 +120,7 @@ impl Sums {
         self.rest.append(&mut other.rest);
     }
 
-    /// Replaces one term of sum `i`.
+    /// Subtracts `before` from the sum of child `i` and adds `after`.
     pub fn change(&mut self, i: usize, before: Usage, after: Usage) {
         if before.keys != after.keys {
             self.keys[i] = self.keys[i] + after.keys - before.keys;

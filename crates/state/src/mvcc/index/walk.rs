@@ -1,5 +1,5 @@
-//! Read-only visits of many keys: walks, counts, and what a compaction would keep. Each has a budget of keys
-//! and can be continued. Not here: visits that change something.
+//! Read-only visits of many keys: walks, counts, and what a compaction would keep. Each has a
+//! budget of keys and can be continued.
 
 use std::ops::ControlFlow;
 
@@ -65,7 +65,8 @@ impl Index {
         count
     }
 
-    /// The same number if it can be had without a walk; else the caller may walk in steps.
+    /// Like [`count`](Self::count), but returns `None` if the range would have to be walked. The
+    /// caller may then walk it in steps.
     pub fn count_quick(&self, range: &KeyRange, at: i64) -> Option<u64> {
         let span = Span::of(range);
         if matches!(span.end, End::Single) {

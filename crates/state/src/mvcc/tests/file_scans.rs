@@ -34,7 +34,7 @@ fn write(world: &mut World, rng: &mut Rng, keys: u64) {
     batch.finish();
 }
 
-/// A compaction that is cut short, or that comes to its end.
+/// Runs a random compaction, either completely or only for some steps.
 fn compact(world: &mut World, rng: &mut Rng) {
     let (newest, compacted) = (world.store.revision(), world.store.compact_revision());
     let at = compacted.max(0) + 1 + rng.below((newest - compacted.max(0)) as u64) as i64;

@@ -5,7 +5,8 @@ use super::*;
 /// The hashes that etcd 3.7.1 answered to the same requests, before compactions and after them.
 #[test]
 fn hashes_are_etcds() {
-    // A compaction that comes before the deletes of the last are committed has its hash all the same.
+    // A compaction gets its hash even if it begins before the previous compaction's deletes are
+    // committed.
     [true, false].into_iter().for_each(hashes_are_etcds_if);
 }
 
@@ -48,7 +49,8 @@ fn hashes_are_etcds_if(commits_between: bool) {
     assert_eq!([4, 5, 6].map(|revision| hash(&world, revision)), after);
 }
 
-/// etcd 3.7.1 has answered the same. It leaves the key out that its compaction loses.
+/// The expected hashes come from etcd 3.7.1. They omit the rewritten key, which etcd's compaction
+/// loses.
 #[test]
 fn a_key_written_again_at_the_compacted_revision_is_hashed_alike_before_and_after() {
     let mut world = World::new();

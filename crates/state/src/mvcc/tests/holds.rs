@@ -1,4 +1,4 @@
-//! Long reads beside compactions: both end.
+//! Tests that long reads and concurrent compactions both finish.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;

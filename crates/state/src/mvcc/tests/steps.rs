@@ -4,8 +4,8 @@ use super::super::Searched;
 use super::*;
 
 impl Run {
-    /// Answers a request in steps of a few keys, with writes, commits and compactions between them. Gives the reply, what it
-    /// must say, and the revision that it must name.
+    /// Answers a request in steps of a few keys, with writes, commits and compactions between them.
+    /// Returns the reply, the expected response and the expected header revision.
     pub(super) fn search(&mut self, request: &RangeRequest) -> (RangeReply, RangeResponse, i64) {
         let (expected, revision) = (self.model.range(request), self.model.revision);
         let step = 1 + self.rng.below(8) as usize;
@@ -37,7 +37,7 @@ fn steps(world: &mut World, request: &RangeRequest) -> (usize, RangeResponse) {
                 return (steps, RangeResponse::decode(body).unwrap());
             }
             Searched::More(search) => {
-                // It would wait for ever if the index were held.
+                // This write would deadlock if the search kept the index locked between steps.
                 fill(world, 3500..3501, b"later");
                 searched = search.resume(&world.store).unwrap();
                 steps += 1;

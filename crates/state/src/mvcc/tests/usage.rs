@@ -47,7 +47,7 @@ fn write(world: &mut World, rng: &mut Rng, changes: usize) {
     batch.finish();
 }
 
-/// Every group below a prefix, by what the file holds.
+/// Computes the usage of every group below a prefix by scanning the file.
 fn scan(world: &World, prefix: &[u8], levels: &Levels) -> BTreeMap<(Vec<u8>, bool), Usage> {
     let (mut groups, mut live) = (BTreeMap::<_, Usage>::new(), BTreeMap::new());
     let file_scan = FileScan::new(world.store.backend().snapshot(), KEYS_PER_PASS).unwrap();

@@ -54,7 +54,7 @@ fn no_response_is_larger_than_its_estimate() {
     }
 }
 
-/// Also in a range that has too many keys to be searched.
+/// This also holds for a range with too many keys for the estimator to search.
 #[test]
 fn values_that_are_not_read_do_not_count() {
     let mut world = World::new();

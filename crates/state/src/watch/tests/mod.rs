@@ -1,5 +1,4 @@
-//! Watches as a whole: each rule here, random operations in `model`. Not here: the parts, which have tests of
-//! their own.
+//! Watches as a whole: each rule here, random operations in `model`.
 
 mod headers;
 mod model;
@@ -20,7 +19,7 @@ use crate::mvcc::{Budget, Event, History};
 pub(crate) use world::Rng;
 use world::{Bell, World, decode};
 
-/// A hub, a world and one stream.
+/// A test fixture with a hub, a mock store and one watch stream.
 struct Bench {
     world: World,
     hub: Arc<Hub>,

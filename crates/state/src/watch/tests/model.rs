@@ -19,9 +19,9 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 struct Seen {
     request: WatchCreateRequest,
     range: KeyRange,
-    /// The first revision that it must get; known when it is created.
+    /// The first revision that the watcher must receive, known once it is created.
     start: i64,
-    /// Where in the log it has arrived: everything before was received, or is not for it.
+    /// The watcher's position in the event log. All earlier events were received or do not match.
     at: usize,
     /// The highest revision in a header so far.
     header: i64,
@@ -76,7 +76,7 @@ struct Client {
     watchers: BTreeMap<i64, Seen>,
     /// Requests that were not answered yet.
     asked: Vec<WatchCreateRequest>,
-    /// Ended by a compaction, and not cancelled by the client since.
+    /// The ids of watchers that a compaction has ended, and that the client has not canceled since.
     ended: BTreeSet<i64>,
 }
 
@@ -116,7 +116,7 @@ impl Client {
         } else if response.events.is_empty() {
             for (&id, seen) in &mut self.watchers {
                 if response.watch_id == -1 || response.watch_id == id {
-                    // A watcher from now on starts after the revision that created it.
+                    // A watcher without a start revision begins after the revision of its creation.
                     let asked = seen.request.start_revision;
                     assert!(asked <= revision, "no progress before the start");
                     assert!(seen.start <= revision + 1, "nor for what is not handed over");
@@ -180,7 +180,7 @@ struct Model {
     hub: Arc<Hub>,
     doorbell: Arc<Doorbell>,
     clients: Vec<Client>,
-    /// Published, and not handed to the hub yet.
+    /// Events that the store has published, and that the hub has not received yet.
     waiting: Vec<Arc<Event>>,
     now: u64,
 }

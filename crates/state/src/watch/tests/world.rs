@@ -31,7 +31,7 @@ impl Rng {
     }
 }
 
-/// Counts how often it is rung.
+/// A waker that counts its wake-ups.
 #[derive(Default)]
 pub(crate) struct Bell(AtomicUsize);
 
@@ -56,7 +56,7 @@ pub(super) struct World {
     values: BTreeMap<Revision, mvccpb::KeyValue>,
     /// A bit for each of the next reads, from the lowest: whether the disk refuses it.
     pub failures: Cell<u32>,
-    /// The chunk that new events lie in.
+    /// The arena chunk number that new events get.
     pub chunk: u32,
 }
 
