@@ -1,6 +1,5 @@
-//! The queue of committed entries, and the order of the jobs that change the state. One job runs at a time; raft does
-//! not wait for it. Not here: the work itself (`job`), changes of the membership (`membership`), responses
-//! (`outcomes`).
+//! The queue of committed entries, and the order of the jobs that change the state. One job runs at
+//! a time; raft does not wait for it.
 
 use std::collections::VecDeque;
 
@@ -17,33 +16,37 @@ use crate::policy::apply_unsynced;
 use crate::tuning::{JOB_BYTES_MAX, JOB_ENTRIES_MAX};
 use crate::view::Position;
 
-/// Changes that are held in memory.
+/// The number and total size of changes that are in memory and not yet in the B+tree.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backlog {
     pub changes: usize,
     pub bytes: usize,
 }
 
-/// The state, and the work that is queued for it.
+/// Owns the replicated state and the queue of committed entries that wait to be applied.
 pub(crate) struct Applier {
-    /// None while a job has it.
+    /// The replicated state. `None` while a running job owns the state.
     state: Option<Box<State>>,
     /// The job that has finished since the last turn.
     done: Option<Done>,
-    /// Committed entries that no job has got yet.
+    /// Committed entries that have not been given to a job yet.
     queue: VecDeque<Entry>,
     queued_bytes: usize,
     /// The index of the last entry that has entered the queue.
     pub queued_to: u64,
-    /// The last committed entry that raft has handed out. It accepts no higher index as applied.
+    /// The index of the last committed entry that raft has returned in a `Ready`. Raft does not
+    /// accept an applied index above this index.
     handed_out: u64,
-    /// The index and revision of a commit that has ended, until a job takes it.
+    /// The index and revision of a finished B+tree commit. The next job takes this value and frees
+    /// the committed changes from memory.
     pub committed: Option<(u64, i64)>,
-    /// The tail of the store when the running job began.
+    /// The size of the applied changes that were waiting for a B+tree commit when the running job
+    /// began.
     tail: Backlog,
-    /// The last job was a step of a compaction, so entries go first.
+    /// Whether the last job was a compaction step. If so, queued entries are applied before the
+    /// next step.
     has_compacted: bool,
-    /// The running commit has met damage, and will never end.
+    /// Whether the running B+tree commit has hit damaged data and will never complete.
     pub has_failed_commit: bool,
 }
 
@@ -63,7 +66,7 @@ impl Applier {
         }
     }
 
-    /// The state, unless a job has it.
+    /// Returns the replicated state, or `None` while a job owns the state.
     pub fn state(&self) -> Option<&State> {
         self.state.as_deref()
     }
@@ -91,7 +94,8 @@ impl Applier {
         self.state().map_or(self.tail, of)
     }
 
-    /// The tail plus the queued entries, each counted as one change.
+    /// Returns the size of the applied changes that wait for the B+tree, plus the unapplied
+    /// entries. Each entry counts as one change.
     pub fn backlog(&self) -> Backlog {
         let Backlog { changes, bytes } = self.tail();
         Backlog { changes: changes + self.queue.len(), bytes: bytes + self.queued_bytes }
@@ -116,7 +120,7 @@ impl Applier {
         Some((state, entry))
     }
 
-    /// The requests at the front of the queue, as many as one job takes.
+    /// Removes normal entries from the front of the queue, up to the size limits of one job.
     fn next_requests(&mut self) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -129,7 +133,7 @@ impl Applier {
         self.queue.drain(..count).collect()
     }
 
-    /// Returns the entries that a job has left to the front of the queue.
+    /// Puts the entries that a job did not apply back at the front of the queue.
     fn put_back(&mut self, entries: Vec<Entry>) {
         for entry in entries.into_iter().rev() {
             self.queued_bytes += entry.data.len();
@@ -145,12 +149,13 @@ impl Applier {
 }
 
 impl<T: Caller> Node<T> {
-    /// Returns the job that a turn has handed out, after it has run.
+    /// Gives the result of a finished job back to the node. The next turn processes the result.
     pub fn job_done(&mut self, done: Done) {
         self.applier.done = Some(done);
     }
 
-    /// Reports that the running commit has met damage. Its changes and all later ones stay in memory and in the WAL.
+    /// Reports that the running B+tree commit has hit damaged data. The changes of that commit and
+    /// all later changes stay in memory and in the WAL.
     pub fn commit_met_damage(&mut self) {
         self.applier.has_failed_commit = true;
         self.view.set_stalled(true);
@@ -261,7 +266,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Publishes that the state has reached this entry.
+    /// Publishes the new applied index and term to raft and to other threads.
     pub(crate) fn publish_applied(&mut self, index: u64, term: u64) {
         self.raft.log_mut().set_applied(index, term, &self.conf_state);
         self.view.set_committed(self.raft.committed());

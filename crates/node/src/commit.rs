@@ -61,7 +61,8 @@ impl<T: Caller> Node<T> {
         self.tree.staged = Some(Commit { batch, revision, index, snapshot, send });
     }
 
-    /// Hands out the staged commit once the WAL durably records its index as committed (invariant I4).
+    /// Passes the staged B+tree commit to the driver once the WAL durably records its index as
+    /// committed (invariant I4).
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
         let Some(mut index) = self.tree.staged.as_ref().map(|staged| staged.index) else { return };
         mutant!(TreeAheadOfLog, index = 0);
@@ -70,8 +71,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// After a commit: answers the callers that waited for it, and records its raft snapshot in the WAL, whose older
-    /// segments may then be deleted.
+    /// Answers the callers that waited for a finished B+tree commit, and records the commit's raft
+    /// snapshot in the WAL, whose older segments may then be deleted.
     pub(crate) fn after_commit(&mut self, out: &mut Output<T>) {
         let finished = self.tree.taken - u64::from(self.tree.is_running);
         let settled = self.deferred.committing.extract_if(.., |(at, ..)| *at <= finished);
@@ -79,7 +80,8 @@ impl<T: Caller> Node<T> {
         if self.tree.is_running {
             return;
         }
-        // Its record must not follow that of a leader's snapshot: etcd 3.7 starts from the last record in the log.
+        // The WAL record of a local snapshot must not follow the record of a leader's snapshot:
+        // etcd 3.7 starts from the last record in the log.
         let saved = self.tree.saving.take().filter(|_| !self.is_installing());
         if let Some(saved) = saved {
             self.tree.snapshot_index = saved.index;

@@ -1,6 +1,6 @@
-//! [`Raft`], the only user of raft-rs's state machine and its internals. The rest of the node calls these methods and
-//! sees only raft-rs's message types, so an upgrade of raft-rs changes this module. Not here: the storage that raft-rs
-//! reads (`log`), the conversion of messages (`convert`, `wire`).
+//! [`Raft`], the only user of raft-rs's state machine and its internals. The rest of the node calls
+//! these methods and sees only raft-rs's message types, so an upgrade of raft-rs changes this
+//! module.
 
 mod flow;
 
@@ -26,21 +26,23 @@ pub(crate) struct Raft {
     seed: u64,
 }
 
-/// Raft's output since the last one. Its entries are already in the log in memory.
+/// A batch of raft's output since the previous `Ready`. The entries are already in the in-memory
+/// log.
 pub(crate) struct Ready {
-    /// The argument of [`Raft::persisted`].
+    /// The sequence number to pass to [`Raft::persisted`] once this output is durable.
     pub number: u64,
     /// Entries for the WAL.
     pub entries: Vec<Entry>,
     /// The hard state, if it has changed.
     pub hard_state: Option<HardState>,
-    /// The log restarts at the leader's snapshot, and `entries` follow that.
+    /// Whether the log restarts at a snapshot from the leader. If so, `entries` follow the
+    /// snapshot.
     pub has_snapshot: bool,
-    /// There are entries, or the term or the vote has changed.
+    /// Whether the WAL must be synced, because there are entries or the term or vote has changed.
     pub must_sync: bool,
-    /// Messages that may leave at once.
+    /// Messages that may be sent immediately.
     pub messages: Vec<Message>,
-    /// Messages that may leave only when this output is durable.
+    /// Messages that may be sent only when this output is durable.
     pub messages_after_sync: Vec<Message>,
     /// Entries that are committed, and durable on this member.
     pub committed: Vec<Entry>,
@@ -50,12 +52,13 @@ pub(crate) struct Ready {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Replica {
     pub id: u64,
-    /// The highest index that it has acknowledged.
+    /// The highest index that the member has acknowledged.
     pub matched: u64,
 
-    /// It has answered since the last quorum check. The leader makes one in each election timeout.
+    /// Whether the member has responded since the last quorum check. The leader runs the check once
+    /// per election timeout.
     pub is_active: bool,
-    /// It is sent a snapshot instead of entries.
+    /// Whether the member is being sent a snapshot instead of entries.
     pub awaits_snapshot: bool,
 }
 
@@ -71,7 +74,8 @@ impl Replica {
 }
 
 impl Raft {
-    /// A follower on the recovered log. It hands out the committed entries after `applied`.
+    /// Creates a follower from the recovered log. Committed entries after `applied` are delivered
+    /// for applying.
     pub fn new(config: &Config, log: Log, applied: u64) -> Self {
         let raft_config = raft::Config {
             id: config.id,
@@ -79,7 +83,7 @@ impl Raft {
             heartbeat_tick: 1,
             applied,
             max_size_per_msg: config.append_bytes_max(),
-            // See `flow`.
+            // The `flow` module manages the real send window, and frees this single slot.
             max_inflight_msgs: 1,
             check_quorum: true,
             pre_vote: config.pre_vote,
@@ -218,7 +222,8 @@ impl Raft {
         self.with_flow(|node| node.on_persist_ready(number));
     }
 
-    /// The entries up to this index are applied. Raft must have handed them out.
+    /// Tells raft that the entries up to `index` are applied. Raft must already have returned those
+    /// entries in a `Ready`.
     pub fn advance_applied(&mut self, index: u64) {
         if index > self.applied() {
             self.node.advance_apply_to(index);
@@ -229,8 +234,9 @@ impl Raft {
         self.with_flow(|node| node.report_unreachable(member));
     }
 
-    /// Forgets what a member has acknowledged, if its log ends before that, and probes it again from `last_index`.
-    /// raft-rs takes such a rejection for a late one, and would never send the missing entries.
+    /// Forgets what a member has acknowledged, if the member's log ends before the acknowledged
+    /// index, and probes the member again from `last_index`. raft-rs treats the member's rejection
+    /// as stale, and would never send the missing entries.
     pub fn rewind_replica(&mut self, member: u64, last_index: u64) {
         let progress = self.node.raft.mut_prs().get_mut(member);
         let is_ahead = |progress: &&mut raft::Progress| {
@@ -302,7 +308,7 @@ impl Raft {
 
     // The log.
 
-    /// The entries that raft has handed out and the node still keeps.
+    /// Returns the in-memory log: the entries from past `Ready`s that have not been dropped yet.
     pub fn log(&self) -> &Log {
         self.node.store()
     }
@@ -329,7 +335,8 @@ impl Raft {
         self.node.raft.raft_log.committed
     }
 
-    /// The last index given to [`Raft::advance_applied`]. The state may be further.
+    /// The last index given to [`Raft::advance_applied`]. The state may already have applied later
+    /// entries.
     pub fn applied(&self) -> u64 {
         self.node.raft.raft_log.applied
     }
@@ -339,7 +346,8 @@ impl Raft {
         self.is_leader() && !self.node.raft.commit_to_current_term()
     }
 
-    /// Whether a change of the membership is committed and not applied. A leader drops the next one meanwhile.
+    /// Whether a change of the membership is committed and not applied. A leader drops the next
+    /// membership change meanwhile.
     pub fn has_unapplied_change(&self) -> bool {
         let raft = &self.node.raft;
         raft.has_pending_conf() && raft.pending_conf_index <= raft.raft_log.committed

@@ -43,8 +43,9 @@ pub fn conf_state_to_wal(state: &eraftpb::ConfState) -> raftpb::ConfState {
     raftpb::ConfState::simple(state.voters.clone(), state.learners.clone())
 }
 
-/// A configuration change as a proposal. raft-rs decodes these and numbers their types differently
-/// from etcd, so it gets an empty change, and ours travels in the entry's context.
+/// Wraps a configuration change in a proposal. raft-rs decodes proposed changes and numbers their
+/// types differently from etcd. So the entry's data stays empty, and the real change travels in the
+/// entry's context.
 pub(crate) fn change_for_raft(change: Bytes) -> eraftpb::Entry {
     let entry_type = eraftpb::EntryType::EntryConfChange;
     eraftpb::Entry { entry_type, context: change, ..eraftpb::Entry::default() }

@@ -1,5 +1,4 @@
-//! The decisions of the corruption checks: which members differ, given the hashes of their keys. Not here: how keys are
-//! hashed (`etch_state::mvcc`); timers, requests and alarms, which are the driver's.
+//! The decisions of the corruption checks: which members differ, given the hashes of their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +25,8 @@ impl PeerHash {
         ours.is_comparable && self.compact_revision == ours.compact_revision
     }
 
-    /// The result for the continuous comparison, if there is one. `index` was applied before our hash was taken.
+    /// Converts this hash to a result for the continuous comparison, or `None` if the hashes are
+    /// not comparable. `index` is the applied index from before our hash was computed.
     pub fn compared(&self, ours: &HashKv, index: u64) -> Option<comparison::Compared> {
         let parts = Vec::from_iter(self.contradicts(ours).then_some(Part::Keys));
         self.is_comparable_to(ours).then_some(comparison::Compared {
@@ -44,7 +44,7 @@ impl PeerHash {
 /// A member's id and its hash; none if it is down, behind, or has compacted that revision.
 pub type Answer = (u64, Option<PeerHash>);
 
-/// The check at a start: the members whose keys differ from ours.
+/// For the initial corruption check, returns the members whose keys differ from ours.
 pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
     let differs = |answer: &&Answer| answer.1.is_some_and(|theirs| theirs.contradicts(ours));
     answers.iter().filter(differs).map(|(id, _)| *id).collect()
@@ -55,14 +55,14 @@ pub fn has_compared(ours: &HashKv, answers: &[Answer]) -> bool {
     answers.iter().filter_map(|(_, answer)| *answer).any(|theirs| theirs.is_comparable_to(ours))
 }
 
-/// The members whose hashes decide which one is right.
+/// The members whose hashes count when deciding which data is correct.
 #[derive(Clone, Debug)]
 pub struct Witnesses {
-    /// The member that checks.
+    /// The id of the member that runs the check.
     pub us: u64,
     /// All voters.
     pub voters: Vec<u64>,
-    /// Those that do not count, since their data is a copy that was not compared.
+    /// The voters whose hashes do not count, because their data is an unverified snapshot.
     pub copies: Vec<u64>,
 }
 
@@ -73,7 +73,7 @@ impl Witnesses {
         members.iter().filter(counts).count() > self.voters.len() / 2
     }
 
-    /// The members outside of the group that is a majority; `[0]` if none is.
+    /// Returns the members outside the majority group, or `[0]` if no group is a majority.
     fn minority<K>(&self, groups: BTreeMap<K, Vec<u64>>) -> Vec<u64> {
         let (right, wrong): (Vec<_>, Vec<_>) =
             groups.into_values().partition(|g| self.are_majority(g));
@@ -81,8 +81,9 @@ impl Witnesses {
     }
 }
 
-/// The periodic check: the members that differ from the majority, or `[0]` if there is a difference and no majority.
-/// `before` is the own hash before the others were asked, `after` the one after their answers and a linearizable read.
+/// The periodic check: the members that differ from the majority, or `[0]` if there is a difference
+/// and no majority. `before` is this member's hash before the others were asked, and `after` is its
+/// hash after their answers and a linearizable read.
 pub fn corrupt_members(
     witnesses: &Witnesses,
     before: &HashKv,
@@ -114,7 +115,7 @@ pub fn unchecked(store: &Store, checked: i64) -> Vec<HashKv> {
 pub enum Compared {
     /// All members have the same hash.
     Equal,
-    /// Some could not be compared, and the others are equal.
+    /// Some members could not be compared, and the others are equal.
     Incomplete,
     /// The members that differ from the majority; `[0]` if no hash has a majority.
     Corrupt(Vec<u64>),
@@ -139,20 +140,20 @@ pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[Answer]) -> Comp
 /// This member's revisions around the request for another member's hash.
 #[derive(Clone, Copy, Debug)]
 pub struct Revisions {
-    /// At the start of the process.
+    /// The revision at the start of the process.
     pub start: i64,
     /// Before the other member made a linearizable read: the revision at which both hashes are taken.
     pub before: i64,
-    /// After its answer and a linearizable read of our own.
+    /// The revision after the other member's response and a local linearizable read.
     pub after: i64,
 }
 
 /// The result of comparing two of a cluster's first members, or an observer with the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meeting {
-    /// They are equal.
+    /// The members have the same data.
     Equal,
-    /// They are not.
+    /// The members have different data.
     Different,
     /// The comparison has to be repeated.
     Unknown,
@@ -171,8 +172,9 @@ pub fn meeting(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> Meetin
     }
 }
 
-/// Compares an observer's member ids with those of some of the `voters`. It differs only from a majority that agrees,
-/// which follows from another `--max-learners`.
+/// Compares an observer's member list with the lists of some of the `voters`. The result is
+/// `Different` only if a majority agrees on another list, which happens when `--max-learners`
+/// differs.
 pub fn observer_members(ours: &BTreeSet<u64>, theirs: &[BTreeSet<u64>], voters: usize) -> Meeting {
     if theirs.contains(ours) {
         Meeting::Equal

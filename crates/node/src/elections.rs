@@ -1,5 +1,4 @@
-//! When this member campaigns, and when it hands its leadership over. Not here: the decisions
-//! (`policy::fast_election`, `policy::slow_disk`), and the removal of a leader (`membership`).
+//! When this member campaigns, and when it hands its leadership over.
 
 use etch_api::Error;
 use raft::eraftpb::{Message, MessageType};
@@ -10,7 +9,8 @@ use crate::output::{Note, Role};
 use crate::policy::fast_election::Rank;
 use crate::policy::slow_disk::Lag;
 
-/// The context of a vote request in a fast election. etcd ignores it.
+/// The context of a vote request in a fast election, which does not wait for the election timeout.
+/// etcd ignores this context.
 const FAST_CONTEXT: &[u8] = b"early";
 /// Raft's context of a vote request in a transfer of leadership.
 const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
@@ -94,7 +94,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn campaign_fast(&mut self) {
         let has_leader = self.raft.leader() != 0;
         let is_due = self.fast_election.poll(self.clock.now_ms, self.raft.term(), has_leader);
-        // It may have been removed meanwhile.
+        // This member may have been removed meanwhile.
         if is_due && self.may_campaign() && self.raft.is_voter() {
             self.campaign();
         }

@@ -1,6 +1,5 @@
-//! Installs the leader's database on a follower that is too far behind to get log entries. The steps are ordered so
-//! that the member can start after a crash between any two of them. Not here: reading and checking the file
-//! (`etch_state::Incoming`), sending it, and which log entries the leader keeps meanwhile (`policy::retention`).
+//! Installs the leader's database on a follower that is too far behind to get log entries. The
+//! steps are ordered so that the member can start after a crash between any two of them.
 
 use std::io;
 
@@ -20,12 +19,14 @@ use crate::wire::{self, Refusal};
 
 /// A snapshot that raft has accepted and that has not yet replaced the state.
 pub(crate) struct Installing {
-    /// None once a job has it. If that job fails, this value stays, so that later entries do not reach the old state.
+    /// The received database, or `None` once the install job owns it. If the job fails, the
+    /// `Installing` remains, so that later entries are not applied to the old state.
     incoming: Option<Incoming>,
     index: u64,
     term: u64,
     conf_state: ConfState,
-    /// The write that records it; none before raft has handed it out.
+    /// The sequence number of the WAL write that records the snapshot. `None` until raft has
+    /// returned the snapshot in a `Ready`.
     recorded_by: Option<u64>,
 }
 
@@ -95,7 +96,7 @@ impl<T: Caller> Node<T> {
         self.installing.as_ref().is_some_and(|i| i.recorded_by.is_some())
     }
 
-    /// Takes the new database once its record is durable and no commit is running.
+    /// Takes the new database once the snapshot's WAL record is durable and no commit is running.
     pub(crate) fn next_install(&mut self) -> Option<Incoming> {
         let recorded = self.installing.as_ref()?.recorded_by?;
         let mut is_recorded = recorded <= self.durable_write();

@@ -1,5 +1,5 @@
-//! The assertions at the end of each turn. The node sends and applies ahead of raft-rs's own order, so raft-rs does not
-//! check these. Each takes constant time, and runs in release builds too. Not here: the invariants of the state.
+//! The assertions at the end of each turn. The node sends and applies ahead of raft-rs's own order,
+//! so raft-rs does not check these. Each takes constant time, and runs in release builds too.
 
 use crate::Caller;
 use crate::node::Node;

@@ -1,6 +1,6 @@
-//! Work on the replicated state that may take long: applying entries, a step of a compaction, installing a snapshot. A
-//! job owns the state while it runs, so it can run on any thread while the node goes on with raft. Not here: which job
-//! is next (`apply`).
+//! Work on the replicated state that may take long: applying entries, a step of a compaction,
+//! installing a snapshot. A job owns the state while it runs, so it can run on any thread while the
+//! node goes on with raft.
 
 use std::io;
 use std::ops::Range;
@@ -20,13 +20,14 @@ use crate::tuning::{
 /// [`Node::job_done`](crate::Node::job_done).
 pub struct Job {
     pub(crate) state: Box<State>,
-    /// The index and revision of a commit that has ended: its changes are freed first.
+    /// The index and revision of a finished B+tree commit, whose in-memory changes the job frees
+    /// first.
     pub(crate) committed: Option<(u64, i64)>,
     pub(crate) task: Option<Task>,
 }
 
 pub(crate) enum Task {
-    /// Requests, and the ids of those that may have a caller on this member.
+    /// The entries to apply, and the range of request ids that may have a caller on this member.
     Apply(Vec<Entry>, Range<u64>),
     /// A step of a compaction, with its number of keys.
     Compact(usize),
@@ -58,8 +59,8 @@ pub(crate) enum Outcome {
 }
 
 impl Job {
-    /// Whether it takes about as long as waking a thread, regardless of the store's size. Only such a job may run on a
-    /// thread that raft's messages or clients depend on.
+    /// Whether the job takes about as long as waking a thread, regardless of the store's size. Only
+    /// such a job may run on a thread that raft's messages or clients depend on.
     pub fn is_quick(&self) -> bool {
         let (None, Some(Task::Apply(entries, _))) = (self.committed, &self.task) else {
             return false;
@@ -78,7 +79,7 @@ impl Job {
                 .is_some_and(|sum| sum <= QUICK_JOB_WORK_MAX)
     }
 
-    /// Does the work.
+    /// Runs the job on the current thread and returns the state with the outcome.
     pub fn run(self) -> Done {
         let Job { mut state, committed, task } = self;
         if let Some((_, revision)) = committed {

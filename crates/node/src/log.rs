@@ -10,7 +10,7 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 /// The log's buffer is not shrunk below this capacity.
 const SPARE_ENTRIES: usize = 1 << 18;
 
-/// The memory of an entry. For small ones the struct is most of it.
+/// Returns the memory that an entry uses, including the struct, which dominates for small entries.
 fn size(entry: &Entry) -> usize {
     size_of::<Entry>() + entry.data.len()
 }
@@ -20,22 +20,24 @@ fn size(entry: &Entry) -> usize {
 pub struct SnapshotPoint {
     /// The last applied entry.
     pub index: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: u64,
-    /// Raft's configuration there.
+    /// Raft's configuration at the last applied entry.
     pub conf_state: ConfState,
 }
 
-/// The entries after the last compaction, with the hard state and the configuration of the start.
+/// The entries after the last compaction, with the hard state and the configuration that were
+/// loaded at startup.
 ///
-/// Entries are appended before they are durable. Raft tracks which are, and counts this member for a commit only then.
+/// Entries are appended before they are durable. Raft tracks which entries are durable, and counts
+/// this member towards a quorum only for those.
 pub struct Log {
     /// Entry `offset + 1 + i` lies at `i`.
     entries: VecDeque<Entry>,
     /// Index and term of the last dropped entry.
     offset: u64,
     offset_term: u64,
-    /// The memory of `entries`.
+    /// The bytes of memory that `entries` use.
     bytes: usize,
     start: RaftState,
     snapshot_point: SnapshotPoint,

@@ -1,5 +1,5 @@
-//! Applies changes of the membership, to the state and to raft, and steps down if the leader itself is removed. Not
-//! here: the validation of changes (`etch_state::members`).
+//! Applies changes of the membership, to the state and to raft, and steps down if the leader itself
+//! is removed.
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::mutant;
@@ -19,19 +19,22 @@ use crate::{Caller, wire};
 /// The context of a removed leader's last heartbeat, by which it recognizes the responses.
 pub(crate) const REMOVED_CONTEXT: &[u8] = b"removed";
 
-/// A removed leader that waits before it answers the removal.
+/// A leader that has been removed, and delays its response to the removal until the other voters
+/// know of the commit.
 pub(crate) struct Resignation<T> {
     removal: LeaderRemoval,
     answer: Option<(T, Reply)>,
 }
 
 impl<T: Caller> Node<T> {
-    /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a
-    /// change in the same step, so it is no job.
+    /// Applies the next entry if it changes the membership, and returns whether it did. Raft must
+    /// learn of such a change in the same step, so the change is applied inline instead of in a
+    /// job.
     pub(crate) fn apply_next_change(&mut self, out: &mut Output<T>) -> bool {
         let Some(mut index) = self.applier.next_change_index() else { return false };
         mutant!(ChangeBeforeCommitIsDurable, index = 0);
-        // Otherwise a restart would return to the old voters, of which too few may be left.
+        // The WAL must record the change as committed first. Otherwise a restart would return to
+        // the old voters, of which too few may be left.
         if self.installing.is_some() || !self.record_commit(index, out) {
             return false;
         }
@@ -114,7 +117,8 @@ impl<T: Caller> Node<T> {
         self.finish_resignation();
     }
 
-    /// Answers the removal of this leader, if the wait is over.
+    /// Responds to the request that removed this leader, once a majority knows of the commit, the
+    /// deadline has passed or the node has stopped.
     pub(crate) fn finish_resignation(&mut self) {
         let (now_ms, voters) = (self.clock.now_ms, &self.conf_state.voters);
         let is_over = |r: &mut Resignation<T>| self.stopped || r.removal.may_answer(now_ms, voters);

@@ -7,7 +7,7 @@ use etch_disk::wal::Entries;
 use etch_state::is_old_request;
 use etch_state::txn::CHANGE_BYTES;
 
-/// No share is smaller, so that a member makes progress with any limit.
+/// The minimum memory budget of each queue, so that a member makes progress under any limit.
 const SHARE_BYTES_MIN: usize = 8 << 20;
 
 /// The limits of the node's queues, derived from the bytes that the process may use.
@@ -22,8 +22,8 @@ impl MemoryShares {
         (self.0 / divisor).max(SHARE_BYTES_MIN)
     }
 
-    /// Bytes of this member's proposals that wait for their result, and of other members' that wait for raft. The
-    /// member's own are in memory twice: as a request, and as an entry.
+    /// The byte limit for this member's pending proposals, and likewise for queued proposals from
+    /// other members. A local proposal is in memory twice: as a request and as an entry.
     pub(crate) fn proposals(self) -> usize {
         self.share(8).min(256 << 20)
     }
@@ -43,7 +43,8 @@ impl MemoryShares {
         self.share(4)
     }
 
-    /// Whether these changes may wait for the next commit of the B+tree. The running commit may hold as much again.
+    /// Whether this many changes fit in memory until the next commit of the B+tree. The running
+    /// commit may hold as much again.
     pub(crate) fn holds_changes(self, changes: usize, bytes: usize) -> bool {
         bytes + changes * CHANGE_BYTES <= self.share(16)
     }
@@ -52,9 +53,10 @@ impl MemoryShares {
 /// The entries whose data recovery has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
-    /// The last of them. The log in memory must begin after it.
+    /// The index of the last entry whose data was dropped. The in-memory log must begin after this
+    /// index.
     pub index: u64,
-    /// Bytes of their data.
+    /// The total size of the dropped data.
     pub bytes: usize,
 }
 
@@ -62,7 +64,7 @@ pub(crate) struct Dropped {
 pub(crate) struct Loader {
     pub entries: Vec<Entry>,
     pub dropped: Dropped,
-    /// The index that the B+tree has.
+    /// The applied index that is stored in the B+tree.
     applied: u64,
     /// Bytes of data that are held, and their limit.
     bytes: usize,

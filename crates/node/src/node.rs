@@ -1,5 +1,4 @@
-//! The type [`Node`], its configuration, and the driver's reports of completed writes. Not here: proposals
-//! (`proposals`), messages (`peers`), raft's output (`turn`), periodic work (`timers`).
+//! The type [`Node`], its configuration, and the driver's reports of completed writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -58,14 +57,15 @@ pub struct Config {
     pub request_timeout_ms: u64,
     /// Keys in one step of a compaction (`--compaction-batch-limit`).
     pub compaction_batch: usize,
-    /// Pause between two steps (`--compaction-sleep-interval`).
+    /// Pause between two compaction steps (`--compaction-sleep-interval`).
     pub compaction_pause_ms: u64,
     /// Bytes of changes that may wait in memory for the B+tree, which can be slower than the log. Above this the member
     /// accepts no entries.
     pub tail_bytes: usize,
     /// Longest time between a change and its commit to the B+tree (`--backend-batch-interval`).
     pub commit_interval_ms: u64,
-    /// Changes that trigger a commit before that time (`--backend-batch-limit`).
+    /// The number of changes that triggers a B+tree commit before the interval has passed
+    /// (`--backend-batch-limit`).
     pub commit_changes: usize,
     /// The seed of request ids, read-index ids and election timeouts. It must differ from run to run.
     pub seed: u64,
@@ -79,7 +79,7 @@ impl Config {
     /// The default of [`Config::tail_bytes`].
     pub const TAIL_BYTES: usize = 512 << 20;
 
-    /// The size of an append with several entries.
+    /// The maximum size of an append with several entries.
     pub(crate) fn append_bytes_max(&self) -> u64 {
         APPEND_BYTES_MAX.min(self.peer_queue_bytes as u64 / APPENDS_PER_PEER_QUEUE)
     }
@@ -98,7 +98,8 @@ pub(crate) struct Clock {
     pub version_due: u64,
     /// When this member last began to lead.
     pub led_since: u64,
-    /// The arrival of the renewal that held the expiry of leases at their last poll.
+    /// The arrival time of the unconfirmed lease renewal that suspended lease expiry at the last
+    /// poll.
     pub renewals_stalled_since: Option<u64>,
     /// Another turn is due at once, since back pressure has ended.
     pub is_turn_due: bool,
@@ -110,18 +111,19 @@ pub(crate) struct InFlight {
     pub sequence: u64,
     /// The number of raft's `Ready`; 0 if raft does not wait for this write.
     pub ready: u64,
-    /// The hard state that it records.
+    /// The hard state that the write records.
     pub hard_state: Option<HardState>,
 }
 
 /// The progress of the WAL.
 #[derive(Debug, Default)]
 pub(crate) struct WalWrites {
-    /// Writes handed out since the start.
+    /// The number of WAL writes passed to the driver since startup.
     pub handed_out: u64,
     /// The writes that are not durable yet.
     pub in_flight: VecDeque<InFlight>,
-    /// The last `Ready` that was reported to raft as durable. Raft keeps a record of each later one.
+    /// The last `Ready` that was reported to raft as durable. Raft keeps a record of each later
+    /// `Ready`.
     pub persisted_ready: u64,
     /// A hard state in which only the commit index has changed. It needs no sync of its own: it goes with the next
     /// write, or alone before a commit of the B+tree.
@@ -132,7 +134,8 @@ pub(crate) struct WalWrites {
     pub last_removal: u64,
     /// The highest term that is durably recorded.
     pub term: u64,
-    /// Votes and acknowledgements, each with the number of the write that must be durable before it leaves.
+    /// Votes and acknowledgements, each with the number of the write that must be durable before
+    /// the message is sent.
     pub messages: VecDeque<(u64, Message)>,
 }
 
@@ -143,7 +146,7 @@ pub(crate) struct TreeCommits {
     pub index: u64,
     /// A commit is staged or running.
     pub is_running: bool,
-    /// Commits taken since the start.
+    /// The number of B+tree commits staged since startup.
     pub taken: u64,
     /// The commit that waits until the WAL records its index as committed.
     pub staged: Option<Commit>,
@@ -168,7 +171,7 @@ pub(crate) struct TreeCommits {
 pub(crate) struct Deferred<T> {
     /// Callers that get `NoSpace` when the alarm is raised, or at their deadline.
     pub no_space: Vec<(u64, T)>,
-    /// That alarm is proposed and not applied yet.
+    /// Whether a NOSPACE alarm has been proposed and not applied yet.
     pub alarm_proposed: bool,
     /// Callers of physical compactions, each with the revision whose compaction it waits for.
     pub compactions: Vec<(i64, T, Result<etch_state::Reply, Error>)>,
@@ -206,9 +209,11 @@ pub struct Node<T> {
     pub(crate) snapshot_backoff: SnapshotBackoff,
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
-    /// See `Node::set_connected`. While it is none, all members count as connected.
+    /// The connected members, each with the time at which it connected. While `None`, all members
+    /// count as connected. See `Node::set_connected`.
     pub(crate) connected: Option<Vec<(u64, u64)>>,
-    /// See `Node::set_lowest_version`; none before the members were asked.
+    /// The lowest version that any member runs, or `None` before the members were polled. See
+    /// `Node::set_lowest_version`.
     pub(crate) lowest_version: Option<Option<Version>>,
     pub(crate) deferred: Deferred<T>,
     pub(crate) errors: Vec<(T, Error)>,
@@ -218,12 +223,13 @@ pub struct Node<T> {
     pub(crate) notes: Vec<Note>,
     /// The role and term of the last [`Note::Role`].
     pub(crate) noted_role: Option<(Role, u64)>,
-    /// See [`MemberParts::is_new_learner`].
+    /// Whether this start has created a learner's data directory. See
+    /// [`MemberParts::is_new_learner`].
     pub(crate) is_new_learner: bool,
-    /// Set on a replica.
+    /// The state of following a source. `Some` only on a read replica.
     pub(crate) follower: Option<Follower>,
     pub(crate) feeds: Feeds,
-    /// For the next turn's output.
+    /// Messages for read replicas or for the source, by link number, to be sent in the next turn.
     pub(crate) link_messages: Vec<(u64, replica::Message)>,
     pub(crate) written: WalWrites,
     pub(crate) tree: TreeCommits,
@@ -330,7 +336,7 @@ impl<T: Caller> Node<T> {
         node
     }
 
-    /// The numbers that other threads may read.
+    /// Returns the shared view of the term, leader and indexes, which other threads may read.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.view)
     }
@@ -377,7 +383,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Reports that a commit is durable, with its raft snapshot if it had one.
+    /// Reports that a B+tree commit is durable, with its raft snapshot if it had one.
     pub fn committed(&mut self, index: u64, revision: i64) {
         self.applier.committed = Some((index, revision));
     }

@@ -1,5 +1,5 @@
-//! The outcomes of applied entries: responses to their callers, and what follows from them, such as alarms. Not here:
-//! applying entries (`apply`).
+//! The outcomes of applied entries: responses to their callers, and what follows from them, such as
+//! alarms.
 
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
@@ -26,8 +26,8 @@ impl<T: Caller> Node<T> {
             let physical = self.deferred.physical.iter().position(|p| *p == id);
             let physical = physical.map(|at| self.deferred.physical.swap_remove(at));
             match effect {
-                // As in etcd, it waits for the running compaction: a client that retries after a timeout must not
-                // conclude that the work is done.
+                // As in etcd, the caller waits for the running compaction: a client that retries
+                // after a timeout must not conclude that the work is done.
                 Effect::None
                     if physical.is_some()
                         && matches!(result, Err(Error::Compacted))
@@ -92,8 +92,8 @@ impl<T: Caller> Node<T> {
     /// The compaction to this revision is complete.
     pub(crate) fn compacted(&mut self, revision: i64, out: &mut Output<T>) {
         out.notes.push(Note::Compacted(revision));
-        // The deletions are in the next commit, not in one that is running. Callers of physical compactions wait for
-        // it.
+        // The deletions are in the next commit, not in one that is running. Callers of physical
+        // compactions wait for the next commit.
         let next = self.tree.taken + 1;
         let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
         self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));

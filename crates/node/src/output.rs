@@ -1,5 +1,5 @@
-//! The outputs of one turn, as plain data: log writes, messages, responses, commits, events for the log. Not
-//! here: carrying them out, which is the driver's job.
+//! The outputs of one turn, as plain data: log writes, messages, responses, commits, events for the
+//! log.
 
 use etch_api::Error;
 use etch_api::internal::RequestKind;
@@ -18,7 +18,8 @@ use crate::replica;
 /// ones.
 #[derive(Debug, Default)]
 pub struct LogWrite {
-    /// Its number, given back in `Node::log_written` once it is durable.
+    /// The sequence number, which the driver passes to `Node::log_written` once the write is
+    /// durable.
     pub sequence: u64,
     /// Entries and hard state.
     pub batch: wal::Batch,
@@ -37,14 +38,15 @@ impl LogWrite {
     }
 }
 
-/// One commit of the B+tree: changes, with the applied index that they go up to. One at a time.
+/// One commit of the B+tree: changes, with the applied index that they go up to. Only one commit
+/// runs at a time.
 #[derive(Debug)]
 pub struct Commit {
     /// The changes.
     pub batch: Batch,
-    /// The store's revision that they go up to.
+    /// The store's revision after the changes.
     pub revision: i64,
-    /// The applied index that they go up to.
+    /// The applied index after the changes.
     pub index: u64,
     /// A raft snapshot to save once the commit is durable.
     pub snapshot: Option<SaveSnapshot>,
@@ -55,7 +57,7 @@ pub struct Commit {
 /// A snapshot for other members. Each must be reported back with `Node::snapshot_sent`, once.
 #[derive(Clone, Debug)]
 pub struct SendSnapshot {
-    /// The members, each with the term for its message.
+    /// The ids of the receivers, each with the term for its snapshot message.
     pub to: Vec<(u64, u64)>,
     /// The metadata of the snapshot.
     pub at: SaveSnapshot,
@@ -64,43 +66,43 @@ pub struct SendSnapshot {
 /// A raft snapshot: an index at which the WAL may begin, and the membership at that index. Its data is the B+tree.
 #[derive(Clone, Debug)]
 pub struct SaveSnapshot {
-    /// Its index.
+    /// The index of the last entry that the snapshot covers.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the entry at `index`.
     pub term: u64,
-    /// Raft's configuration there.
+    /// Raft's configuration at `index`.
     pub conf_state: ConfState,
-    /// The members there.
+    /// The members at `index`.
     pub members: Vec<Member>,
-    /// The members that were removed by then.
+    /// The members that were removed up to `index`.
     pub removed: Vec<u64>,
-    /// The cluster version there.
+    /// The cluster version at `index`.
     pub version: Option<Version>,
 }
 
 /// A member's role in raft. A learner is a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// The member follows a leader, or waits for one.
     Follower,
-    /// It asks whether it could win an election.
+    /// The member runs a pre-vote, to find out whether it could win an election.
     PreCandidate,
-    /// It asks for votes.
+    /// The member asks for votes.
     Candidate,
-    /// It leads.
+    /// The member is the leader.
     Leader,
 }
 
 /// What a configuration change has done to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// It was added, as a voter or a learner.
+    /// The member was added, as a voter or a learner.
     Added,
-    /// It was a learner, and votes now.
+    /// The member was promoted from learner to voter.
     Promoted,
-    /// It has new peer URLs.
+    /// The member has new peer URLs.
     Updated,
-    /// It was removed.
+    /// The member was removed.
     Removed,
 }
 
@@ -109,9 +111,9 @@ pub enum MemberChange {
 pub enum Note {
     /// Leadership changed.
     Leader {
-        /// The leader until then; 0 is none.
+        /// The id of the previous leader, or 0 if there was none.
         before: u64,
-        /// The new one; 0 is none.
+        /// The id of the new leader, or 0 if there is none.
         leader: u64,
         /// The term.
         term: u64,
@@ -124,7 +126,7 @@ pub enum Note {
     ClusterVersion {
         /// The new version.
         version: Version,
-        /// The version until then; none in a new cluster.
+        /// The previous version; none in a new cluster.
         before: Option<Version>,
     },
     /// The member table has changed. The record is the new one, or the last one of a removed member.
@@ -153,7 +155,8 @@ pub enum Note {
     CompactionHashLost(String),
     /// A compaction to this revision is complete.
     Compacted(i64),
-    /// A step of a compaction was made by the last job; true for one in the index.
+    /// The last job ran a compaction step. The flag is true for a step in the in-memory key index,
+    /// and false for a step in the database.
     CompactionStep(bool),
 }
 
@@ -161,13 +164,14 @@ pub enum Note {
 pub struct Output<T> {
     /// Writes for the WAL, in order.
     pub log: Vec<LogWrite>,
-    /// Messages for other members, each by its `to`.
+    /// Raft messages, each for the member in its `to` field.
     pub messages: Vec<raftpb::Message>,
     /// Messages for replicas and for the source, each with its link, in order.
     pub links: Vec<(u64, replica::Message)>,
     /// Replies to callers.
     pub replies: Vec<(T, Result<Reply, Error>)>,
-    /// Work on the state. There is no next one until it is reported as done.
+    /// The next job on the replicated state. No other job is issued until this job is reported as
+    /// done.
     pub job: Option<Job>,
     /// A commit for the B+tree.
     pub commit: Option<Commit>,

@@ -1,5 +1,5 @@
-//! Input from other members: raft's messages, which are checked and ordered, and the read-index requests of followers;
-//! and the driver's reports on connections. Not here: converting messages (`wire`), installing snapshots (`install`).
+//! Input from other members: raft's messages, which are checked and ordered, and the read-index
+//! requests of followers; and the driver's reports on connections.
 
 use etch_api::Error;
 use etch_api::pb::raftpb;
@@ -61,7 +61,8 @@ impl<T: Caller> Node<T> {
                 self.step_appends();
                 match self.check_log(&message) {
                     Ok(()) => self.step_raft(message),
-                    // What a learner has acknowledged has counted for no commit.
+                    // A learner may lose its log safely, since its acknowledgements never count
+                    // towards a quorum.
                     Err(_) if self.is_new_learner => self.report_log_end(&message),
                     Err(lost) => return Err(lost),
                 }
@@ -125,7 +126,8 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// Answers a heartbeat beyond the log as an append at that index. The rejection tells the leader where the log ends.
+    /// Handles a heartbeat whose commit index is beyond the local log as if it were an append at
+    /// that index. Raft's rejection tells the leader where the log ends.
     fn report_log_end(&mut self, heartbeat: &Message) {
         let Message { from, to, term, commit: index, .. } = *heartbeat;
         let mut append = Message { from, to, term, index, log_term: term, ..Message::default() };
@@ -179,7 +181,7 @@ impl<T: Caller> Node<T> {
                 answers.push(answer);
             });
             self.ask_reads();
-            // A sole voter confirms at once.
+            // A sole voter confirms the new read index immediately, which needs another iteration.
             if !self.raft.has_read_indexes() {
                 return answers;
             }
@@ -223,8 +225,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Reports the connected members, each with the time since when. Proposals are forwarded only to a connected
-    /// leader, and the times decide which error a timeout gets.
+    /// Reports the connected members, each with the time at which it connected. Proposals are
+    /// forwarded only to a connected leader, and the times decide which error a timeout gets.
     pub fn set_connected(&mut self, connected: Vec<(u64, u64)>) {
         self.connected = Some(connected);
     }

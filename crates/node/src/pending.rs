@@ -1,5 +1,4 @@
-//! Proposals whose callers wait for a result, until they are applied or have timed out. Not here: the requests
-//! themselves.
+//! Proposals whose callers wait for a result, until they are applied or have timed out.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -8,8 +7,9 @@ use etch_disk::mutant;
 
 use crate::seed::mix;
 
-/// Generates the request ids that match an applied entry with its caller: two bytes of the member's id, and a counter
-/// that starts at a random value. Another member's id may end in the same bytes, and its clock shows the same time.
+/// Generates the request ids that match an applied entry with its caller: two bytes of the member's
+/// id, and a counter that starts at a random value. The clock alone would not do as a start value,
+/// because another member's id may end in the same bytes.
 #[derive(Debug)]
 struct Ids {
     prefix: u64,
@@ -21,7 +21,7 @@ const COUNTER_BITS: u32 = 48;
 
 impl Ids {
     fn new(member_id: u64, start_ms: u64, seed: u64) -> Self {
-        // In the lower half, so that the counter does not wrap.
+        // Start in the lower half of the range, so that the counter does not wrap.
         let mut counter = mix(mix(mix(seed) ^ start_ms) ^ member_id) >> (65 - COUNTER_BITS);
         mutant!(RequestIdsCollide, counter = (start_ms << 8) & ((1 << COUNTER_BITS) - 1));
         Self { prefix: (member_id & 0xffff) << COUNTER_BITS, next: counter }
@@ -41,7 +41,7 @@ struct Waiting<T> {
 /// The waiting callers, in the order of their ids. `T` is opaque here.
 pub struct Pending<T> {
     ids: Ids,
-    /// The counter of `slots[0]`.
+    /// The counter part of the request id that belongs to `slots[0]`.
     base: u64,
     /// One slot for each id since the oldest that has a caller.
     slots: VecDeque<Option<Waiting<T>>>,
@@ -61,7 +61,7 @@ impl<T> Pending<T> {
         self.waiting
     }
 
-    /// Bytes of their requests.
+    /// The total size of the waiting callers' requests.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -113,7 +113,7 @@ impl<T> Pending<T> {
     /// Removes the callers that have timed out, and passes each with its id and deadline to `gone`. Their entries may
     /// still be applied.
     pub fn expire(&mut self, now_ms: u64, mut gone: impl FnMut(u64, u64, T)) {
-        // All have the same timeout, so the deadlines are sorted.
+        // All proposals have the same timeout, so the deadlines are sorted.
         for (at, slot) in self.slots.iter_mut().enumerate() {
             match slot {
                 Some(waiting) if waiting.deadline_ms > now_ms => break,

@@ -1,5 +1,5 @@
-//! The queue of proposals before raft: admission, batching, and dropping those whose calls have ended. Not here: the
-//! table of callers (`pending`), what becomes of an entry in raft (`turn`).
+//! The queue of proposals before raft: admission, batching, and dropping those whose calls have
+//! ended.
 
 use std::mem;
 
@@ -48,7 +48,8 @@ impl Queued {
 enum Origin {
     /// A caller of this member, by the id of its request.
     Caller(u64),
-    /// This member itself. A decision as the leader of a term is valid only while it leads in that term.
+    /// This member itself. A proposal that it made as the leader is valid only while it still leads
+    /// in the term `as_leader_of`.
     Node { as_leader_of: Option<u64> },
     /// Another member or a replica, whose message arrived at this time and in this term.
     Peer { arrived_ms: u64, term: u64 },
@@ -122,7 +123,7 @@ impl<T: Caller> Node<T> {
         let deadline = self.clock.now_ms + self.config.request_timeout_ms;
         let id = self.pending.register(Some(caller), deadline, context.len());
         let change = ConfChange::of(id, kind, member, context);
-        // Only a sole leader knows the result in advance.
+        // Only the leader of a single-member cluster can validate the change before it is applied.
         let verdict = self.state.members().validate(&change);
         if let Err(why) = verdict
             && self.view.is_sole_leader()
@@ -197,7 +198,8 @@ impl<T: Caller> Node<T> {
 
     /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.
     pub(crate) fn takes_proposals(&self) -> bool {
-        // A sole voter has no proposals but those that it has admitted.
+        // A sole voter ignores `tail_bytes` here, because its proposals have already passed
+        // admission.
         let Backlog { changes, bytes } = self.applier.backlog();
         let has_room =
             !self.is_behind() || self.is_sole_voter() && self.memory.holds_changes(changes, bytes);
@@ -208,7 +210,7 @@ impl<T: Caller> Node<T> {
             && !self.disk_hangs()
     }
 
-    /// Whether a queued proposal may still leave. If not, its caller gets an error.
+    /// Whether a queued proposal may still be submitted to raft. If not, its caller gets an error.
     fn retain(&mut self, origin: Origin) -> bool {
         let leads_in = |term| self.raft.is_leader() && self.raft.term() == term;
         match origin {
@@ -218,7 +220,8 @@ impl<T: Caller> Node<T> {
                     None => return false,
                     Some((caller, _)) if caller.has_ended() => Error::Canceled,
                     Some((_, deadline_ms)) if deadline_ms > self.clock.now_ms => return true,
-                    // etcd accepts a proposal as soon as it knows a leader, and its error tells the two cases apart.
+                    // etcd accepts a proposal as soon as it knows a leader, and returns a different
+                    // error if the proposal has timed out without a leader.
                     Some(_) if self.raft.leader() == 0 => Error::DeadlineExceeded,
                     Some((_, deadline_ms)) => self.timeout_error(deadline_ms),
                 };
@@ -280,8 +283,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// The time until which group commit holds the queued proposals. A sole voter's are batched by its WAL writes
-    /// instead.
+    /// The time until which group commit holds the queued proposals. A sole voter's proposals are
+    /// batched by its WAL writes instead.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
         if self.proposals.is_empty() || self.is_sole_voter() {
             return None;

@@ -1,7 +1,7 @@
-//! Linearizable reads in a cluster with several members: those of this member's clients, and those for which other
-//! members ask it as their leader. One read-index round serves all reads that arrived before it began. The next one
-//! begins when it is complete, or earlier if the members are far apart. Not here: the read itself; reads of a sole
-//! leader, which need no round.
+//! Linearizable reads in a cluster with several members: those of this member's clients, and those
+//! for which other members ask it as their leader. One read-index round serves all reads that
+//! arrived before it began. The next one begins when it is complete, or earlier if the members are
+//! far apart.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -22,8 +22,8 @@ pub struct RoundIds {
 const COUNTER: u64 = (1 << 48) - 1;
 
 impl RoundIds {
-    /// An id is two bytes of the member's id and a counter. That starts at `seed`, so that a late response to an
-    /// earlier run does not match.
+    /// An id is two bytes of the member's id and a counter. The counter starts at `seed`, so that a
+    /// late response to an earlier run does not match.
     pub fn new(member: u64, seed: u64) -> Self {
         Self { prefix: member << 48, next: seed }
     }
@@ -39,7 +39,7 @@ impl RoundIds {
 struct Reader<T> {
     caller: T,
     deadline_ms: u64,
-    /// The lease that it renews, if it is no ordinary reader.
+    /// The id of the lease if this is a lease renewal, or `None` for an ordinary read.
     lease: Option<i64>,
 }
 
@@ -56,7 +56,7 @@ pub enum Asker {
 #[derive(Debug, PartialEq, Eq)]
 pub struct PeerRead {
     pub from: Asker,
-    /// The id of its request, which may repeat.
+    /// The id that the sender gave the request. Senders may reuse ids.
     pub id: Bytes,
 }
 
@@ -80,9 +80,9 @@ pub struct Reads<T> {
     round_trip_ms: u64,
     /// Confirmed readers, each with the index that must be applied before it reads.
     confirmed: Vec<(u64, Reader<T>)>,
-    /// Late responses, and requests that timed out.
+    /// The number of read-index responses that came late, and of requests that timed out.
     pub slow: u64,
-    /// Rounds that a change of leader has ended.
+    /// The number of read-index rounds that failed because the leader changed.
     pub failed: u64,
     /// When it was last reported that readers wait.
     reported_ms: u64,
@@ -176,7 +176,9 @@ impl<T> Reads<T> {
         !self.waiting.is_empty() || !self.peers.is_empty()
     }
 
-    /// Takes raft's responses: ids and read indexes. One for another round is late. `tell` answers another member.
+    /// Processes raft's responses, which are pairs of round id and read index. A response for an
+    /// unknown round counts as late. `tell` is called for each confirmed request of another member
+    /// or replica.
     pub fn answered(
         &mut self,
         now_ms: u64,
@@ -231,7 +233,8 @@ impl<T> Reads<T> {
         self.waiting.splice(..0, self.rounds.drain(..).flat_map(|round| round.readers));
     }
 
-    /// Gives up the rounds in flight, whose responses are lost. All that wait for them go into the next round.
+    /// Gives up the rounds in flight, whose responses are lost. Their readers and peer requests go
+    /// into the next round.
     pub fn repeat_rounds(&mut self) {
         for round in self.rounds.drain(..).rev() {
             self.waiting.splice(..0, round.readers);
@@ -292,7 +295,8 @@ impl<T> Reads<T> {
         self.rounds.len() as u64 >= rounds_max
     }
 
-    /// When [`Reads::ask`] begins another round beside those in flight. They are spread over the round trip.
+    /// When [`Reads::ask`] begins another round beside those in flight. Overlapping rounds are
+    /// spread over the round trip.
     pub fn wake_at(&self) -> Option<u64> {
         let mut interval_ms = READ_INDEX_RETRY_MS;
         if self.has_waiting() && !self.is_blocked() {

@@ -1,6 +1,6 @@
-//! Opens a data directory: finds its files, checks that they belong together, and builds the member's parts from them.
-//! Until everything was checked, nothing is changed except a torn tail of the WAL. Not here: the formats (`etch_disk`),
-//! and what the tables mean (`etch_state`).
+//! Opens a data directory: finds its files, checks that they belong together, and builds the
+//! member's parts from them. Until everything was checked, nothing is changed except a torn tail of
+//! the WAL.
 
 mod alone;
 mod copy;
@@ -52,9 +52,10 @@ pub struct Recovery {
     pub snap_dir: PathBuf,
     /// The member for which a new directory is created.
     pub new_member: Member,
-    /// The other first members of a new cluster.
+    /// The other initial members of a new cluster.
     pub others: Vec<Member>,
-    /// The id of the running cluster that has added this member. Its log begins empty then, and the leader fills it.
+    /// The id of the running cluster that has added this member. The member's log then begins
+    /// empty, and the leader fills it.
     pub joins: Option<u64>,
     /// Whether a new directory may be created.
     pub may_create: bool,
@@ -70,12 +71,12 @@ pub struct Recovery {
     pub state: StateConfig,
 }
 
-/// The owner of a data directory.
+/// The ids of the member and the cluster that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The member.
+    /// The member id.
     pub member: u64,
-    /// Its cluster.
+    /// The cluster id.
     pub cluster: u64,
 }
 
@@ -97,7 +98,8 @@ pub struct Recovered {
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
     pub forced: Option<Forced>,
-    /// The first members of a new or restored cluster, if this member is one and has not seen an election yet.
+    /// The ids of the initial members of a new or restored cluster. Empty unless this member is an
+    /// initial member and has not seen an election yet.
     pub founders: Vec<u64>,
 }
 
@@ -126,7 +128,7 @@ pub struct MemberParts {
     pub(crate) memory: MemoryShares,
     /// This start has created the directory of a learner. The leader may remember acknowledgements from an earlier disk.
     pub(crate) is_new_learner: bool,
-    /// It is no member, and follows a source.
+    /// Whether the node is a read replica, which follows a source and is not a cluster member.
     pub(crate) is_replica: bool,
 }
 
@@ -229,7 +231,8 @@ impl Recovery {
     /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
     /// wait for a leader forever, so it is created again.
     fn is_blank(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        // This saves a start one pass over the whole log, which can have 2 GiB.
+        // Checking the last hard state first avoids a pass over the whole log, which can have 2
+        // GiB.
         if wal::last_hard_state(disk, &self.wal_dir)?.term() > 0 {
             return Ok(false);
         }
@@ -241,7 +244,7 @@ impl Recovery {
         let found = wal::replay(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None), &mut ());
         match found {
             Ok(log) => Ok(log.last_index == 0 && log.hard_state.term() == 0),
-            // Its first segments were deleted, so it is not blank.
+            // The first segments of the WAL were purged, so the WAL is not blank.
             Err(WalError::NotFound { .. } | WalError::SnapshotNotFound { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
@@ -260,8 +263,9 @@ impl Recovery {
         )))
     }
 
-    /// The database file, locked, if it is empty. etcd leaves one if it is stopped or finds no space between creating
-    /// and writing it. None if another process has the lock, since that one is about to write.
+    /// The database file, locked, if it is empty. etcd leaves an empty file if it is stopped or
+    /// finds no space between creating and writing it. None if another process has the lock, since
+    /// that process is about to write.
     fn empty_database(&self, disk: &dyn Disk) -> Option<Arc<dyn File>> {
         let file = disk.open(&self.db(), Open::Write).ok()?;
         let is_left = file.is_empty().ok()? && file.try_lock().ok()?;
@@ -417,10 +421,11 @@ impl Recovery {
 
     /// The snapshot from which the WAL is replayed: the newest one that was not abandoned.
     ///
-    /// The WAL may have the record of a leader's snapshot that was never installed, because a crash lost the rest of
-    /// that write. The member then continues with its old database, and its log may pass that index before the
-    /// database does. No other snapshot is skipped: a database that is behind one was put there from outside, and the
-    /// entries before a leader's snapshot may never have been committed.
+    /// The WAL may have the record of a leader's snapshot that was never installed, because a crash
+    /// lost the rest of that write. The member then continues with its old database, and its log
+    /// may pass that index before the database does. No other snapshot is skipped: a database that
+    /// is older than such a snapshot was replaced externally, and the entries before a leader's
+    /// snapshot may never have been committed.
     fn log_start(&self, disk: &dyn Disk, reached: u64) -> Result<walpb::Snapshot, RecoverError> {
         for snapshot in wal::valid_snapshots(disk, &self.wal_dir)?.into_iter().rev() {
             if snapshot.index() <= reached

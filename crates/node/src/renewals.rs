@@ -1,5 +1,5 @@
-//! Confirms the renewal of a lease without waiting for the entries that are being applied, unless one of them grants or
-//! revokes that lease. Not here: the read-index rounds (`reads`), the renewal itself (`requests::lease`).
+//! Confirms the renewal of a lease without waiting for the entries that are being applied, unless
+//! one of them grants or revokes that lease.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -36,8 +36,9 @@ impl<T: Caller> Node<T> {
         self.reads.push_renewal(lease, caller, self.clock.now_ms + self.config.request_timeout_ms);
     }
 
-    /// Holds the expiry of leases while a renewal has waited for a majority for a poll interval, and for one poll after
-    /// that. Other renewals may wait behind it, unread, in the stream of its client or at a follower.
+    /// Suspends the expiry of leases while a renewal has waited for a majority for a poll interval,
+    /// and for one poll after that. Other renewals may wait behind it, unread, in the stream of its
+    /// client or at a follower.
     pub(crate) fn hold_expiry_for_renewals(&mut self) {
         let (now_ms, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
         let arrival = self.reads.oldest_renewal_deadline().map(|deadline| deadline - timeout_ms);

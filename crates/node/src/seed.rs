@@ -1,4 +1,4 @@
-//! Derives well-spread numbers from the node's seed. Not here: a source of randomness, which the core does not have.
+//! Derives well-spread numbers from the node's seed.
 
 /// The finalizer of SplitMix64: inputs that differ in one bit give unrelated outputs.
 pub fn mix(mut number: u64) -> u64 {

@@ -1,4 +1,4 @@
-//! Raft's internal state, for debugging. Not here: the numbers that are read all the time (`view`).
+//! Raft's internal state, for debugging.
 
 use etch_api::pb::raftpb;
 
@@ -9,7 +9,7 @@ use crate::node::Node;
 /// Raft's state at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// This member.
+    /// This member's id.
     pub id: u64,
     /// The term.
     pub term: u64,
@@ -32,18 +32,19 @@ pub struct RaftStatus {
 /// How much of the log a member has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The member.
+    /// The member's id.
     pub id: u64,
-    /// The highest index that it is known to have.
+    /// The highest index that the member is known to have.
     pub matched: u64,
-    /// The index that it gets next.
+    /// The index of the next entry to send to the member.
     pub next: u64,
-    /// Its replication state, as etcd names it.
+    /// The member's replication state, as etcd names it.
     pub state: String,
 }
 
 impl<T: Caller> Node<T> {
-    /// An entry in the WAL's format, if it is still in memory. Those that the last turn has applied are.
+    /// An entry in the WAL's format, if it is still in memory. Entries that the last turn has
+    /// applied are always available.
     pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
         self.raft.entry(index).as_ref().map(convert::entry_to_wal)
     }

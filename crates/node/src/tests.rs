@@ -55,7 +55,7 @@ pub(crate) struct World {
     pub(crate) now_ms: u64,
     out: Output<u32>,
     answers: Answers,
-    /// While this is set, no write of the log ends.
+    /// While this is set, no WAL write completes.
     log_stalls: bool,
     /// While this is set, no job ends.
     job_stalls: bool,
@@ -105,7 +105,7 @@ impl World {
         World::start_with(disk, recovery, config)
     }
 
-    /// The same with another configuration, which is made for the member's id.
+    /// Like `start`, with the configuration that `config` returns for the member's id.
     fn start_with(disk: MemDisk, recovery: &Recovery, config: impl Fn(u64) -> Config) -> World {
         let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovered { identity, member, wal, backend, .. } =
@@ -517,7 +517,7 @@ fn i19557_i20967_the_log_says_who_votes_where_the_file_is_old() {
     }
     batch.put(Bucket::Cluster, b"clusterVersion", Bytes::from_static(b"3.5.0"));
     world.backend.commit(&mut batch).expect("the disk has room");
-    // It leads alone: it is a voter, and the other member is not.
+    // The member leads alone, because the log has it as the only voter.
     let after = World::open(world.disk.crash(Crash::KeepAll));
     assert_eq!(after.node.state().members().voters_and_learners(), (vec![us], vec![]));
     let stored = Members::load(&after.backend.snapshot()).expect("the file is whole");
@@ -615,7 +615,7 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     }
     let mut staged = staged.expect("a commit");
     world.backend.commit(&mut staged.batch).expect("the disk has room");
-    // With a second voter it cannot elect itself.
+    // With a second voter the member cannot elect itself.
     let mut after = World::start(world.disk.crash(Crash::LoseAll), &recovery());
     assert!(after.node.written.commit < after.node.view().applied());
     after.node.conf_state.voters.push(9);

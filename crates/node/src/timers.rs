@@ -1,5 +1,5 @@
-//! The node's timers: raft's ticks, timeouts of requests, the expiry of leases and tokens, and the cluster version. Not
-//! here: what a tick does (`elections`), and raft's output (`turn`).
+//! The node's timers: raft's ticks, timeouts of requests, the expiry of leases and tokens, and the
+//! cluster version.
 
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
@@ -111,11 +111,13 @@ impl<T: Caller> Node<T> {
     }
 
     fn runs_leader_timers(&self) -> bool {
-        // A lease's time must not begin while the response to its grant waits for the rest of a job.
+        // Do not run during a job: a lease's TTL must not start while the response to its grant
+        // still waits for the job to finish.
         !self.stopped && self.raft.is_leader() && self.applier.state().is_some()
     }
 
-    /// Runs on every member, since each sees only its own uses of a token.
+    /// Removes expired auth tokens. Runs on every member, since each sees only its own uses of a
+    /// token.
     fn expire_tokens(&mut self) {
         if self.clock.now_ms >= self.clock.token_due {
             self.clock.token_due = self.clock.now_ms + TOKEN_POLL_INTERVAL_MS;
@@ -130,7 +132,8 @@ impl<T: Caller> Node<T> {
         }
         self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
         self.hold_expiry_for_renewals();
-        // While the revocations of the last poll wait, their leases would be proposed again and again.
+        // Propose no revocations while those of the last poll are still queued or cannot be
+        // submitted. Otherwise the same leases would be proposed repeatedly.
         let is_blocked = self.proposals.front().is_some_and(Queued::is_leaders_own)
             || self.raft.is_transferring_leadership()
             || self.disk_hangs();

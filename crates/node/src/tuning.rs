@@ -3,7 +3,7 @@
 
 // Proposals.
 
-/// Callers that may wait for a result. Further ones get `too many requests`.
+/// The maximum number of pending proposals with a caller. Further callers get `too many requests`.
 pub const PENDING_PROPOSALS_MAX: usize = 100_000;
 /// A leader appends no proposals while this much of its log is uncommitted. They wait in the queue instead, where they
 /// are dropped when their calls end and so do not delay later ones.
@@ -28,25 +28,27 @@ pub const APPENDS_PER_PEER_QUEUE: u64 = 64;
 
 // Applying and committing.
 
-/// The entries of one job. Their callers are answered when it ends.
+/// The limits on the entries that one job applies. Their callers are answered only when the job
+/// ends.
 pub const JOB_BYTES_MAX: u64 = 4 << 20;
 pub const JOB_ENTRIES_MAX: usize = 4096;
 /// A job ends early after the entry with which it has done this much work, in bytes copied or their equivalent in keys.
 /// That takes about 10 ms.
 pub const JOB_WORK_MAX: u64 = 32 << 20;
-/// The work that a quick job could take.
+/// The maximum estimated work of a quick job, which runs inline instead of on the apply thread.
 pub const QUICK_JOB_WORK_MAX: u64 = 1 << 20;
-/// The entries of a quick job. More of them amortize the cost of waking the apply thread.
+/// The maximum number of entries that are applied inline. More entries amortize the cost of waking
+/// the apply thread.
 pub const QUICK_JOB_ENTRIES_MAX: usize = 16;
-/// The size of each entry of a quick job.
+/// The maximum size of an entry that is applied inline instead of on the apply thread.
 pub const QUICK_JOB_ENTRY_BYTES_MAX: usize = 64 << 10;
-/// The watch events that a quick job could cause.
+/// The maximum number of watch events (watchers times entries) of a job that runs inline.
 pub const QUICK_JOB_EVENTS_MAX: i64 = 10_000;
-/// Applied changes that trigger a commit of the B+tree before its interval has passed. They are held in memory until
-/// then, and at this size the fixed cost of a commit is small.
+/// The size of applied changes that triggers a commit of the B+tree before its interval has passed.
+/// They are held in memory until then, and at this size the fixed cost of a commit is small.
 pub const TREE_COMMIT_BYTES: usize = 4 << 20;
-/// Applied entries that trigger a raft snapshot, however few they are. It bounds the WAL, and the part that a start
-/// reads.
+/// The total size of applied entries that triggers a raft snapshot, regardless of their number.
+/// This bounds the WAL and the part of it that is read at startup.
 pub const RAFT_SNAPSHOT_BYTES: usize = 512 << 20;
 
 // Members that are behind.
@@ -64,18 +66,19 @@ pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;
 
 // Elections.
 
-/// After a split vote, the candidate that yields pauses its election timer for this many times its last WAL write. The
-/// other one may have begun one write later, pauses for one, and needs one for its next vote; one more covers the
-/// spread of their timeouts.
+/// After a split vote, the candidate that yields pauses its election timer for this many times its
+/// last WAL write. The other candidate may have begun one write later, pauses for one, and needs
+/// one for its next vote; one more covers the spread of their timeouts.
 pub const SPLIT_VOTE_PAUSE_WRITES: u64 = 4;
 
 // Reads.
 
 /// A read-index request without a response is repeated after this time, as in etcd.
 pub const READ_INDEX_RETRY_MS: u64 = 500;
-/// Rounds overlap if the last one took this long. Below that, larger rounds save more than the wait costs.
+/// Read-index rounds overlap if the last round trip took at least this long. Below that, batching
+/// more reads into a round saves more than the wait costs.
 pub const READ_OVERLAP_MIN_MS: u64 = 5;
-/// Overlapping rounds in flight, without retries.
+/// The maximum number of read-index rounds in flight, not counting retries.
 pub const READ_ROUNDS_MAX: u64 = 32;
 /// Read-index requests of other members that may wait for a round. The oldest are dropped; their senders retry.
 pub const PEER_READS_MAX: usize = 4096;
@@ -84,25 +87,28 @@ pub const PEER_READS_MAX: usize = 4096;
 
 /// Entries are kept this long for a replica whose link has closed, and after a start.
 pub const FEED_RETENTION_MS: u64 = 10_000;
-/// A replica sends no proposals while this much of them is on its way. They wait in its queue, where they are dropped when
-/// their calls end, and not in a socket.
+/// A replica sends no proposals while this many bytes of proposals are unacknowledged. Further
+/// proposals wait in its queue, where they are dropped when their calls end, and not in a socket.
 pub const FEED_PROPOSAL_BYTES_MAX: usize = 256 << 10;
-/// The confirmed rounds of one replica that may wait for their entries.
+/// The maximum number of a replica's confirmed read indexes that wait to be applied on the source.
 pub const FEED_READS_MAX: usize = 64;
 /// A replica acknowledges new entries once in a tick, or after an eighth of its source's window.
 pub const FEED_ACK_MESSAGES: usize = APPENDS_IN_FLIGHT_MAX / 8;
 pub const FEED_ACK_BYTES: usize = 2 << 20;
-/// Without new entries it sends its digest after this many ticks.
+/// Without new entries a replica sends its digest after this many ticks.
 pub const FEED_ACK_TICKS: u64 = 10;
 /// A delay that all messages of a replica have had for this many ticks is taken for a difference of the clocks.
 pub const FEED_CLOCK_TICKS: u64 = 2 * FEED_ACK_TICKS;
-/// The pause after the second copy in a row that was soon given up. It doubles with each further one.
+/// A replica's backoff after it has discarded two short-lived database copies in a row. The backoff
+/// doubles with each further copy.
 pub const COPY_BACKOFF_MIN_MS: u64 = 500;
 pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
 
 // Timers.
 
-/// A lease's time begins at one poll and ends at another; etcd revokes it within half a second.
+/// How often the leader checks for expired leases. A lease's TTL starts at one poll and its expiry
+/// is noticed at another, so two intervals must fit in the 500 ms within which etcd revokes a
+/// lease.
 pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
 /// Revocations, and checkpoints, in one poll: a thousand a second, as in etcd.
 pub const LEASES_PER_POLL_MAX: usize = 200;

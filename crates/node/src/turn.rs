@@ -1,5 +1,5 @@
-//! One turn of the node's event loop: stores and sends what raft hands out, and collects the outputs for the driver.
-//! Not here: inputs (`node`, `proposals`), timers (`timers`), applying entries (`apply`), commits (`commit`).
+//! One turn of the node's event loop: stores and sends what raft hands out, and collects the
+//! outputs for the driver.
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfState;
@@ -59,7 +59,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Gives raft the proposals that may leave, and takes its output until it has no more.
+    /// Gives raft the proposals that are ready to be sent, and takes its output until it has no
+    /// more.
     fn drive_raft(&mut self, out: &mut Output<T>) {
         loop {
             self.publish_role(out);
@@ -116,9 +117,10 @@ impl<T: Caller> Node<T> {
         self.take_committed(ready.committed);
     }
 
-    /// Sends the messages that depend only on a durable term, however much the WAL has to write: read indexes, all of a
-    /// leader's, and a follower's proposals and heartbeat responses. They are dropped while the disk hangs, so that the
-    /// others replace such a leader, and stop sending entries to such a follower.
+    /// Sends the messages that depend only on a durable term, however much the WAL has to write:
+    /// read indexes, all messages of a leader, and a follower's proposals and heartbeat responses.
+    /// They are dropped while the disk hangs, so that the others replace such a leader, and stop
+    /// sending entries to such a follower.
     fn send_unsynced(&mut self, out: &mut Output<T>) {
         let leads = self.raft.is_leader();
         let needs_no_sync = |message: &Message| leads || depends_only_on_term(message);
@@ -138,7 +140,8 @@ impl<T: Caller> Node<T> {
         self.send(messages, out);
     }
 
-    /// Sends only what prevents an election, without revealing the commit that is withheld.
+    /// Sends only heartbeats and their responses, to prevent an election. The commit index is
+    /// capped at the durable value, so that the commit of a member's removal is not revealed yet.
     fn send_heartbeats(&mut self, out: &mut Output<T>) {
         let is_heartbeat = |message: &Message| match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse => message.context != REMOVED_CONTEXT,
@@ -150,21 +153,22 @@ impl<T: Caller> Node<T> {
         self.send(messages, out);
     }
 
-    /// Whether messages that depend only on a durable term may leave.
+    /// Whether messages that depend only on a durable term may be sent.
     pub(crate) fn can_send(&self) -> bool {
         self.written.term == self.raft.term() && !self.disk_hangs() && !self.withholds_commit()
     }
 
-    /// Whether one of two voters must record the commit of the other's removal before it tells it. That one may leave,
-    /// and after a crash this member would wait for its vote.
+    /// Whether this member, one of two voters, must hide the commit of the other voter's removal
+    /// until the WAL records the commit. The removed voter may shut down once it is told, and after
+    /// a crash this member would wait for its vote.
     fn withholds_commit(&self) -> bool {
         mutant!(ChangeBeforeCommitIsDurable, return false);
         let unrecorded = self.written.commit + 1..=self.raft.committed();
         self.conf_state.voters.len() == 2 && unrecorded.contains(&self.written.last_removal)
     }
 
-    /// Whether the WAL durably records this index as committed. If not, the next write will; an idle member makes one
-    /// for that.
+    /// Whether the WAL durably records this index as committed. If not, the next write will; an
+    /// idle member issues a write for this purpose.
     pub(crate) fn record_commit(&mut self, index: u64, out: &mut Output<T>) -> bool {
         let is_recorded = self.written.commit >= index;
         if !is_recorded
@@ -185,7 +189,7 @@ impl<T: Caller> Node<T> {
         self.send(messages, out);
     }
 
-    /// The number up to which all writes are durable.
+    /// The sequence number up to which all writes are durable.
     pub(crate) fn durable_write(&self) -> u64 {
         match self.written.in_flight.front() {
             Some(write) => write.sequence - 1,
@@ -245,7 +249,8 @@ impl<T: Caller> Node<T> {
         let followers = raft.replicas().filter(|replica| raft.is_leader() && replica.id != us);
         let usage = Usage {
             compacted: raft.log().compacted(),
-            // Not the state's index, which may be further: raft must still find the entries that it has not handed out.
+            // Use raft's applied index, although the state's may be higher: raft must still find
+            // the entries that it has not handed out.
             applied: raft.applied(),
             slowest: retention::slowest(followers, raft.knows_active_replicas()),
             bytes: raft.log().bytes(),
@@ -260,13 +265,14 @@ impl<T: Caller> Node<T> {
         log.compact(cut.always.min(unneeded).max(unreadable));
         log.shrink(cut.if_large.min(unneeded), usage.newest_bytes);
         mutant!(UnboundedFeed, return);
-        // Replicas lose their entries before a member that catches up does.
+        // Under memory pressure, drop the entries kept for read replicas before those kept for a
+        // lagging member.
         log.shrink(cut.if_large, usage.newest_bytes.max(usage.bytes_max / 2));
     }
 
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a hanging disk would block.
     fn publish_role(&mut self, out: &mut Output<T>) {
-        // An election comes before the roles that it leads to.
+        // Log the election before the role changes that it causes.
         out.notes.append(&mut self.notes);
         self.note_role(out);
         let (leader, term) = (self.raft.leader(), self.raft.term());

@@ -17,7 +17,8 @@ pub struct Position {
     pub revision: i64,
 }
 
-/// The member's published numbers. Only the node writes them.
+/// The member's term, leader, indexes and status flags, readable from any thread. Only the node
+/// writes them.
 #[derive(Debug, Default)]
 pub struct View {
     leader: AtomicU64,
@@ -152,7 +153,7 @@ impl View {
         self.observer.store(value, Ordering::Release);
     }
 
-    /// True on a replica, which is no member.
+    /// True on a read replica, which is not a cluster member.
     pub fn is_replica(&self) -> bool {
         self.is_replica
     }

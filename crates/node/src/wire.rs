@@ -1,6 +1,6 @@
-//! Messages between members: converts etcd's type to that of raft-rs and back, field by field, so that only known
-//! fields pass and raft-rs's own parser never reads bytes from the network. Messages on which raft-rs would panic are
-//! refused here. Not here: how messages are sent (`etch_peer`), and reads for which other members ask (`peers`).
+//! Messages between members: converts etcd's type to that of raft-rs and back, field by field, so
+//! that only known fields pass and raft-rs's own parser never reads bytes from the network.
+//! Messages on which raft-rs would panic are refused here.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,11 +15,11 @@ use crate::convert::{change_for_raft, change_from_raft, entry_to_raft, entry_to_
 /// Why a message from another member is not given to raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is for another member, or claims to be from this one.
+    /// The message is for another member, or claims to be from this member.
     Misdirected,
     /// Members do not send this type to each other.
     Kind(Kind),
-    /// Its content violates the protocol.
+    /// The message's content violates the protocol.
     Broken(&'static str),
     /// This member lacks entries that it has acknowledged: its data was lost, or replaced by an older copy. Continuing
     /// could lose committed writes.
@@ -129,7 +129,7 @@ pub(crate) fn to_peer(mut message: eraftpb::Message) -> raftpb::Message {
     }
 }
 
-/// For a mutant.
+/// Used only by the `HeartbeatContextCut` mutant, a deliberate bug that tests must detect.
 fn drop_trailing_zeros(context: &mut Bytes) {
     context.truncate(context.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1));
 }
@@ -197,7 +197,8 @@ fn check_term(kind: Kind, term: u64) -> Result<(), Refusal> {
 /// Checks that the entries are consecutive, and that none has a later term than the message.
 fn continues(message: &raftpb::Message) -> Result<(), Refusal> {
     let mut last = message.index();
-    // For raft-rs a missing entry has term 0, so this would match.
+    // For raft-rs a missing entry has term 0, so a log term of 0 would match an entry that does not
+    // exist.
     if message.log_term() == 0 && last > 0 {
         return Err(Refusal::Broken("entries that continue no log"));
     }

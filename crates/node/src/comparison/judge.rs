@@ -1,5 +1,8 @@
-//! What follows for a member from the voters' answers: whether it serves, may vote, or replaces its data. Not here: how
-//! the answers come about (`super`).
+//! Decides from the comparison with the voters whether this member serves clients, may be promoted,
+//! or must replace its data.
+//!
+//! A *copy* is data that came from a snapshot and has not been verified yet. A *witness* is a voter
+//! whose data is neither a copy nor known to differ from the majority's.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +10,24 @@ use etch_disk::mutant;
 
 use super::{Answer, Compared, Copied, Part};
 
-/// Rounds in a row in which all other voters must agree against a member before it replaces its data. They also give the
-/// others the time to name their keys.
+/// Rounds in a row in which all other voters must agree against a member before it replaces its
+/// data. The delay also gives the other voters time to log the keys that differ.
 const REFUTATIONS: u32 = 3;
-/// Rounds for which a copy waits for a witness that answers, but cannot be compared.
+/// The maximum number of rounds for which a learner with an unverified snapshot delays its
+/// promotion, while an independent voter responds but cannot be compared.
 const WITNESS_ROUNDS: u32 = 30;
 
-/// What was compared.
+/// The kind of hash by which members compare their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// The digests.
+    /// The digests of the replicated state.
     Digest,
     /// etcd's hash of the keys and their history.
     HashKv,
 }
 
-/// The result of a round. Later variants take precedence.
+/// The result of one round of comparing this member's data with the voters'. Later variants take
+/// precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// No voter differs, but too few were compared.
@@ -30,22 +35,22 @@ pub enum Verdict {
     Unknown,
     /// A majority of the voters have this member's data.
     Confirmed,
-    /// A voter differs, and no data has a majority.
+    /// A voter's data differs from this member's, and no majority of voters agrees on any data.
     Disputed,
-    /// A majority agree on other data.
+    /// A majority of the voters agree with each other and differ from this member.
     Outvoted,
-    /// That majority is all other voters.
+    /// All other voters agree with each other, form a majority, and differ from this member.
     Refuted,
 }
 
-/// One question to the voters.
+/// One round of comparing this member's data with the voters', with the voters' responses.
 #[derive(Clone, Debug, Default)]
 pub struct Round {
-    /// This member.
+    /// This member's id.
     pub us: u64,
-    /// All voters.
+    /// The ids of all voters.
     pub voters: Vec<u64>,
-    /// This member's mark before it asked.
+    /// Set if this member's data was an unverified snapshot when the round began.
     pub copied: Option<Copied>,
     /// The answers of other voters.
     pub answers: BTreeMap<u64, Answer>,
@@ -58,7 +63,9 @@ impl Compared {
 }
 
 impl Round {
-    /// The results at the index that most voters have. Those before a snapshot say nothing about it.
+    /// Returns the results by voter id, at the applied index at which the most voters were
+    /// compared. Results from before this member's unverified snapshot are ignored, since they
+    /// cannot verify the snapshot.
     pub fn results(&self) -> BTreeMap<u64, &Compared> {
         let from = self.copied.as_ref().map_or(0, |copied| copied.index);
         let mut by_index = BTreeMap::<u64, BTreeMap<_, _>>::new();
@@ -79,7 +86,8 @@ impl Round {
         self.answers.get(&id).is_some_and(|answer| answer.copied.is_none() && !answer.is_outvoted)
     }
 
-    /// Whether this voter is a witness, and our data has not come from it, directly or through another copy.
+    /// Whether voter `id` can verify our data: the voter is neither outvoted nor an unverified
+    /// copy, and our data did not come from that voter, directly or through another member.
     fn is_independent(&self, id: u64) -> bool {
         mutant!(SenderConfirmsCopy, return true);
         let senders = self.copied.iter().flat_map(|copied| &copied.senders);
@@ -87,19 +95,22 @@ impl Round {
         self.is_witness(id) && !self.copied.iter().chain(earlier).any(|c| c.may_be_from(id))
     }
 
-    /// If all voters have the same data, no further evidence exists. That is how a cluster of one grows.
+    /// Whether all other voters have this member's data. No further evidence can exist then, so
+    /// even a snapshot's sender may confirm the snapshot. A cluster of one needs this to grow.
     fn is_unanimous(&self) -> bool {
         let equal = self.results().values().filter(|compared| compared.is_equal()).count();
         !self.voters.is_empty() && equal == self.others()
     }
 
-    /// Whether this member's data, if it is a copy, counts from now on.
+    /// Whether this round verifies the data that this member received as a snapshot.
     pub fn clears_copy(&self) -> bool {
         self.is_unanimous()
             || self.results().iter().any(|(id, c)| c.is_equal() && self.is_independent(*id))
     }
 
-    /// A voter with the data of the largest group of witnesses that differ, and the size of that group.
+    /// Finds the largest group of voters that agree with each other and differ from this member,
+    /// ignoring unverified copies and outvoted voters. Returns the id of one voter in the group and
+    /// the group's size.
     pub fn opposition(&self) -> Option<(u64, usize)> {
         let mut differing = self.results();
         differing.retain(|id, compared| !compared.is_equal() && self.is_witness(*id));
@@ -108,7 +119,8 @@ impl Round {
         differing.iter().map(|(id, compared)| (*id, size(compared))).max_by_key(|(_, size)| *size)
     }
 
-    /// Counts the witnesses.
+    /// Computes the round's verdict by counting the voters that agree and disagree with this
+    /// member.
     pub fn verdict(&self) -> Verdict {
         let (results, half) = (self.results(), self.voters.len() / 2);
         let differs = results.iter().any(|(id, c)| !c.is_equal() && !self.answers[id].is_outvoted);
@@ -124,7 +136,7 @@ impl Round {
         } else if differs {
             Verdict::Disputed
         } else if !is_voter && self.clears_copy() {
-            // One witness is enough for a learner, which spares the others their HashKV.
+            // One matching voter is enough for a learner, so the other voters need not run HashKV.
             Verdict::Confirmed
         } else {
             mutant!(SilencePasses, return Verdict::Confirmed);
@@ -132,7 +144,7 @@ impl Round {
         }
     }
 
-    /// Which voters differ in what.
+    /// Describes which voters differ from this member, and in which parts of the state.
     pub fn difference(&self) -> Option<String> {
         let differing = self.results().into_iter().filter(|(_, c)| !c.parts.is_empty());
         let describe = |(id, compared): (u64, &Compared)| {
@@ -144,7 +156,7 @@ impl Round {
     }
 }
 
-/// The last result of one method.
+/// The latest result of one comparison method, either digests or HashKV.
 #[derive(Debug, Default)]
 struct Finding {
     verdict: Verdict,
@@ -152,28 +164,34 @@ struct Finding {
     refutations: u32,
 }
 
-/// What a member knows about its data since its start.
+/// Accumulates the comparison results since the member started, and decides whether the member's
+/// data can be trusted.
 #[derive(Debug, Default)]
 pub struct Judge {
     digest: Finding,
     hash: Finding,
-    /// A majority has had this data. The member then goes on serving in a dispute: otherwise one wrong member would stop
-    /// the last intact one.
+    /// Whether a majority has confirmed this member's data. If so, the member keeps serving when
+    /// voters disagree without a majority. Otherwise one corrupt member would stop the last intact
+    /// member.
     was_confirmed: bool,
-    /// Why it serves no data. Silence does not end this.
+    /// The reason why this member refuses to serve data. A round without responses does not clear
+    /// the reason.
     withheld: Option<String>,
-    /// A majority has had other data. Only a majority for this data ends that.
+    /// Set when a majority agrees on different data. Cleared only when a majority confirms this
+    /// member's data.
     is_outvoted: bool,
-    /// The mark as of the last round.
+    /// Set if this member's data was an unverified snapshot in the last round.
     copied: Option<Copied>,
     rounds_as_copy: u32,
     awaits_witness: bool,
-    /// A voter has answered without a digest. Only then do equal hashes stand in for digests.
+    /// Whether a voter has responded without a digest. Only then can matching HashKV results
+    /// confirm the data in place of digests.
     lacks_digests: bool,
 }
 
 impl Judge {
-    /// That of a member which starts.
+    /// Creates the judge of a starting member. `was_outvoted` is true if a majority of the voters
+    /// had different data before the restart.
     pub fn new(was_outvoted: bool) -> Self {
         let why = "a majority of the voters agreed on other data before its start";
         Self {
@@ -183,12 +201,12 @@ impl Judge {
         }
     }
 
-    /// Whether the last majority that it has met had other data.
+    /// Whether the most recent majority of agreeing voters had different data than this member.
     pub fn is_outvoted(&self) -> bool {
         self.is_outvoted
     }
 
-    /// Takes the result of a round.
+    /// Updates the verdict with the result of a comparison round.
     pub fn take(&mut self, method: Method, round: &Round) {
         if self.is_new_copy(round.copied.as_ref()) {
             *self = Self {
@@ -207,7 +225,8 @@ impl Judge {
         let last = if method == Method::Digest { &mut self.digest } else { &mut self.hash };
         let refutations =
             if verdict == Verdict::Refuted { last.refutations.saturating_add(1) } else { 0 };
-        // Digests do not cover old versions, so they must not overrule a hash that could not be repeated.
+        // Keep a HashKV mismatch if the next HashKV round is inconclusive. Digests do not cover old
+        // versions of keys, so matching digests must not clear the mismatch.
         if method == Method::Digest
             || verdict != Verdict::Unknown
             || last.verdict < Verdict::Disputed
@@ -233,15 +252,16 @@ impl Judge {
         }
     }
 
-    /// Whether a snapshot has come since the last round.
+    /// Whether this member has received a snapshot since the last comparison round.
     pub fn is_new_copy(&self, copied: Option<&Copied>) -> bool {
         copied.is_some() && copied != self.copied.as_ref()
     }
 
-    /// The result of both methods.
+    /// Returns the combined verdict of the digest and HashKV comparisons.
     pub fn verdict(&self) -> Verdict {
         match self.digest.verdict {
-            // Members without a digest have settled it.
+            // HashKV also covers the voters that have no digest, so its verdict settles the
+            // dispute.
             Verdict::Disputed if self.hash.difference.is_some() => self.hash.verdict,
             verdict if self.hash.verdict == Verdict::Confirmed && !self.lacks_digests => verdict,
             verdict => verdict.max(self.hash.verdict),
@@ -261,12 +281,12 @@ impl Judge {
         Some(format!("{difference}; {meaning}"))
     }
 
-    /// The difference to report. It names no key.
+    /// Describes how this member differs from the voters. The text contains no key names.
     pub fn difference(&self) -> Option<String> {
         self.withheld.clone().or_else(|| self.describe(self.verdict()))
     }
 
-    /// Why there is no result.
+    /// Returns the reason why the comparison is inconclusive, if it is.
     pub fn uncompared(&self) -> Option<&'static str> {
         (self.verdict() == Verdict::Unknown).then_some(match self.copied {
             Some(_) => "its data is a copy, and no voter but its sender could be compared",
@@ -279,7 +299,8 @@ impl Judge {
         self.withheld.as_deref()
     }
 
-    /// Why a learner with this mark must not get its vote yet.
+    /// Returns the reason why this learner must not be promoted yet, if any. `copied` is set if the
+    /// learner's data is an unverified snapshot.
     pub fn objection(&self, copied: Option<&Copied>) -> Option<String> {
         mutant!(CopyVotesUncompared, return None);
         if self.withheld.is_some() || self.verdict() >= Verdict::Disputed {
@@ -291,7 +312,8 @@ impl Judge {
             .then(|| "waits until its copy is compared with a voter other than the sender".into())
     }
 
-    /// Whether the member may discard its data.
+    /// Whether all other voters have agreed against this member for enough consecutive rounds that
+    /// the member may discard its data.
     pub fn is_refuted(&self) -> bool {
         self.digest.refutations.max(self.hash.refutations) >= REFUTATIONS
     }

@@ -1,6 +1,6 @@
-//! The continuous comparison of a member with the voters: what they ask each other, and what follows from the answers.
-//! Each member decides only about itself. Not here: the digest (`etch_state::digest`), etcd's checks that raise an alarm
-//! (`corruption`), timers and requests.
+//! The continuous comparison of a member with the voters: the requests, the responses and the
+//! resulting verdict. Each member decides only about itself. Not here: the digest
+//! (`etch_state::digest`), etcd's checks that raise an alarm (`corruption`), timers and requests.
 
 mod judge;
 mod origin;
@@ -16,7 +16,7 @@ pub use self::judge::{Judge, Method, Round, Verdict};
 pub use self::origin::{Copied, OUTVOTED, OUTVOTED_TEXT, Origin};
 pub use self::search::KeySearch;
 
-/// A part of the state.
+/// A part of the replicated state that is compared separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
@@ -26,7 +26,8 @@ pub enum Part {
     Leases,
     /// Users and roles.
     Users,
-    /// Members and alarms. This difference is only reported: it can follow from flags, which new data would not cure.
+    /// Members and alarms. A difference here is only reported, because different flags can cause it
+    /// and replacing the data would not help.
     Members,
 }
 
@@ -41,25 +42,28 @@ impl Part {
     }
 }
 
-/// How a voter's state relates to that of the member that asks.
+/// The result of comparing a voter's state with the requesting member's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     /// The applied index of both states.
     pub index: u64,
     /// The parts that differ.
     pub parts: Vec<Part>,
-    /// Equal for voters with equal data. The sums are not given out: their changes would allow guessing single rows.
+    /// A hash of the voter's digest, equal for voters with equal data. The digest's sums are not
+    /// returned, because changes in the sums would allow guessing individual rows.
     pub fingerprint: u64,
 }
 
-/// A voter's answer.
+/// A voter's response to a comparison request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// One for each digest of the question at whose index the voter has one.
+    /// One result for each digest in the request for which the voter has a digest at the same
+    /// index.
     pub compared: Vec<Compared>,
-    /// Set while its data is a copy that was not compared.
+    /// Set while the voter's data comes from a snapshot that has not been verified.
     pub copied: Option<Copied>,
-    /// It knows that its data is wrong, so a difference from it is no dispute.
+    /// Whether the voter already knows that it differs from the majority. A difference from such a
+    /// voter is not a dispute.
     #[serde(default)]
     pub is_outvoted: bool,
 }
@@ -83,7 +87,8 @@ pub fn answer(question: &[Digest], digests: &Digests, origin: &Origin) -> Answer
         let fingerprint = u64::from_be_bytes(*Sha256::digest(fields.as_flattened()).first_chunk()?);
         Some(Compared { index, parts: parts.into_iter().flatten().collect(), fingerprint })
     };
-    // The mark is read last, since it is set before a snapshot changes the digests.
+    // Read the `copied` marker last, because the marker is set before a snapshot changes the
+    // digests.
     Answer {
         compared: question.iter().take(2).filter_map(compare).collect(),
         copied: origin.get(),

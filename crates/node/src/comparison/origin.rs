@@ -1,5 +1,5 @@
-//! The durable marks that a member's data is a snapshot which was not compared with an independent voter, and that it was
-//! outvoted. Not here: when they are cleared (`judge`).
+//! Marker files that record doubts about a member's data. `copied` marks a snapshot that no
+//! independent voter has verified. `outvoted` marks data that differs from the majority's.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,20 +10,20 @@ use etch_disk::fs::{Disk, Open, read_all};
 use etch_disk::mutant;
 use serde::{Deserialize, Serialize};
 
-/// The file in `member`.
+/// The name of the file in `member/` that marks the data as an unverified snapshot.
 const COPIED: &str = "copied";
-/// The file that marks outvoted data.
+/// The name of the file in `member/` that marks the data as different from the majority's.
 pub const OUTVOTED: &str = "outvoted";
-/// Why such data is refused.
+/// The error message for refusing data that has the [`OUTVOTED`] marker.
 pub const OUTVOTED_TEXT: &str = "a majority of the voters had other data than this member; to use it all the same, delete the file member/outvoted";
 
-/// Where a copy has come from.
+/// The origin of data that came from a snapshot and has not been verified yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
     /// The index of the newest snapshot.
     pub index: u64,
-    /// The senders of all snapshots since the last comparison, as raft may not have taken the last one. Empty if the
-    /// mark cannot be read.
+    /// The senders of all snapshots since the last comparison, as raft may not have accepted the
+    /// last snapshot. Empty if the marker file cannot be read.
     pub senders: BTreeSet<u64>,
 }
 
@@ -33,12 +33,12 @@ impl Copied {
     }
 }
 
-/// The mark of one member.
+/// Reads and writes a member's `copied` and `outvoted` marker files.
 pub struct Origin {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     copied: Mutex<Option<Copied>>,
-    /// Held while the file changes, so that readers of `copied` wait for no disk.
+    /// Held while a marker file is written, so that readers of `copied` never wait for the disk.
     file: Mutex<()>,
 }
 
@@ -47,7 +47,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Origin {
-    /// Reads the mark in the directory `member`.
+    /// Loads the `copied` marker file from `dir`, the `member` directory.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Arc<Self> {
         let path = dir.join(COPIED);
         let mut copied = disk.exists(&path).then(|| {
@@ -58,7 +58,7 @@ impl Origin {
         Arc::new(Self { disk, dir: dir.into(), copied: Mutex::new(copied), file: Mutex::default() })
     }
 
-    /// The mark, if it is set.
+    /// Returns the origin of the data if the data is an unverified snapshot.
     pub fn get(&self) -> Option<Copied> {
         lock(&self.copied).clone()
     }
@@ -68,7 +68,8 @@ impl Origin {
         self.disk.exists(&self.dir.join(OUTVOTED))
     }
 
-    /// Stores that. The value is read within the lock, so that the newest of two calls counts.
+    /// Creates or removes the `outvoted` marker file. `is_outvoted` is called under the lock, so
+    /// the newest value wins if two calls race.
     pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
         let (_file, path) = (lock(&self.file), self.dir.join(OUTVOTED));
         match (is_outvoted(), self.was_outvoted()) {
@@ -79,13 +80,15 @@ impl Origin {
         self.disk.sync_dir(&self.dir)
     }
 
-    /// Sets the mark, before the snapshot can replace the data.
+    /// Durably marks the data as an unverified snapshot from `sender`. Must be called before the
+    /// snapshot can replace the data.
     pub(crate) fn set(&self, sender: u64, index: u64) -> io::Result<()> {
         let _file = lock(&self.file);
         let mut copied = self.get().unwrap_or_default();
         copied.index = copied.index.max(index);
         copied.senders.insert(sender);
-        // The text only grows. If it is torn, every voter counts as a sender.
+        // The JSON only grows, so the file needs no truncation. After a torn write, every voter
+        // counts as a sender.
         let path = self.dir.join(COPIED);
         let file = self
             .disk
@@ -97,13 +100,13 @@ impl Origin {
         Ok(())
     }
 
-    /// Clears the mark, unless another snapshot has come since `compared`.
+    /// Clears the `copied` marker, unless another snapshot has come since `compared`.
     pub fn clear(&self, compared: &Copied) -> io::Result<()> {
         let _file = lock(&self.file);
         if lock(&self.copied).take_if(|copied| copied == compared).is_none() {
             return Ok(());
         }
-        // No sync: a mark that returns costs one more comparison.
+        // No sync is needed: a marker that reappears after a crash only costs one more comparison.
         self.disk.remove(&self.dir.join(COPIED))
     }
 }

@@ -1,25 +1,26 @@
-//! Finds the keys in which two members differ, in three requests of bounded size. Rows are spread over slots by the
-//! revision that wrote them. One member sends its sum for each slot, the other answers which differ, and those are
-//! divided further. No name of a key is sent, and each member names only its own keys. Not here: the requests.
+//! Finds the keys in which two members differ, in three requests of bounded size. Rows are spread
+//! over slots by the revision that wrote them. One member sends its sum for each slot, the other
+//! member returns the slots that differ, and those slots are divided further. No name of a key is
+//! sent, and each member names only its own keys.
 
 use etch_state::mvcc::{IsCanceled, ReadError, Revision, Store};
 use serde::{Deserialize, Serialize};
 
-/// How many slots are divided further, and so how many keys are named.
+/// The maximum number of differing slots that each step subdivides, and so of reported keys.
 const FOLLOWED: usize = 8;
-/// The bits of a row's position that each step adds.
+/// The number of bits by which each search step extends the hash prefix that selects a row's slot.
 const STEP_BITS: u32 = 9;
 const STEPS: u32 = 3;
 
-/// A search at one revision.
+/// A search for the keys that differ between two members at one revision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct KeySearch {
-    /// The revision.
+    /// The revision at which the keys are compared.
     pub revision: i64,
     step: u32,
-    /// The first bits of the positions that are still searched.
+    /// The hash prefixes of the slots that are still being searched.
     prefixes: Vec<u64>,
-    /// The sums of the member that asks.
+    /// The requesting member's sum of row hashes for each slot.
     sums: Vec<u32>,
 }
 
@@ -29,7 +30,7 @@ impl KeySearch {
         Self { revision, step: 0, prefixes: (0..FOLLOWED as u64).collect(), sums: Vec::new() }
     }
 
-    /// Whether [`KeySearch::keys`] is next.
+    /// Whether all steps are done, so that [`KeySearch::keys`] can list the differing keys.
     pub fn is_done(&self) -> bool {
         self.step >= STEPS
     }
@@ -57,7 +58,7 @@ impl KeySearch {
         Ok(Self { sums: self.sum(store, is_canceled)?, ..self })
     }
 
-    /// On the other member: the first slots that differ.
+    /// Runs on the responding member. Returns the first slots whose sums differ from the request's.
     pub fn answer(
         &self,
         store: &Store,
@@ -68,7 +69,7 @@ impl KeySearch {
         Ok(differing.take(FOLLOWED).collect())
     }
 
-    /// Takes the answer.
+    /// Restricts the search to the `slots` that the other member has reported as different.
     pub fn narrow(&mut self, slots: &[usize]) {
         let prefix = |slot: &usize| {
             Some(

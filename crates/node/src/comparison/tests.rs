@@ -185,7 +185,8 @@ fn digests_differ_by_data_and_not_by_flags_salts_or_restarts() {
     ] {
         assert_eq!(theirs.compare(&ours).parts, parts);
     }
-    // Members of different releases compare this. Another value needs another version in the page's path.
+    // Members of different releases compare this fingerprint. If the value changes, the version in
+    // the digest endpoint's path must change too.
     assert_eq!(ours.compare(&ours).fingerprint, 13_633_059_245_917_487_067);
 }
 

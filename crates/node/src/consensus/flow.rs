@@ -1,6 +1,6 @@
-//! Holds raft-rs to each follower's [`SendWindow`]. raft-rs counts appends in flight but not their bytes, and answers
-//! every heartbeat response with one more append. So its own window has a single slot, which is freed here while ours
-//! has room. Not here: the size of the window (`policy::send_window`).
+//! Limits the appends of raft-rs to each follower's [`SendWindow`]. raft-rs counts appends in
+//! flight but not their bytes, and answers every heartbeat response with one more append. So the
+//! window of raft-rs has a single slot, which is freed here while the `SendWindow` has room.
 
 use std::collections::BTreeMap;
 use std::mem::{self, size_of};
@@ -24,9 +24,10 @@ pub(super) struct Flow {
 #[derive(Default)]
 struct Follower {
     window: SendWindow,
-    /// Its window was full, so it may have missed a commit index.
+    /// Whether the follower's send window was full, so that the follower may have missed a commit
+    /// index.
     is_blocked: bool,
-    /// It was sent an empty probe since the last tick.
+    /// Whether the follower was sent an empty probe since the last tick.
     is_probed: bool,
 }
 
@@ -61,7 +62,8 @@ impl Follower {
         let last_index = raft.raft_log.last_index();
         loop {
             let Some(progress) = raft.mut_prs().get_mut(id) else { return false };
-            // In the other states raft has given up what was in flight.
+            // In the probe and snapshot states, raft no longer tracks the appends that were in
+            // flight.
             let is_replicating = progress.state == ProgressState::Replicate;
             self.window.acknowledged(if is_replicating { progress.matched } else { u64::MAX });
             let was_blocked =
@@ -81,7 +83,8 @@ impl Follower {
 }
 
 impl Raft {
-    /// Makes a call of raft-rs that may send appends, or make room for some.
+    /// Runs a raft-rs call that may send or acknowledge appends, then updates and refills the
+    /// followers' send windows.
     pub(super) fn with_flow<R>(&mut self, call: impl FnOnce(&mut RawNode<Log>) -> R) -> R {
         let before = self.node.raft.msgs.len();
         let result = call(&mut self.node);
@@ -113,8 +116,8 @@ impl Raft {
         let _ = self.with_flow(|node| node.step(message));
     }
 
-    /// An append without entries, whose response shows whether those in flight were lost. None if nothing is in
-    /// flight, or if the follower needs a snapshot.
+    /// Builds an append without entries, whose response shows whether the appends in flight were
+    /// lost. None if nothing is in flight, or if the follower needs a snapshot.
     fn empty_probe(&self, to: u64) -> Option<Message> {
         let raft = &self.node.raft;
         let progress = raft.prs().get(to)?;
@@ -134,10 +137,13 @@ impl Raft {
         Some(probe)
     }
 
-    /// Sends the probe in place of raft's append, once in a tick: each read-index round brings a response.
+    /// Handles a heartbeat response, and sends `probe` instead of the append that raft would send.
+    /// At most one probe is sent per tick, because every read-index round causes a heartbeat
+    /// response.
     fn step_heartbeat_response(&mut self, response: Message, probe: Message) {
         let Some(progress) = self.node.raft.mut_prs().get_mut(probe.to) else { return };
-        // The only state in which raft-rs takes the response without sending entries.
+        // `Snapshot` is the only state in which raft-rs handles the response without sending
+        // entries.
         let before = (mem::replace(&mut progress.state, ProgressState::Snapshot), progress.paused);
         let _ = self.node.step(response);
         if let Some(progress) = self.node.raft.mut_prs().get_mut(probe.to) {
@@ -148,7 +154,8 @@ impl Raft {
         }
     }
 
-    /// Resumes replication if an empty probe has matched at the known index. raft-rs waits for a higher one.
+    /// Resumes replication if an empty probe has matched at the follower's matched index. raft-rs
+    /// by itself would wait for a higher index.
     fn end_probe(&mut self, member: u64, index: u64) {
         let Some(progress) = self.node.raft.mut_prs().get_mut(member) else { return };
         let is_at_match = progress.matched == index && progress.next_idx <= index + 1;

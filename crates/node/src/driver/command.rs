@@ -1,4 +1,4 @@
-//! The inputs of the node, and one iteration of its event loop. Not here: the queue that they wait in.
+//! The inputs of the node, and one iteration of its event loop.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
 pub enum Command<T> {
     /// A request for the log: its kind and its encoded body.
     Propose(RequestKind, Bytes, T),
-    /// The same in a user's name.
+    /// Like `Propose`, on behalf of an authenticated user.
     ProposeAs(AuthInfo, RequestKind, Bytes, T),
     /// A compaction whose caller waits until its work is done.
     ProposePhysical(Bytes, T),
@@ -39,7 +39,7 @@ pub enum Command<T> {
     Status(Answer<RaftStatus>),
     /// A raft message from another member. Messages may be late, repeated or out of order.
     Step(Box<Message>),
-    /// The reachable members, each with the time since when.
+    /// The reachable members, each with the time at which its connection was established.
     Connected(Vec<(u64, u64)>),
     /// Messages to this member were dropped.
     Unreachable(u64),
@@ -47,18 +47,18 @@ pub enum Command<T> {
     ProcessEnded(u64),
     /// The transfer of a snapshot has ended. Each one is reported exactly once.
     SnapshotSent {
-        /// The receiver.
+        /// The id of the receiving member.
         member: u64,
-        /// Whether its node has it.
+        /// Whether the snapshot has reached the receiver's node.
         delivered: bool,
     },
     /// The leader's snapshot and its database. The answer says whether the node takes them.
     Install(Box<Message>, Box<Incoming>, Answer<Result<bool, Refusal>>),
-    /// Follow the source behind this link. Only for a replica.
+    /// Makes a read replica follow the source on the connection with this link number.
     Follow(u64),
-    /// A message on the link to a replica or to the source.
+    /// A message from a read replica or from this replica's source, with the link number.
     Link(u64, Box<replica::Message>),
-    /// This link is closed.
+    /// The replication connection with this link number has closed.
     LinkClosed(u64),
     /// The lowest version that a member runs, if all have answered.
     LowestVersion(Option<Version>),
@@ -70,12 +70,12 @@ pub enum Command<T> {
     JobDone(Box<Done>, Duration),
     /// A commit of the B+tree is durable.
     Committed {
-        /// Its applied index.
+        /// The applied index that the commit has stored.
         index: u64,
-        /// Its revision.
+        /// The revision that the commit has stored.
         revision: i64,
     },
-    /// A commit of the B+tree has met damage, and has changed nothing.
+    /// A commit of the B+tree has hit damaged data, and has changed nothing.
     CommitMetDamage,
     /// Fail all waiting calls and commit the applied changes. Turns go on until [`TurnResult::Stopped`].
     Stop,
@@ -84,9 +84,10 @@ pub enum Command<T> {
 /// The state of the node after a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TurnResult {
-    /// It waits for commands or for its next timer.
+    /// The node waits for commands or for its next timer.
     Idle(Idle),
-    /// It has stopped, and all applied changes are in the B+tree, unless damage prevents that.
+    /// The node has stopped, and all applied changes are in the B+tree, unless damage prevents
+    /// that.
     Stopped,
     /// This leader's message shows that acknowledged entries are missing. The member must end without another output.
     LogLost(u64, Refusal),
@@ -95,7 +96,7 @@ pub enum TurnResult {
 /// When an idle node needs its next turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Idle {
-    /// The time of its next timer.
+    /// The time of the node's next timer.
     pub until: u64,
     /// A read-index round is in flight, and new reads would wait for its end.
     pub reads_wait: bool,

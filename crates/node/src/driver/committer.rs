@@ -1,5 +1,4 @@
-//! The order of a commit of the B+tree and of the raft snapshot that goes with it. Not here: when one is due
-//! (`commit`), and the transfer to other members.
+//! The order of a commit of the B+tree and of the raft snapshot that goes with it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,7 +34,7 @@ pub struct Committer {
     pub backend: Arc<Bolt>,
     /// The directory of `.snap` files.
     pub snapshots: Snapshotter,
-    /// The number of those that are kept.
+    /// The number of `.snap` files to keep.
     pub max_snapshots: usize,
 }
 
@@ -64,8 +63,8 @@ impl Committer {
         steps
     }
 
-    /// The command for the node after a step has failed; the remaining steps must not run. Other errors than damage come
-    /// back, and end the member.
+    /// Converts the error of a commit step to a command for the node, if the error is data damage.
+    /// Any other error is returned and must stop the member. The remaining steps must not run.
     pub fn failed<T>(error: io::Error) -> io::Result<Command<T>> {
         if Damage::of(&error).is_some() { Ok(Command::CommitMetDamage) } else { Err(error) }
     }

@@ -1,5 +1,5 @@
-//! The order in which a database from the leader is synced, named, checked and passed to the node. Not here: its
-//! transfer, and how it replaces this member's database (`install`).
+//! The order in which a database from the leader is synced, renamed, checked and passed to the
+//! node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub struct Download {
     disk: Arc<dyn Disk>,
     file: Arc<dyn File>,
     path: PathBuf,
-    /// The index of its snapshot.
+    /// The raft index of the snapshot that is being received.
     index: u64,
     sender: u64,
     stage: Stage,
@@ -43,7 +43,7 @@ impl Download {
     ) -> io::Result<Self> {
         let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = metadata.map_or(0, |metadata| metadata.index());
-        // A start deletes files that begin with `tmp`.
+        // Files whose names begin with `tmp` are deleted at startup.
         let path = snap_dir.join(format!("tmp.received.{number}"));
         Ok(Self {
             file: disk.open(&path, Open::Create)?,
@@ -64,26 +64,27 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         if self.stage != Stage::Opened {
-            // If this fails, the next start deletes it.
+            // If this fails, the next start deletes the file.
             let _ = self.disk.remove(&self.path);
         }
     }
 }
 
-/// The result of a step with a download.
+/// The result of one step of installing a received database.
 pub enum InstallStep {
     /// The node has already taken this snapshot, or a newer one. No step follows.
     Duplicate,
     /// The file's content is durable.
     Synced,
-    /// The file durably has the name under which a start looks for it.
+    /// The file has been durably renamed to `INDEX.snap.db`, where startup recovery looks for it.
     Named,
     /// The file is read and checked. Send [`Command::Install`](super::Command::Install), and pass its answer to
     /// [`Installer::finish`].
     Opened(Box<Incoming>),
 }
 
-/// Takes downloads to the node, one at a time: from the first step of one to its end, no other may take a step.
+/// Passes received databases to the node. Downloads must be processed one at a time: the steps of
+/// two downloads must not interleave.
 pub struct Installer {
     snapshots: Snapshotter,
     backend: backend::Options,
@@ -95,7 +96,8 @@ pub struct Installer {
 }
 
 impl Installer {
-    /// The options are those of the member's own database and state.
+    /// Creates an installer. `backend` and `state` must be the options of the member's own database
+    /// and state.
     pub fn new(
         snapshots: Snapshotter,
         backend: backend::Options,
@@ -105,7 +107,8 @@ impl Installer {
         Self { snapshots, backend, state, origin, taken: 0 }
     }
 
-    /// Takes the next step with a complete download. An error ends only the download: the leader sends another one.
+    /// Runs the next installation step for a fully received database. An error only fails this
+    /// download, and the leader sends another snapshot.
     pub fn step(&self, download: &mut Download) -> io::Result<InstallStep> {
         let Download { disk, file, path, index, sender, stage } = download;
         match stage {

@@ -1,4 +1,4 @@
-//! The order in which the node's log writes reach the disk. Not here: the files (`etch_disk::wal`, `etch_disk::snap`).
+//! The order in which the node's log writes reach the disk.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,9 +19,9 @@ pub enum LogStep {
     RecordSnapshot(u64, u64, ConfState),
     /// Encode entries and hard state.
     Append(Batch),
-    /// Pass the writes up to this one to the kernel.
+    /// Pass the writes up to this sequence number to the kernel.
     Flush(u64),
-    /// Make the writes up to this one durable.
+    /// Make the writes up to this sequence number durable.
     Sync(u64),
     /// Delete the segments that neither the snapshot at this index nor an older one needs.
     Purge(u64),
@@ -52,14 +52,15 @@ impl LogWriter {
         }
     }
 
-    /// The log.
+    /// Returns the underlying WAL.
     pub fn wal(&self) -> &Wal {
         &self.wal
     }
 
     /// Queues a write. It encodes the snapshot, if there is one, and does not touch the disk.
     pub fn push(&mut self, write: LogWrite) {
-        // A start must find the file of each record, and the record before the entries that follow the snapshot.
+        // The order matters for recovery: first the `.snap` file, then its WAL record, then the
+        // entries that follow the snapshot.
         if let Some(leaders) = write.install {
             self.steps.push_back(LogStep::SaveSnapshot(encode(&leaders)));
             let record = LogStep::RecordSnapshot(leaders.index, leaders.term, leaders.conf_state);
@@ -97,7 +98,8 @@ impl LogWriter {
             }
             LogStep::Sync(sequence) => {
                 self.wal.sync()?;
-                // Only now: a start ignores a snapshot until a durable hard state commits it.
+                // Purge only after the sync, because recovery ignores a snapshot until a durable
+                // hard state commits it.
                 if let Some(index) = self.recorded.take() {
                     self.steps.push_front(LogStep::Purge(index));
                 }

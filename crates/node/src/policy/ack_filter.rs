@@ -1,5 +1,5 @@
-//! Drops a follower's acknowledgements that tell the leader nothing new, each of which would wake it up. Not here: when
-//! an acknowledgement may leave (`turn`).
+//! Drops a follower's acknowledgements that tell the leader nothing new, each of which would wake
+//! it up.
 
 /// An acknowledgement: the follower's log matches that of this leader up to `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub struct Ack {
 pub struct AckFilter {
     heartbeat_ms: u64,
     last: Ack,
-    /// From this time on it is repeated, since it may have been lost.
+    /// The time from which a duplicate acknowledgement is sent again, in case the first was lost.
     repeat_ms: u64,
 }
 
@@ -23,7 +23,8 @@ impl AckFilter {
         Self { heartbeat_ms, ..Self::default() }
     }
 
-    /// Whether to send the acknowledgement of an append. One without entries only carries the commit index.
+    /// Whether to send the acknowledgement of an append. An append without entries only carries the
+    /// commit index.
     pub fn passes(&mut self, now_ms: u64, ack: Ack, has_entries: bool) -> bool {
         let passes = has_entries || ack != self.last || now_ms >= self.repeat_ms;
         if passes {

@@ -12,8 +12,9 @@ pub fn appliable(committed: &[Entry]) -> usize {
     committed.iter().take_while(|entry| entry.entry_type == EntryType::EntryNormal).count()
 }
 
-/// Whether a batch may be proposed although the WAL accepts no further write. Not if a whole batch already waits for
-/// the WAL: a disk that cannot keep up must cause back pressure.
+/// Whether a batch may be proposed while a WAL write is in progress. False if the previous batch is
+/// in flight or a full batch already waits for the WAL: a disk that cannot keep up must cause back
+/// pressure.
 pub fn may_propose(is_batch_in_flight: bool, unwritten_bytes: usize) -> bool {
     !is_batch_in_flight && unwritten_bytes < BATCH_BYTES_MAX
 }

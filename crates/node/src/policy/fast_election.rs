@@ -1,9 +1,10 @@
-//! Fast election: when the leader's process has ended, the other voters campaign one after the other, without waiting
-//! for the election timeout. Not here: detecting the end (the driver), and campaigning (`elections`).
+//! Fast election: when the leader's process has ended, the other voters campaign one after the
+//! other, without waiting for the election timeout.
 //!
-//! The detection may be wrong: the old leader may be an etcd behind a firewall. That renews leases without asking a
-//! majority until it steps down, up to two election timeouts after it last heard one. So the winner of a fast election
-//! extends leases for longer, and only candidates that will do so get an early vote.
+//! The detection may be wrong: the old leader may be an etcd behind a firewall. Such a leader
+//! renews leases without asking a majority until it steps down, up to two election timeouts after
+//! it last heard from a majority. So the winner of a fast election extends leases for longer, and
+//! only candidates that will do so get an early vote.
 
 /// The schedule of this member's campaigns, and their consequence for leases.
 #[derive(Debug)]
@@ -19,11 +20,11 @@ pub struct FastElection {
 
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
-    /// The next campaign.
+    /// The time of this member's next campaign.
     due_ms: u64,
-    /// One heartbeat interval for each voter.
+    /// The time between two campaigns of this member: one heartbeat interval per voter.
     period_ms: u64,
-    /// By this time raft's own timeout has passed.
+    /// The end of the fast election. Raft's own election timeout has passed by then.
     until_ms: u64,
     /// An election timeout after the leader was last heard. Raft by itself grants no vote earlier.
     leader_timeout_ms: u64,
@@ -32,9 +33,9 @@ struct Schedule {
 /// A member's position in the order of campaigns.
 #[derive(Clone, Copy, Debug)]
 pub struct Rank {
-    /// Voters that campaign before it.
+    /// The number of voters that campaign before this member.
     pub before: u64,
-    /// All voters but the old leader.
+    /// The number of voters, excluding the old leader.
     pub voters: u64,
 }
 
@@ -44,12 +45,14 @@ impl FastElection {
         Self { heartbeat_ms, election_ms, schedule: None, term: 0, old_leader_until_ms: 0 }
     }
 
-    /// The leader of `term` has ended. It was last heard `silent_ticks` heartbeat intervals ago.
+    /// Starts a fast election because the process of the leader of `term` has exited. The leader
+    /// was last heard `silent_ticks` heartbeat intervals ago.
     pub fn start(&mut self, now_ms: u64, term: u64, rank: Rank, silent_ticks: u64) {
         let slot_ms = self.heartbeat_ms;
         self.term = term + 1;
         self.schedule = Some(Schedule {
-            // The first voter waits a little, until the others have noticed too.
+            // The first voter waits a little, until the others have also noticed that the leader is
+            // gone.
             due_ms: now_ms + slot_ms / 10 + slot_ms * rank.before,
             period_ms: slot_ms * rank.voters,
             until_ms: now_ms + 2 * self.election_ms,
@@ -87,7 +90,8 @@ impl FastElection {
         self.schedule.is_some_and(|schedule| now_ms < schedule.leader_timeout_ms)
     }
 
-    /// A leader of this term is known, so its voters have stopped answering the old one.
+    /// Records that `term` has a leader, which means that a majority has stopped responding to the
+    /// old leader.
     pub fn leader_elected(&mut self, now_ms: u64, term: u64) {
         if self.is_fast_term(term) {
             self.old_leader_until_ms = now_ms + 2 * self.election_ms;

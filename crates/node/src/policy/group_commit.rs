@@ -1,5 +1,5 @@
-//! Group commit. A batch costs every member a sync and several wake-ups, whatever its size. So proposals that arrive
-//! while one is in flight wait for it and form the next. Not here: the queue of proposals (`proposals`).
+//! Group commit. A batch costs every member a sync and several wake-ups, whatever its size. So
+//! proposals that arrive while a batch is in flight wait and form the next batch.
 
 use crate::tuning::GROUP_COMMIT_WAIT_MAX_MS;
 
@@ -21,7 +21,8 @@ impl GroupCommit {
         self.last_request
     }
 
-    /// The time until which new proposals wait at the longest; none if they leave now.
+    /// Returns the latest time until which new proposals are held, or `None` if they may be sent
+    /// now.
     pub fn hold_until(&self, now_ms: u64, is_in_flight: bool) -> Option<u64> {
         let until_ms = self.sent_ms + GROUP_COMMIT_WAIT_MAX_MS;
         (is_in_flight && now_ms < until_ms).then_some(until_ms)

@@ -1,6 +1,6 @@
-//! When a leader that was removed answers the removal. The operator may shut it down as soon as it has answered, and
-//! members that do not know of the commit would need its vote. So it waits until a majority of the remaining voters
-//! knows. Not here: stepping down (`membership`).
+//! Decides when a removed leader responds to the removal request. The operator may shut it down as
+//! soon as it has answered, and members that do not know of the commit would need its vote. So it
+//! waits until a majority of the remaining voters knows.
 
 /// The voters that know that the removal is committed.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
-//! The policies that decide when a write moves and when a member campaigns. Each takes numbers and returns a decision;
-//! none can change the node, so each is tested without a cluster. Not here: their constants (`tuning`), and acting on
-//! the decisions.
+//! The policies that decide when a write is sent or applied and when a member campaigns. Each takes
+//! numbers and returns a decision; none can change the node, so each is tested without a cluster.
+//! Not here: their constants (`tuning`), and acting on the decisions.
 
 pub mod ack_filter;
 pub mod apply_unsynced;

@@ -1,5 +1,5 @@
-//! How much of the applied log stays in memory for other members: the newest entries, and more for members that are
-//! behind, within a limit. Not here: the log itself (`log`), and sending snapshots (`turn`).
+//! How much of the applied log stays in memory for other members: the newest entries, and more for
+//! members that are behind, within a limit.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,10 @@ pub struct Retention {
 
 #[derive(Debug)]
 struct CatchingUp {
-    /// It needs the entries after this one.
+    /// The member needs the entries after this index.
     index: u64,
-    /// When it is given up; none during the transfer.
+    /// The time at which the leader stops keeping entries for the member. `None` during the
+    /// snapshot transfer.
     deadline_ms: Option<u64>,
 }
 
@@ -27,27 +28,28 @@ pub struct Usage {
     pub compacted: u64,
     /// The last entry that may be dropped.
     pub applied: u64,
-    /// The result of [`slowest`] on a leader.
+    /// On a leader, the lowest index that a live follower has acknowledged. See [`slowest`].
     pub slowest: Option<u64>,
     pub bytes: usize,
     /// The newest entries, which stay for any follower: their number, and their bytes.
     pub newest_entries: u64,
     pub newest_bytes: usize,
-    /// The result of [`bytes_max`].
+    /// The size limit of the log that is kept for lagging members. See [`bytes_max`].
     pub bytes_max: usize,
 }
 
 /// The entries to drop.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// All up to this index.
+    /// The entries up to this index are always dropped.
     pub always: u64,
-    /// And up to this one, while the log is larger than [`Usage::newest_bytes`].
+    /// The entries up to this index are dropped only while the log is larger than
+    /// [`Usage::newest_bytes`].
     pub if_large: u64,
 }
 
-/// The limit of the log for members that are behind. For one that lacks more than the database has, a snapshot is
-/// cheaper.
+/// Returns the size limit of the log that is kept for lagging members. If the missing entries are
+/// larger than the database, a snapshot is cheaper.
 pub fn bytes_max(memory_bytes: usize, database_bytes: u64) -> usize {
     memory_bytes.min(usize::try_from(database_bytes).unwrap_or(usize::MAX).max(RETENTION_BYTES_MIN))
 }
@@ -91,7 +93,7 @@ impl Retention {
             if let Some(replica) = replica(*id) {
                 member.update(now_ms, replica, newest);
             }
-            // Without its next entry it needs another snapshot anyway.
+            // A member whose next entry has been dropped needs another snapshot anyway.
             is_in_time && member.index >= log.compacted
         });
         // Giving up the member that is furthest behind leaves room for the others.

@@ -1,5 +1,5 @@
-//! Flow control of a leader's appends to one follower. What is in flight fits the transport's queue, so a slow link
-//! loses no append and gets each entry once. Not here: how raft-rs is held to it (`consensus::flow`).
+//! Flow control of a leader's appends to one follower. What is in flight fits the transport's
+//! queue, so a slow link loses no append and gets each entry once.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use crate::tuning::{APPENDS_IN_FLIGHT_MAX, WINDOWS_PER_PEER_QUEUE};
 /// The appends that a follower has not acknowledged.
 #[derive(Debug, Default)]
 pub struct SendWindow {
-    /// The last index and the size of each, oldest first.
+    /// The last index and the size of each append, oldest first.
     appends: VecDeque<(u64, usize)>,
     bytes: usize,
 }
@@ -31,7 +31,7 @@ impl SendWindow {
         self.appends.is_empty()
     }
 
-    /// Whether another append may leave, however large it is.
+    /// Whether another append may be sent, however large it is.
     pub fn has_room(&self, queue_bytes: usize) -> bool {
         let mut bytes_max = queue_bytes / WINDOWS_PER_PEER_QUEUE;
         mutant!(UnboundedWindow, bytes_max = usize::MAX);

@@ -1,6 +1,5 @@
-//! How a member reacts to its own slow disk. A leader transfers its leadership only if the others are faster: if all
-//! disks are slow, another leader would be no better. Not here: the transfer (`elections`), and answering before the
-//! own sync (`apply_unsynced`).
+//! How a member reacts to its own slow disk. A leader transfers its leadership only if the others
+//! are faster: if all disks are slow, another leader would be no better.
 
 use etch_disk::mutant;
 
@@ -26,12 +25,12 @@ pub struct SlowDisk {
     yielded_term: Option<u64>,
 }
 
-/// Which of a leader's files are behind. Both are false on other members.
+/// Whether a leader's WAL or B+tree lags. Both fields are false on other members.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lag {
-    /// The others have committed entries that its WAL lacks.
+    /// The followers have committed entries that are not yet durable in the leader's WAL.
     pub log: bool,
-    /// It takes no proposals, because too many changes wait for its B+tree.
+    /// The leader accepts no proposals, because too many changes wait for its B+tree.
     pub tree: bool,
 }
 
@@ -47,7 +46,7 @@ impl SlowDisk {
         }
     }
 
-    /// A write is durable. If another is in flight, its time begins now.
+    /// Records that a WAL write is durable. If `has_next` is true, starts timing the next write.
     pub fn write_ended(&mut self, now_ms: u64, has_next: bool) {
         self.last_write_ms = now_ms - self.write_since_ms;
         (self.is_writing, self.write_since_ms) = (has_next, now_ms);
@@ -78,18 +77,20 @@ impl SlowDisk {
         self.write_age_ms(now_ms) > self.request_timeout_ms
     }
 
-    /// Whether the election timer of a member without a leader is paused. A vote counts only when it is durable, so the
-    /// timer must not run during the own write, nor for as long again, which the others may need for theirs.
+    /// Whether the election timer of a member without a leader is paused. A vote counts only when
+    /// it is durable, so the timer must not run during this member's WAL write. The timer then
+    /// stays paused for the same duration again, to let the other members write their votes.
     pub fn pauses_election(&self, now_ms: u64, term: u64) -> bool {
         mutant!(SlowSyncBreaksElections, return false);
-        // A longer write was a hang, and predicts nothing.
+        // A write that exceeded the request timeout was a hang, and does not predict other writes.
         let is_typical = self.last_write_ms <= self.request_timeout_ms;
         let writes = if self.yielded_term == Some(term) { SPLIT_VOTE_PAUSE_WRITES } else { 1 };
         self.is_writing || is_typical && now_ms < self.write_since_ms + writes * self.last_write_ms
     }
 
-    /// A better candidate campaigns in the same term as this member, which pauses longer to let it win the next one.
-    /// If a write takes longer than the spread of the election timeouts, randomness alone splits the vote many times.
+    /// A better candidate campaigns in the same term as this member, which pauses longer to let it
+    /// win the next term. If a write takes longer than the spread of the election timeouts,
+    /// randomness alone splits the vote many times.
     pub fn yield_election(&mut self, term: u64) {
         self.yielded_term = Some(term);
     }
@@ -98,7 +99,7 @@ impl SlowDisk {
     pub fn wants_transfer(&mut self, now_ms: u64, lag: Lag) -> bool {
         let since_ms = &mut self.tree_behind_since_ms;
         *since_ms = lag.tree.then(|| since_ms.unwrap_or(now_ms));
-        // By then the proposals that waited for the B+tree have timed out.
+        // After a request timeout, the proposals that waited for the B+tree have timed out.
         let tree_stalls = since_ms.is_some_and(|since| since + self.request_timeout_ms <= now_ms);
         now_ms >= self.next_transfer_ms && (tree_stalls || lag.log && self.is_slowest(now_ms))
     }
@@ -123,7 +124,7 @@ mod tests {
     const LOG: Lag = Lag { log: true, tree: false };
     const TREE: Lag = Lag { log: false, tree: true };
 
-    /// A write began at time 0.
+    /// Returns a policy with one WAL write in flight since time 0.
     fn writing() -> SlowDisk {
         let mut disk = SlowDisk::new(1000, 7000);
         disk.write_queued(0);

@@ -1,4 +1,4 @@
-//! Exponential backoff for snapshots that a member has failed to receive. Not here: sending them.
+//! Exponential backoff for snapshots that a member has failed to receive.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,11 @@
-//! Recovery from a lost quorum: makes a member the only one of its cluster, with all of its log applied and a raised
-//! revision. Not here: which member is chosen (`etch_membership`).
+//! Recovery from a lost quorum: makes a member the only one of its cluster, with all of its log
+//! applied and a raised revision.
 //!
-//! The new database is built as a copy, and installed like a leader's snapshot at the next index and term. Naming the
-//! copy [`RECOVERED`] is the commit point: before it nothing has changed, and after it a start finishes the work. The
-//! WAL's record cannot be that point, because a crash may keep it without the hard state that commits it, and the old
-//! log would continue past a snapshot with a term that its entry never had.
+//! The new database is built as a copy, and installed like a leader's snapshot at the next index
+//! and term. Naming the copy [`RECOVERED`] is the commit point: before it nothing has changed, and
+//! after it a start finishes the work. The WAL's record cannot be that point, because a crash may
+//! keep it without the hard state that commits it, and the old log would continue past a snapshot
+//! with a term that its entry never had.
 
 use std::io;
 use std::path::Path;
@@ -27,20 +28,23 @@ use crate::convert::entry_to_wal;
 use crate::driver::encode;
 use crate::tuning::TREE_COMMIT_BYTES;
 
-/// The new database while it is built. A start deletes files that begin with `tmp`.
+/// The file name of the new database while it is built. Files whose names begin with `tmp` are
+/// deleted at startup.
 const BUILDING: &str = "tmp.recovered";
-/// The complete new database, until it replaces the old one.
+/// The file name of the complete new database, until it replaces the old one.
 pub(super) const RECOVERED: &str = "db.recovered";
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
 impl Recovery {
-    /// Makes this member the only one of its cluster, with the same ids. It applies the whole log, including entries that
-    /// are not known to be committed, and returns the raised revision. It needs room for a copy of the database.
-    /// The member may have been removed: its data can be the last that is left.
+    /// Makes this member the only one of its cluster, with the same ids. It applies the whole log,
+    /// including entries that are not known to be committed, and returns the raised revision. It
+    /// needs room for a copy of the database. The member may have been removed: its data can be the
+    /// last that is left.
     ///
     /// # Errors
-    /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory is empty or marked.
+    /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory
+    /// is empty or marked as damaged.
     pub fn recover_alone(
         &self,
         disk: &Arc<dyn Disk>,
@@ -121,7 +125,8 @@ impl Recovery {
             Wal::open_with(Arc::clone(disk), &self.wal_dir, &newest, self.wal, &mut ())?;
         if (newest.index(), newest.term()) != (index, term) {
             if log.last_index + 1 != index || log.hard_state.term() >= term {
-                // A program that does not know the file has run on the old state since.
+                // The recovered database is stale: a program that ignores the file has since run on
+                // the old state.
                 return disk.remove(&path).map_err(at(&path));
             }
             // This also makes the name of the database durable, before the WAL depends on it.
@@ -161,7 +166,7 @@ fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()>
     commit(state)
 }
 
-/// The raft snapshot that stands for a database.
+/// Builds the raft snapshot metadata that describes the database at `path`.
 fn snapshot_of(disk: &dyn Disk, path: &Path) -> io::Result<SaveSnapshot> {
     let database = backend::open_read_only(disk, path)?;
     let members = Members::load(&database)?;

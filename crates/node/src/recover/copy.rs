@@ -1,4 +1,4 @@
-//! Makes a replica's parts from a copy of its source's database. Not here: getting that copy.
+//! Opens the state of a read replica from a copy of its source's database.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Inspects a data directory without opening it, marks it as damaged, and sets it aside. Not here: when a member
-//! replaces itself (`etch_membership`).
+//! Inspects a data directory without opening it, marks it as damaged, and sets it aside.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,7 @@ use crate::restore::parent;
 pub const REPLACE: &str = "replace";
 /// The file in `member` that a sole voter writes when the leader of another cluster with its id calls it.
 pub const DIVERGED: &str = "diverged";
-/// The endings of the names of directories that were set aside.
+/// The name suffixes of member directories that were renamed to make room for new data.
 const OLD: &str = ".old";
 const PARTIAL: &str = ".partial";
 
@@ -29,8 +28,9 @@ impl Recovery {
     pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
         [u64::MAX, 0].into_iter().find_map(|index| {
             let mut found = None;
-            // Records are visited only after their checksum is verified, so a later error does not matter. The checksum
-            // does not cover the type: a damaged record may pass for metadata, but not in the head.
+            // Records are visited only after their checksum is verified, so a later error does not
+            // matter. The checksum does not cover the type: a damaged record may pass for metadata,
+            // but not at the start of a segment.
             let _ = wal::records(disk, &self.wal_dir, index, |_, kind, data| {
                 if kind == RecordKind::Metadata && found.is_none() {
                     found = Metadata::decode(data).ok();
@@ -77,10 +77,11 @@ impl Recovery {
     pub fn mark_damaged(&self, disk: &dyn Disk, why: &str) -> Result<(), RecoverError> {
         let path = self.member_dir().join(REPLACE);
         let write = || {
-            // The first reason stays.
+            // Keep the reason in an existing marker file.
             if !disk.exists(&path) {
                 let file = disk.open(&path, Open::Create)?;
-                // The name alone is the mark, and a full disk may have no room for the text.
+                // The file's existence is the marker, so ignore a failure to write the reason to a
+                // full disk.
                 let _ = file.write_at(why.as_bytes(), 0).and_then(|()| file.sync());
             }
             disk.sync_dir(self.member_dir())
@@ -97,15 +98,16 @@ impl Recovery {
         Some(if text.is_empty() { format!("{} exists", path.display()) } else { text })
     }
 
-    /// Renames `member` to `member.old`, and a WAL in another place likewise, replacing earlier copies. After a crash
-    /// between the two the database has no WAL, which is damage, and the next call finishes the work.
+    /// Renames `member` to `member.old`, and a WAL in another place likewise, replacing earlier
+    /// copies. After a crash between the two renames the database has no WAL, which is damage, and
+    /// the next call finishes the work.
     ///
-    /// Data that has not caught up with `member.old` becomes `member.partial` instead: the older copy may be the last of
-    /// some writes.
+    /// Data that has not caught up with `member.old` becomes `member.partial` instead: the older
+    /// copy may be the only one that has some writes.
     pub fn set_aside(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let _lock = self.lock(disk)?;
         let suffix = if self.is_behind_old(disk) { PARTIAL } else { OLD };
-        // The WAL goes first: a WAL without a database could start again.
+        // Rename the WAL first, because a member could restart from a WAL without a database.
         if self.wal_dir != self.member_dir().join("wal") && self.has_wal(disk)? {
             rename_aside(disk, &self.wal_dir, suffix)?;
         }
@@ -146,7 +148,7 @@ pub(super) fn is_absent(error: &io::Error) -> bool {
 }
 
 fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
-    // Without a slash at the end.
+    // Collecting the components removes a trailing slash.
     let mut name = dir.components().collect::<PathBuf>().into_os_string();
     name.push(suffix);
     name.into()

@@ -1,4 +1,4 @@
-//! Why a data directory cannot be used, and whether the reason is damage. Not here: the checks (`recover`).
+//! Why a data directory cannot be used, and whether the reason is damage.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -9,9 +9,9 @@ use etch_disk::wal::WalError;
 /// Why a directory cannot be served or changed.
 #[derive(Debug)]
 pub enum RecoverError {
-    /// The WAL.
+    /// The WAL cannot be read or written.
     Wal(WalError),
-    /// A file or a directory.
+    /// An I/O operation on this file or directory has failed.
     Io(PathBuf, io::Error),
     /// The WAL and the database do not belong together, or one of them is missing.
     Mismatch(String),

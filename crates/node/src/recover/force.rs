@@ -1,8 +1,8 @@
-//! `--force-new-cluster`: extends a member's log so that it ends as the only member of its cluster. Not here: opening
-//! the files (`recover`).
+//! `--force-new-cluster`: extends a member's log so that it ends as the only member of its cluster.
 //!
-//! Entries after the recorded commit index are kept. A follower learns of a commit only after the leader has answered
-//! the client, so they may be acknowledged writes; and no client was told that one of them had no effect.
+//! Entries after the recorded commit index are kept. A follower learns of a commit only after the
+//! leader has answered the client, so they may be acknowledged writes; and no client was told that
+//! one of them had no effect.
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, Entry, EntryType};
@@ -16,9 +16,9 @@ use super::{RecoverError, Recovery, conf_change};
 /// What `--force-new-cluster` has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forced {
-    /// The commit index that the WAL recorded before.
+    /// The commit index that the WAL recorded before the new cluster was forced.
     pub wal_commit: u64,
-    /// The commit index afterwards.
+    /// The commit index after the new cluster was forced.
     pub commit: u64,
     /// The number of entries that were not known to be committed, and are now.
     pub uncommitted: u64,

@@ -1,5 +1,5 @@
-//! Founds a cluster of one in an empty data directory, without data or from a snapshot file. Not here: whether a member
-//! may found one (`etch_membership`), and the new directory's files (`restore`).
+//! Creates a single-member cluster in an empty data directory, without data or from a snapshot
+//! file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ use super::error::at;
 use super::{Identity, REVISION_RAISE, RecoverError, Recovery};
 use crate::restore::{NewDirectory, digest, parent, sync_parents};
 
-/// The name of `member` until it is complete. It differs from a restore's, which must stop a start.
+/// The name of the `member` directory while a new cluster is being created. A restore uses another
+/// name, because an unfinished restore must prevent startup.
 const FOUNDING: &str = "member.founding";
 
 impl Recovery {
@@ -46,7 +47,7 @@ impl Recovery {
         let (members, work) = ([us], self.founding_dir());
         let new = NewDirectory { work: &work, members: &members, us: members[0].id };
         let built = self.build(disk, &new, snapshot, root_hash);
-        // If this fails too, the next start or attempt removes it.
+        // If the cleanup fails too, the next start or attempt removes the incomplete directory.
         built.inspect_err(|_| drop(self.remove_half_founded(disk.as_ref())))?;
         Ok(Identity { member: new.us, cluster: cluster_id(&members) })
     }
@@ -59,7 +60,8 @@ impl Recovery {
         root_hash: Option<&[u8]>,
     ) -> Result<(), RecoverError> {
         disk.create_dir_all(&new.snap_dir()).map_err(at(new.work))?;
-        // Durable before a WAL appears in another place: it shows that this WAL is no member's yet.
+        // The work directory must be durable before a WAL is created in `--wal-dir`. Its presence
+        // shows that the WAL does not belong to a complete member yet.
         sync_parents(disk.as_ref(), new.work).map_err(at(new.work))?;
         if let Some(snapshot) = snapshot {
             copy_snapshot(disk.as_ref(), snapshot, &new.database())?;
@@ -93,7 +95,8 @@ impl Recovery {
             offline::enable_root(&database, hash, &mut batch)?;
         }
         backend.commit(&mut batch)?;
-        // A cluster whose only member cannot start would block every further attempt.
+        // Check that the state loads. A cluster whose only member cannot start would block every
+        // further attempt.
         State::open(backend, &self.state).map(drop)
     }
 
@@ -101,7 +104,8 @@ impl Recovery {
         self.member_dir().with_file_name(FOUNDING)
     }
 
-    /// Whether founding was interrupted. A WAL outside of `member` is then a leftover too.
+    /// Whether the creation of a new cluster was interrupted. A WAL outside of `member` is then a
+    /// leftover too.
     pub(super) fn is_half_founded(&self, disk: &dyn Disk) -> bool {
         disk.exists(&self.founding_dir()) && !disk.exists(self.member_dir())
     }

@@ -1,5 +1,4 @@
-//! Reads whose data a directory has, without loading its keys and without a change. Not here: whether this process may
-//! use it (`etch_membership`).
+//! Reads the ids and the membership from a data directory, without loading keys or changing files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,8 +15,9 @@ use prost::Message as _;
 use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
 
 impl Recovery {
-    /// Reads the table of members, and the log from the applied entry on. Of damaged data it returns no table, and
-    /// nothing if the ids cannot be read or another process uses the directory.
+    /// Reads the table of members, and the log from the applied entry on. The returned table is
+    /// empty if the data is damaged. Returns `None` if the ids cannot be read or another process
+    /// uses the directory.
     pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
         drop(self.lock(disk).ok()?);
         let mut found = self.inspect_database(disk).unwrap_or_default();
@@ -25,7 +25,8 @@ impl Recovery {
         let applied = found.last;
         let mut has_start = found.applied > 0;
         let read = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
-            // The checksum does not cover the type: a damaged record may pass for metadata, but not in the head.
+            // The checksum does not cover the type: a damaged record may pass for metadata, but not
+            // at the start of a segment.
             RecordKind::Metadata if ids.is_none() => ids = Metadata::decode(data).ok(),
             RecordKind::State => commit = HardState::decode(data).map_or(commit, |s| s.commit()),
             RecordKind::Entry => {
@@ -47,7 +48,7 @@ impl Recovery {
         for (index, change) in changes {
             found.follow(&change, index <= commit);
         }
-        // A part of the table could pass for that of a sole voter.
+        // An incomplete member table could make this member look like the sole voter.
         if read.is_err() || !has_start {
             found.members.clear();
         }

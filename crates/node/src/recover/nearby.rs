@@ -1,4 +1,4 @@
-//! Finds the data directory that was meant by a path that is one level off. Not here: opening it (`recover`).
+//! Finds the data directory that was meant by a path that is one level off.
 
 use std::path::{Path, PathBuf};
 

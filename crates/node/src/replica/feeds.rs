@@ -1,5 +1,6 @@
-//! A source's side: it sends applied entries to its replicas, and takes their proposals and read-index requests for its
-//! own. It never waits for one. Not here: the replica's side (`follow`).
+//! The source's side of replication to read replicas. A source sends applied entries to its
+//! replicas, and submits their proposals and read-index requests as its own. It never waits for a
+//! replica.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{self, size_of};
@@ -21,9 +22,11 @@ use crate::{Caller, convert, wire};
 #[derive(Default)]
 pub(crate) struct Feeds {
     feeds: BTreeMap<u64, Feed>,
-    /// For replicas that may come back: the index from which entries are kept, and until when. Both ascend.
+    /// Entries retained for replicas that may reconnect, as pairs of first index and deadline. Both
+    /// values are in ascending order.
     kept: VecDeque<(u64, u64)>,
-    /// The leader and term of the last heartbeats; none if the next are due.
+    /// The leader and term of the last heartbeats; `None` if heartbeats must be sent to the
+    /// replicas again.
     announced: Option<(u64, u64)>,
 }
 
@@ -34,7 +37,8 @@ struct Feed {
     sent: u64,
     acknowledged: u64,
     window: SendWindow,
-    /// Confirmed rounds with their read indexes, until those are applied here.
+    /// The ids and read indexes of the replica's confirmed rounds, which wait until the source has
+    /// applied the index.
     reads: VecDeque<(u64, u64)>,
     transit: Transit,
     /// Bytes of proposals since the last [`Message::Received`].
@@ -51,9 +55,10 @@ enum Stage {
 }
 
 impl Feeds {
-    /// Those of a node that starts at this index. Its replicas may be somewhat behind that.
+    /// Creates the feeds of a node that starts at index `applied`. Earlier entries are retained for
+    /// a while, because reconnecting replicas may be behind.
     pub fn new(applied: u64, catchup_entries: u64) -> Self {
-        // Never the whole log: a member that joins a cluster of one begins with a snapshot.
+        // Never retain the whole log: a member that joins a cluster of one begins with a snapshot.
         let from = applied.saturating_sub(catchup_entries).max(2);
         let kept = (applied > 0).then_some((from, FEED_RETENTION_MS));
         Self { kept: kept.into_iter().collect(), ..Self::default() }
@@ -82,7 +87,7 @@ impl Feeds {
             .saturating_sub(1)
     }
 
-    /// Takes the read index of a replica's round.
+    /// Queues the confirmed read index for the round `id` of the replica on `link`.
     pub fn confirm(&mut self, link: u64, id: &[u8], index: u64) {
         if let (Some(feed), Ok(id)) = (self.feeds.get_mut(&link), id.try_into()) {
             // The response to a round completes the earlier ones too.
@@ -218,14 +223,15 @@ impl<T: Caller> Node<T> {
             feed.window.sent(feed.sent, bytes.sum());
             send(Message::Entries(entries.iter().map(convert::entry_to_wal).collect()));
         }
-        // A source that does not apply answers no round, and so loses its replicas.
+        // Send a read index only after applying it. If apply is stalled, the replicas time out and
+        // switch to another source.
         while let Some((id, index)) = feed.reads.pop_front_if(|(_, index)| *index <= applied) {
             send(Message::ReadIndex(id, index));
         }
     }
 
     fn next_heartbeat(&mut self) -> Option<Heartbeat> {
-        // A learner never forgets its leader.
+        // A learner's raft never forgets a silent leader, so check for silence here.
         let is_cut_off = self.view.is_learner() && self.raft.is_leader_silent();
         let (leader, term) = (if is_cut_off { 0 } else { self.raft.leader() }, self.raft.term());
         if self.feeds.announced.replace((leader, term)) == Some((leader, term)) {

@@ -1,5 +1,5 @@
-//! A replica's side: it translates between its source and its raft, and decides when to leave the source. Not here:
-//! which source is next (`sources`).
+//! A read replica's side of replication. It translates between the source's messages and raft's,
+//! and decides when to disconnect from the source.
 
 use bytes::Bytes;
 use etch_api::pb::raftpb;
@@ -11,14 +11,16 @@ use crate::node::Node;
 use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS, FEED_PROPOSAL_BYTES_MAX};
 use crate::{Caller, wire};
 
-/// The sender of appends while no leader is known. Raft forgets it at once.
+/// A placeholder leader id for appends while no leader is known. Raft is told to forget the id
+/// right after the append.
 const NO_LEADER: u64 = u64::MAX;
 
 /// The state of a replica.
 #[derive(Default)]
 pub(crate) struct Follower {
     source: Option<Source>,
-    /// Ticks since a source with a leader was last heard. A change of source within the election timeout does not show.
+    /// Ticks since a source with a leader was last heard. A change of source within the election
+    /// timeout is invisible to clients.
     silent_ticks: u64,
 }
 
@@ -28,10 +30,10 @@ struct Source {
     since_ms: u64,
     stage: Stage,
     silent_ticks: u64,
-    /// A large message is on its way.
+    /// Whether a large message from the source has been partially received.
     is_receiving: bool,
     has_sent_entries: bool,
-    /// Bytes of the proposals on their way to it.
+    /// Bytes of proposals that were sent to the source and are not yet acknowledged.
     proposed: usize,
     acknowledged: u64,
     unacknowledged: Unacknowledged,
@@ -39,14 +41,15 @@ struct Source {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
-    /// The entries of the last source are being applied.
+    /// Entries from the previous source are still being applied.
     #[default]
     Applies,
     Resumes,
     Follows,
 }
 
-/// The amounts since the last acknowledgement.
+/// The ticks elapsed, and the messages and bytes received, since the replica's last
+/// acknowledgement.
 #[derive(Default)]
 struct Unacknowledged {
     ticks: u64,
@@ -64,7 +67,7 @@ impl Follower {
         self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
     }
 
-    /// The link of a source that has accepted this replica, and since when it exists.
+    /// Returns the link number and the connection time, if a source has accepted this replica.
     pub fn following(&self) -> Option<(u64, u64)> {
         let source = self.source.as_ref().filter(|source| source.stage == Stage::Follows)?;
         Some((source.link, source.since_ms))
@@ -72,7 +75,7 @@ impl Follower {
 }
 
 impl<T: Caller> Node<T> {
-    /// Makes a replica follow the source behind this link. The link before it must be closed.
+    /// Makes a replica follow the source behind this link. The previous link must be closed.
     pub fn follow(&mut self, link: u64) {
         if let Some(follower) = &mut self.follower {
             follower.source = Some(Source { link, since_ms: self.clock.now_ms, ..<_>::default() });
@@ -129,7 +132,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Appends committed entries as this leader would.
+    /// Passes committed entries to raft as if they were an append from `leader`.
     fn append(&mut self, leader: u64, term: u64, entries: Vec<raftpb::Entry>) -> Result<(), End> {
         let last_index = self.raft.last_index();
         let append = raftpb::Message {
@@ -152,7 +155,7 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// Takes the place of raft's tick.
+    /// Advances a read replica's timers. Called instead of raft's tick.
     pub(crate) fn tick_follower(&mut self) {
         let Some(follower) = &mut self.follower else { return };
         let ticks_max = self.config.election_ms / self.config.heartbeat_ms.max(1);
@@ -171,8 +174,9 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Leaves a source that sends heartbeats, but has let a read-index round time out. Its first entries are awaited, so that
-    /// a replica whose links are all slow makes progress.
+    /// Disconnects from a source that sends heartbeats, but has let a read-index round time out.
+    /// The link stays open while the source's first entries are still arriving, so that a replica
+    /// whose links are all slow makes progress.
     pub(crate) fn leave_stalled_source(&mut self) {
         if let Some(Follower { source: Some(source), .. }) = &self.follower
             && source.since_ms + self.config.request_timeout_ms <= self.clock.now_ms
@@ -182,7 +186,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Sends the source what raft has for the leader.
+    /// Sends the source the proposals and read-index requests that raft has addressed to the
+    /// leader.
     pub(crate) fn send_to_source(&mut self, messages: Vec<eraftpb::Message>) {
         let Some(Follower { source: Some(source @ Source { stage: Stage::Follows, .. }), .. }) =
             &mut self.follower

@@ -1,4 +1,4 @@
-//! The messages between a replica and its source. Not here: their encoding (`etch_member::feed`).
+//! The messages between a replica and its source.
 
 use std::fmt;
 
@@ -11,28 +11,31 @@ use sha2::{Digest as _, Sha256};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Message {
-    /// From a replica without data: keep the entries from now on. The source's node returns it when its database file
-    /// has all earlier ones, and its driver then sends that file.
+    /// From a replica without data: requests a copy of the database, and makes the source retain
+    /// new entries. The source's node echoes the message once its database file has all earlier
+    /// entries, and the source's driver then sends the file.
     Copy,
-    /// From the replica: send the entries after this one.
+    /// From the replica: send the entries after the replica's last entry.
     Resume(Resume),
     /// From the replica: its progress.
     Ack {
-        /// When it was sent.
+        /// The send time, on the replica's clock.
         time_ms: u64,
-        /// The entries up to this one need no memory any more.
+        /// The replica has applied the entries up to this index, so the source need not retain
+        /// them.
         index: u64,
-        /// For the comparison.
+        /// The replica's latest state digests, which the source compares with its own.
         digests: Vec<Digest>,
     },
     /// From the replica: proposals, and when they were sent.
     #[serde(skip)]
     Propose(u64, Vec<Entry>),
-    /// From the source: it has got this many further bytes of proposals.
+    /// From the source: acknowledges this many more bytes of proposals.
     Received(usize),
     /// From the replica: the id of a read-index round.
     Read(u64),
-    /// From the source: that id, and a read index that it has applied.
+    /// From the source: the id of a read-index round, and its read index, which the source has
+    /// applied.
     ReadIndex(u64, u64),
     /// From the source: the next entries.
     #[serde(skip)]
@@ -49,13 +52,14 @@ pub enum Message {
 /// The last entry of a replica. Index and term do not identify it: a restored cluster uses them again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
-    /// When it was sent.
+    /// The send time, on the replica's clock.
     pub time_ms: u64,
-    /// The entry's index, and the state after it.
+    /// The digest of the replica's state after its last entry, including the entry's index.
     pub digest: Digest,
     /// The entry's term.
     pub term: u64,
-    /// The hash of its data, which has a random request id. None if there is none, or the entry is not in memory.
+    /// The hash of the entry's data, which includes a random request id. `None` if the entry has no
+    /// data or is not in memory.
     pub hash: Option<u64>,
 }
 
@@ -73,17 +77,18 @@ pub struct Heartbeat {
     pub leader: u64,
     /// Raft's term.
     pub term: u64,
-    /// The applied index of the member at the root of the tree.
+    /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
     /// How often the source has found the replica's digest equal to its own.
     pub comparisons: u64,
-    /// The ids from the root to the source.
+    /// The node ids along the replication chain, from the cluster member to this source.
     pub path: Vec<u64>,
-    /// The members that the root reaches, and for how long. Changes of the membership are checked with it.
+    /// The peers that the member at the start of the replication chain is connected to, each with
+    /// the connection's age. Used to check membership changes.
     pub connected_ms: Vec<(u64, u64)>,
 }
 
-/// Why a link ends.
+/// The reason why the connection between a replica and its source ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum End {

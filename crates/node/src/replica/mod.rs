@@ -1,11 +1,11 @@
-//! Read replicas. A replica is a node that is in no member table. It begins with a copy of the database, and a *source*
-//! feeds it the entries that it has applied itself. To the replica's raft they are a leader's committed appends, and the
-//! replica's proposals and read-index requests travel back over the same *link*. So all else works as on a follower.
+//! Read replicas. A replica is a node that is in no member table. It begins with a copy of the
+//! database, and a *source* feeds it the entries that the source has applied. The replica's raft
+//! sees the entries as a leader's committed appends, and the replica's proposals and read-index
+//! requests travel back over the same *link*. So all else works as on a follower.
 //!
-//! A link is an ordered connection with a number that its process does not use again. Before a source's driver passes on
-//! a link's first message, it completes a linearizable read: the source then has every entry that the replica can have.
-//!
-//! Not here: connections, trust and the transfer of the database (`etch_member`, `etch_server`).
+//! A link is an ordered connection with a number that its process does not use again. Before a
+//! source's driver passes on a link's first message, it completes a linearizable read: the source
+//! then has every entry that the replica can have.
 
 mod feeds;
 mod follow;
@@ -35,7 +35,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Reports that a link is closed. Its number may be unknown.
+    /// Reports that a link is closed. An unknown link number is ignored.
     pub fn link_closed(&mut self, link: u64) {
         self.feeds.close(link, self.clock.now_ms);
         self.reads.forget_replica(link);
@@ -47,7 +47,7 @@ impl<T: Caller> Node<T> {
         self.link_messages.push((link, Message::End(why)));
     }
 
-    /// The last step of a turn.
+    /// Adds the messages for the source and for read replicas to `out`, at the end of a turn.
     pub(crate) fn send_on_links(&mut self, out: &mut Output<T>) {
         self.report_to_source();
         self.feed_replicas();

@@ -1,18 +1,18 @@
-//! The order in which a replica tries its sources, and when it replaces its data. Sources are numbered as they are given.
-//! Not here: when it leaves one (`follow`).
+//! The order in which a replica tries its sources, and when it replaces its data. Sources are
+//! numbered as they are given.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::End;
 use crate::tuning::{COPY_BACKOFF_MAX_MS, COPY_BACKOFF_MIN_MS};
 
-/// A replica's knowledge of its sources. It outlives the data.
+/// A replica's knowledge of its sources. This state is kept when the replica replaces its data.
 #[derive(Debug, Default)]
 pub struct Sources {
     count: usize,
     /// The source that is tried first.
     first: usize,
-    /// The cluster of the last copy.
+    /// The id of the cluster from which the database was last copied.
     cluster: Option<u64>,
     /// The cluster in which each source was last seen; none for a replica that has no source itself.
     seen: BTreeMap<usize, Option<u64>>,
@@ -22,7 +22,8 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// The seed spreads replicas with the same sources over them.
+    /// Creates the state for `count` sources. `seed` picks the first source to try, which balances
+    /// replicas across the sources.
     pub fn new(count: usize, seed: u64) -> Self {
         Self { count, first: (seed % count.max(1) as u64) as usize, ..Self::default() }
     }
@@ -33,8 +34,10 @@ impl Sources {
         all.filter(|source| !self.ahead.contains(source)).collect()
     }
 
-    /// Notes the cluster of a source, and checks it. An address may be wrong, or have been given to another cluster. So the
-    /// first copy needs all sources that were ever seen to agree, and a replacement needs more of them than the old cluster.
+    /// Notes the cluster of a source, and checks it. An address may be wrong, or have been given to
+    /// another cluster. So the first copy needs all sources that were ever seen to agree, and
+    /// switching to another cluster needs more sources in the new cluster than in other or unknown
+    /// clusters.
     pub fn check_cluster(&mut self, source: usize, cluster: u64) -> Result<(), End> {
         self.seen.insert(source, Some(cluster));
         let others = self.seen.values().flatten().filter(|seen| **seen != cluster).count();
@@ -77,13 +80,15 @@ impl Sources {
         matches!(why, End::OtherHistory | End::Differs)
     }
 
-    /// Whether the data must be replaced after none of [`Sources::order`] has answered. Otherwise no copy could be had.
+    /// Whether a source has already dropped entries that the replica needs. If no source in
+    /// [`Sources::order`] responds, the data is replaced only in that case, since otherwise no
+    /// source could supply a copy.
     pub fn is_behind(&self) -> bool {
         !self.ahead.is_empty()
     }
 
-    /// Notes that a copy is given up after it has served for this time, and returns the pause before the next. Each
-    /// costs a source the whole database.
+    /// Records that the replica has discarded its database after serving for `served_ms`. Returns
+    /// the backoff before the next copy, since each copy makes a source send its whole database.
     pub fn discarded(&mut self, served_ms: u64) -> u64 {
         self.ahead.clear();
         let pause_ms = if served_ms > COPY_BACKOFF_MAX_MS { 0 } else { self.copy_backoff_ms };

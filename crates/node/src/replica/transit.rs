@@ -1,9 +1,9 @@
-//! How long a replica's messages were delayed, judged without synchronized clocks. Not here: which proposals are too old
-//! (`proposals`).
+//! How long a replica's messages were delayed, judged without synchronized clocks.
 
 use crate::tuning::FEED_CLOCK_TICKS;
 
-/// Offsets are differences between this clock at the arrival of a message and the replica's at its departure.
+/// Estimates the delay of a replica's messages from clock offsets. An offset is the local arrival
+/// time minus the send time on the replica's clock.
 #[derive(Default)]
 pub(super) struct Transit {
     /// The lowest of the recent offsets, which counts as no delay.

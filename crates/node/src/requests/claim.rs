@@ -19,8 +19,8 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// A caller that was identified while auth was on, at this auth revision. A signed token has its own, which may be
-    /// older.
+    /// A caller that was identified while auth was on, at this auth revision. A signed token has
+    /// its own auth revision, which may be older.
     pub fn new(user: Result<Option<AuthInfo>, Error>, auth_revision: u64) -> Self {
         Self { user, identified_at: Some(auth_revision) }
     }
@@ -36,8 +36,8 @@ impl Claim {
         self.identified_at == auth.is_enabled().then_some(revision)
     }
 
-    /// The same user with the current permissions, without another check of its token. A signed token that was too old
-    /// when the user was identified stays so.
+    /// The same user with the current permissions, without another check of its token. A signed
+    /// token that was too old when the user was identified remains outdated.
     pub fn renewed(&self, auth: &Auth) -> Self {
         let revision = auth.revision();
         let renew = |user: AuthInfo| match self.identified_at {

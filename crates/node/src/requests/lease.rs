@@ -13,15 +13,17 @@ use prost::Message as _;
 
 use super::{Claim, Frontend, Step, Subject, note_lease};
 
-/// The next step of a request about a lease's time. After each step but the answer, the driver calls the method again.
+/// The next step of a request about a lease's TTL. After each step but the answer, the driver calls
+/// the method again.
 #[derive(Debug)]
 pub enum LeaseStep<T> {
-    /// The answer.
+    /// The request is complete, with this response.
     Answer(T),
     /// Have the node confirm that this member still leads, since a deposed leader misses the renewals at its successor.
     /// Then call again with `is_confirmed`.
     Confirm,
-    /// The same with [`Node::confirm_renewal`](crate::Node::confirm_renewal), which does not wait for other entries.
+    /// Like `Confirm`, but with [`Node::confirm_renewal`](crate::Node::confirm_renewal), which does
+    /// not wait for other entries.
     ConfirmRenewal,
     /// Forward the request to the leader.
     AskLeader,
@@ -35,7 +37,7 @@ pub enum LeaseStep<T> {
 }
 
 impl<T> LeaseStep<T> {
-    /// The same step with another answer.
+    /// Applies `change` to the value of an `Answer`. Other steps are unchanged.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> LeaseStep<U> {
         match self {
             LeaseStep::Answer(answer) => LeaseStep::Answer(change(answer)),
@@ -49,7 +51,7 @@ impl<T> LeaseStep<T> {
     }
 }
 
-/// The answer to a renewal, at the revision of its check.
+/// Builds a keep-alive response. `revision` is the revision at which the permission was checked.
 pub fn renewal_reply(revision: i64, id: i64, ttl: i64) -> Reply {
     let response = pb::LeaseKeepAliveResponse { header: None, id, ttl };
     Reply { revision, body: response.encode_to_vec().into() }
@@ -76,7 +78,8 @@ impl Frontend<'_> {
             return LeaseStep::AskLeader;
         }
         if !is_current_leader {
-            // A longer life is safe on any member, so only the answer waits. The next call reports an error.
+            // Extending a lease is safe even on a deposed leader, so only the response waits for
+            // the confirmation. An error is reported by the call after the confirmation.
             let _ = self.lessor.extend(id, now_ms);
             return LeaseStep::ConfirmRenewal;
         }

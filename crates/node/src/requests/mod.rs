@@ -1,8 +1,6 @@
-//! The path of a request until it is proposed or answered: decoding, checks, permissions, the space quota, and reads.
-//! [`Frontend::begin`] takes every unary request and returns the next step; the driver executes it, the server with
-//! futures and the simulator with events.
-//!
-//! Not here: waiting, clocks, how a client proves its identity, what requests do once they are applied (`etch_state`).
+//! The path of a request until it is proposed or answered: decoding, checks, permissions, the space
+//! quota, and reads. [`Frontend::begin`] takes every unary request and returns the next step; the
+//! driver executes it, the server with futures and the simulator with events.
 
 mod claim;
 mod lease;
@@ -71,7 +69,7 @@ pub enum Read {
 pub struct Frontend<'a> {
     /// The member's id.
     pub member: u64,
-    /// The node's numbers.
+    /// The node's published term, leader and indexes.
     pub view: &'a View,
     /// Keys.
     pub store: &'a Store,
@@ -107,7 +105,8 @@ impl Frontend<'_> {
         message: Bytes,
         subject: Option<&mut Subject>,
     ) -> Result<Step, Status> {
-        // Only these two are inlined: they are fast enough for copies of requests and steps to be measurable.
+        // Only `Range` and `Put` are inlined: they are fast enough for copies of requests and steps
+        // to be measurable.
         match method {
             Method::Range => self.begin_range(&message, subject),
             Method::Put => self.begin_put(claim, message, subject),
@@ -233,8 +232,9 @@ impl Frontend<'_> {
         propose(claim, RequestKind::Txn, body)
     }
 
-    /// A sole voter refuses a write that depends on a damaged version: in the log it would stall the whole cluster. Apply
-    /// refuses one that is not allowed without reading anything.
+    /// A sole voter refuses a write that depends on a damaged version of a key: in the log it would
+    /// stall the whole cluster. A write without permission needs no check, because apply refuses it
+    /// without reading anything.
     #[inline]
     fn check_inputs<'r>(
         &'r self,
@@ -335,7 +335,7 @@ impl Frontend<'_> {
         self.require(claim, |view, who| view.check_txn(who, self.lessor, request))
     }
 
-    /// Reads, then verifies that the permissions under which that was allowed have not changed.
+    /// Reads, then verifies that the permissions under which the read was allowed have not changed.
     fn read_unchanged<T>(
         &self,
         claim: &Claim,

@@ -1,6 +1,6 @@
-//! The keys, the lease and the user or role that a request names, for the access log, the limits and the counts of
-//! requests. They are recorded while the request is decoded for its checks, so that it is decoded only once. Not here:
-//! the client, and how this information is used.
+//! The keys, the lease and the user or role that a request names, for the access log, the limits
+//! and the counts of requests. They are recorded while the request is decoded for its checks, so
+//! that it is decoded only once.
 
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
@@ -30,9 +30,9 @@ pub struct Subject {
     pub others: Vec<KeyRange>,
     /// The lease that a request about a lease names; 0 for a grant that leaves the choice to the server.
     pub lease: i64,
-    /// The bytes that it may store.
+    /// The bytes that the request may store.
     pub adds: Adds,
-    /// Whether it is a transaction whose only operation is a delete.
+    /// Whether the request is a transaction whose only operation is a delete.
     pub is_txn_of_one_delete: bool,
     /// The user and role in a login or an auth request. Boxed, since few requests have them.
     pub names: Option<Box<Names>>,
@@ -50,7 +50,7 @@ pub struct Names {
 /// The bytes that a request may store, by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Adds {
-    /// It puts nothing.
+    /// The request contains no put.
     #[default]
     Nothing,
     /// A key, and the put's size as the space quota counts it.
@@ -60,7 +60,7 @@ pub enum Adds {
 }
 
 impl Adds {
-    /// Bytes that it may add to these keys.
+    /// Returns the most bytes that the request may add within `keys`.
     pub fn within(&self, keys: &KeyRange) -> u64 {
         let branch = |adds: &[Adds]| adds.iter().map(|adds| adds.within(keys)).sum::<u64>();
         match self {
@@ -94,7 +94,8 @@ impl Subject {
         self.keys.iter().chain(&self.others)
     }
 
-    /// Decodes the subject of a request again, if it was not recorded earlier. Without `adds` and `lease`.
+    /// Decodes the subject of a request again, if it was not recorded earlier. Leaves `adds` and
+    /// `lease` unset.
     #[inline(never)]
     pub fn of(method: Method, message: &Bytes) -> Self {
         let keys = match method {
@@ -117,8 +118,9 @@ impl Subject {
         Self { keys: keys.ok(), ..Self::default() }
     }
 
-    /// The subject of a lock or election request: its queue, or the caller's key in it. These are rare enough to be
-    /// decoded twice; the service reports a malformed one.
+    /// The subject of a lock or election request: the key prefix of the waiters, or the caller's
+    /// own key. These requests are rare enough to be decoded twice; the service reports a malformed
+    /// one.
     #[inline(never)]
     pub(super) fn of_queue(method: Method, message: &Bytes) -> Self {
         let queue = |name: Bytes| KeyRange::prefix(lock_queue::prefix(&name));

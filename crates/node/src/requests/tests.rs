@@ -165,7 +165,7 @@ fn the_subject_has_the_keys_of_a_request() {
             Some(&mut subject),
         );
         begun.expect("a good request");
-        // Decoding it again later gives the same keys.
+        // Decoding the request again later gives the same keys.
         let later = Subject::of(method, &request().into());
         assert!(later.all().eq(subject.all()), "{method:?}");
         subject
@@ -182,7 +182,7 @@ fn the_subject_has_the_keys_of_a_request() {
     assert_eq!(subject(Method::DeleteRange, &|| delete.encode_to_vec()), about(keys("a", "b")));
     let revoke = pb::LeaseRevokeRequest { id: 7 };
     assert_eq!(subject(Method::LeaseRevoke, &|| revoke.encode_to_vec()).lease, 7);
-    // As Kubernetes updates an object: one key in every place.
+    // A transaction like a Kubernetes update, with the same key in both branches.
     let op = |request| pb::RequestOp { request: Some(request) };
     let update = |other: &'static str| pb::TxnRequest {
         success: vec![op(pb::request_op::Request::RequestPut(put()))],
@@ -420,7 +420,7 @@ fn only_a_confirmed_leader_answers_for_the_time_of_leases() {
     let now_ms = served.world.now_ms;
     assert!(matches!(served.frontend().renew(7, false, now_ms), LeaseStep::Answer(10)));
     assert!(matches!(served.frontend().renew(8, false, now_ms), LeaseStep::Answer(0)));
-    // With other voters, it may have been deposed.
+    // With other voters, the leader may have been deposed.
     let leader = served.view.leader();
     served.view = Arc::default();
     served.view.set_leader(leader);
@@ -428,7 +428,7 @@ fn only_a_confirmed_leader_answers_for_the_time_of_leases() {
     assert!(matches!(served.frontend().renew(7, true, now_ms), LeaseStep::Answer(10)));
     let life = served.frontend().time_to_live(&asked, false, now_ms);
     assert!(matches!(life, LeaseStep::Confirm));
-    // Another one leads.
+    // Another member is the leader.
     served.view.set_leader(leader + 1);
     assert!(matches!(served.frontend().renew(7, true, now_ms), LeaseStep::AskLeader));
     let life = served.frontend().time_to_live(&asked, true, now_ms);
@@ -462,7 +462,8 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
     assert_eq!(tell(&served), Err(Error::AuthOldRevision), "the check was of other permissions");
 }
 
-/// A client that sees a write must not be told, at its revision or a later one, of a lease that it may have ended.
+/// A renewal's response must not show a lease as alive at or after the revision of a later write,
+/// which may have revoked the lease.
 #[test]
 fn a_renewal_is_told_at_the_revision_before_it() {
     let mut served = Served::new();
@@ -475,7 +476,7 @@ fn a_renewal_is_told_at_the_revision_before_it() {
     assert_eq!(renewal_reply(revision, 7, 10).revision, 1);
 }
 
-/// invariant I10
+/// invariant I10: a lease does not expire while its renewal waits for confirmation.
 #[test]
 fn a_renewal_counts_from_its_arrival_however_late_it_is_confirmed() {
     let mut served = Served::new();

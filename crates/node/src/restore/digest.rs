@@ -1,4 +1,4 @@
-//! The SHA-256 that `snapshot save` puts behind a database. Not here: the database.
+//! The SHA-256 that `snapshot save` appends to a database.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 /// Bytes of the digest at a snapshot's end.
 pub const DIGEST: u64 = 32;
-/// What a file's size without a digest is a multiple of, whatever the page size.
+/// The size of a database file without a digest is a multiple of this value, for any page size.
 const SECTOR: u64 = 512;
 /// Bytes read at a time.
 const PIECE: usize = 1 << 20;
@@ -34,7 +34,7 @@ pub fn check(source: &dyn File, path: &Path) -> Result<bool, String> {
     Ok(has_digest)
 }
 
-/// Makes a database file a snapshot, durably.
+/// Turns a database file into a snapshot by appending its SHA-256, and syncs the file.
 pub fn append(file: &dyn File, path: &Path) -> Result<(), String> {
     let mut sum = Sha256::new();
     read(file, path, false, |_, piece| {
@@ -45,10 +45,11 @@ pub fn append(file: &dyn File, path: &Path) -> Result<(), String> {
     written.and_then(|()| file.sync()).map_err(|e| e.to_string())
 }
 
-/// Hands over the database piece by piece, each with its offset. With `is_checked` the digest behind it must be right.
+/// Passes the database to `take` in chunks, each with its offset. With `is_checked` the trailing
+/// digest is verified.
 ///
 /// # Errors
-/// etcd's text for a wrong digest; what `take` or the disk says.
+/// Returns etcd's message for a wrong digest, or the error from `take` or the disk.
 pub fn read(
     source: &dyn File,
     path: &Path,

@@ -1,6 +1,5 @@
-//! Builds the directory of a member of a new cluster around an existing database. `etchutl snapshot restore` and
-//! [`Recovery::found`](crate::Recovery::found) both use it. Not here: the rows that change (`etch_state::offline`), the
-//! files' formats (`etch_disk`).
+//! Builds the directory of a member of a new cluster around an existing database. `etchutl snapshot
+//! restore` and [`Recovery::found`](crate::Recovery::found) both use it.
 //!
 //! Everything is built in a work directory, which is renamed to `member` when it is complete.
 
@@ -52,7 +51,8 @@ impl NewDirectory<'_> {
         offline::new_cluster(database, self.members, self.members.len() as u64, TERM)
     }
 
-    /// Where to write a WAL that must end up in `wal_dir`: in the work directory, unless that is outside of `member`.
+    /// Where to write a WAL that must end up in `wal_dir`: in the work directory, unless `wal_dir`
+    /// is outside of `member`.
     pub fn log_dir(&self, wal_dir: &Path) -> io::Result<PathBuf> {
         let member = path::absolute(self.member_dir())?;
         Ok(match path::absolute(wal_dir)?.strip_prefix(&member) {
@@ -115,7 +115,7 @@ pub(crate) fn addition(member: &Member, index: u64) -> Entry {
     Entry::typed(EntryType::EntryConfChange, TERM, index, Bytes::from(change.encode_to_vec()))
 }
 
-/// Makes the name of `path` durable, and that of its parent, which may be new too.
+/// Syncs the directory entries of `path` and of its parent, which may be new too.
 pub(crate) fn sync_parents(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     sync_dir_above(disk, parent(path))?;
     sync_dir_above(disk, parent(parent(path)))

@@ -41,8 +41,9 @@ fn put(key: &str) -> (EntryType, Bytes) {
     (EntryType::EntryNormal, entry.and_then(|entry| entry.data.clone()).expect("a proposal"))
 }
 
-/// A stopped member of cluster 7 beside two voters, and the end of its log. It has applied the key `committed`, and has
-/// the entries of `tail` without knowing that they are committed.
+/// Returns the disk of a stopped member of cluster 7, which has two other voters, and the term and
+/// index of its last entry. The member has applied the key `committed`, and has the entries of
+/// `tail` without knowing that they are committed.
 fn survivor(is_learner: bool, tail: Vec<(EntryType, Bytes)>) -> (MemDisk, (u64, u64)) {
     use ConfChangeType::{ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Add};
     let us = Member { is_learner, ..small().new_member };

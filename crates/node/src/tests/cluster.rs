@@ -422,7 +422,7 @@ fn i20271_a_snapshot_waits_for_the_commit_under_way() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
     let notes = &cluster.members[2].out.notes;
     assert!(notes.iter().any(|note| matches!(note, Note::SnapshotInstalled(_))));
-    // It continues with entries.
+    // After the snapshot, the member receives log entries again.
     let sent_to = cluster.id(2);
     cluster.members[0].node.snapshot_sent(sent_to, true);
     cluster.put(0, &[0, 1, 2], 2);
@@ -498,7 +498,8 @@ fn i10219_i18055_a_crash_between_record_and_exchange_ends_with_the_snapshot() {
     }
 }
 
-/// It is as large as the member's own database, and nothing else would remove it.
+/// A received database that was never installed is as large as the member's own database, and
+/// nothing else would remove it.
 #[test]
 fn i7876_a_database_that_never_came_into_use_goes_with_the_next_start() {
     let mut cluster = Cluster::new();
@@ -628,7 +629,7 @@ fn i2698_a_slow_member_needs_no_snapshot() {
             cluster.members[0].node.propose(&Header::default(), RequestKind::Put, &put, None);
         }
         cluster.members[0].now_ms += 100;
-        // It gets heartbeats, but no entries.
+        // The slow member gets heartbeats, but no entries.
         cluster.exchange_in_memory(|m| m.to() != slow || m.r#type() != MessageType::MsgApp);
     }
     cluster.members[0].node.unreachable(slow);

@@ -42,7 +42,8 @@ fn wrong_content_and_missing_files_are_damage() {
         ("no usable meta page", |disk| flip(disk, DB, &[20, 4096 + 20])),
         ("page", |disk| write(disk, DB, &read(disk, DB)[..8192])),
         ("checksum", |disk| {
-            // The only key of its bucket, so it follows the 16 bytes that begin with its flags.
+            // `authRevision` is the only key of its bucket, so it directly follows its 16-byte
+            // element header, which begins with the flags.
             let bytes = read(disk, DB);
             let flags =
                 (0..bytes.len() - 16).filter(|at| bytes[at + 16..].starts_with(b"authRevision"));
@@ -67,7 +68,8 @@ fn wrong_content_and_missing_files_are_damage() {
     }
 }
 
-/// With other ids the member would take its own cluster for a foreign one, and never repair itself.
+/// If a damaged WAL gave wrong ids, the member would take its own cluster for a foreign one, and
+/// never repair itself.
 #[test]
 fn a_flipped_bit_in_the_log_never_gives_other_ids() {
     let disk = with_keys(&small(), 1);
@@ -246,7 +248,8 @@ fn data_that_has_not_caught_up_does_not_replace_the_damaged_copy() {
     }
 }
 
-/// It was written that way, so every other member may have it too.
+/// An invalid row with a correct checksum was written that way, so every other member may have the
+/// row too.
 #[test]
 fn an_invalid_row_with_a_right_checksum_is_not_damage() {
     let disk = with_keys(&small(), 3);

@@ -1,5 +1,4 @@
-//! Whether a member starts on a data directory with an interrupted operation. Not here: crashes during its own writes
-//! (`tests`).
+//! Whether a member starts on a data directory with an interrupted operation.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -90,7 +89,8 @@ fn an_empty_database_is_made_anew_from_the_log() {
     assert_eq!(World::open(disk).revision(), world.revision());
 }
 
-/// An etcd may have just created it, and be about to write.
+/// An empty, locked database file is kept: an etcd may have just created the file and be about to
+/// write.
 #[test]
 fn an_empty_database_that_is_in_use_stays() {
     let (disk, db) = (MemDisk::new(), Path::new("/data/member/snap/db"));
@@ -130,7 +130,8 @@ fn nothing_begins_beside_half_a_restore() {
     assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
-/// A restore with `--wal-dir` creates the WAL first. This one is still blank, so a member would replace it.
+/// A restore with `--wal-dir` creates the WAL first. This WAL is still blank, so a member would
+/// replace it.
 #[test]
 fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
     let (disk, half) = (MemDisk::new(), Path::new("/data/member.restoring"));
@@ -143,7 +144,7 @@ fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
     assert!(refused.to_string().contains("repeat the restore"), "{refused}");
 }
 
-/// It reads the log from the first entry on, which may take a while.
+/// A joining member replays the log from the first entry on, which may take a while.
 #[test]
 fn a_member_that_joins_may_stop_before_it_comes_to_its_own_addition() {
     let again = recovery().open(&joined(&[founder()])).expect("it goes on");
@@ -158,8 +159,8 @@ fn a_database_without_a_member_that_its_log_has_is_refused() {
     assert!(refused.to_string().contains("files of two members"), "{refused}");
 }
 
-/// The process ended before the record was synced, so it is only in the page cache. The power fails during the next
-/// start.
+/// The process ended before the snapshot's WAL record was synced, so it is only in the page cache.
+/// The power fails during the next start.
 #[test]
 fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
     const LAST: u64 = 9;
@@ -225,8 +226,9 @@ enum Step {
     Snapshot { index: u64, term: u64 },
 }
 
-/// An older copy of the database was put in its place. The WAL reaches back to it, but nothing shows that it is of this
-/// log; and before a leader's snapshot, the log has entries that the cluster has discarded.
+/// The database was replaced by an older copy. The WAL reaches back to the copy's index, but
+/// nothing shows that the copy belongs to this log; and before a leader's snapshot, the log has
+/// entries that the cluster has discarded.
 #[test]
 fn a_database_that_is_older_than_a_snapshot_is_refused() {
     use Step::*;

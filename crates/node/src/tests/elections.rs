@@ -35,7 +35,7 @@ fn last_voter() -> (World, Message) {
     (world, append)
 }
 
-/// That leader's next append.
+/// Builds the append that the removed leader sends after `removal`.
 fn next(removal: &Message) -> Message {
     let (term, index) = (removal.term(), removal.index() + 1);
     let entries = vec![raftpb::Entry::normal(term, index + 1, Bytes::new())];

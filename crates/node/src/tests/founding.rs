@@ -1,4 +1,5 @@
-//! Founding a cluster of one in an empty directory: what it contains, what is refused, and crashes at each step.
+//! Creating a single-member cluster in an empty directory: what it contains, what is refused, and
+//! crashes at each step.
 
 use std::path::Path;
 
@@ -56,7 +57,7 @@ fn a_new_cluster_begins_with_a_raft_snapshot_and_serves() {
 fn a_crash_while_founding_leaves_an_empty_directory_or_the_whole_cluster() {
     let database = database(|_, _| ());
     for recovery in layouts() {
-        // It has begun to join before, and has a blank WAL.
+        // The member has begun to join before, and has a blank WAL.
         let before = with_snapshot(&database);
         drop(Recovery { joins: Some(7), ..recovery.clone() }.open(&shared(&before)));
         let found = |disk: &Arc<dyn Disk>| {

@@ -1,4 +1,4 @@
-//! Leases that end: when clients are told, and which leader may end them.
+//! Lease expiry: when clients are told, and which leader may revoke a lease.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 

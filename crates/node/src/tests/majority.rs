@@ -45,7 +45,7 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     world.wait(300);
     assert_eq!(world.outcome(1), Some(Ok(())), "the answer to the addition itself comes");
     assert!(!world.node.view().is_sole_leader(), "reads have to ask from now on");
-    // While it still leads, it accepts proposals that cannot be committed.
+    // While the member still leads, it accepts proposals that cannot be committed.
     world.put("before", 3);
     world.node.read(4);
     world.wait(2500);
@@ -92,11 +92,11 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         world.sync();
         world.turn();
         world.sync();
-        // Applied and answered; the B+tree may or may not know of it.
+        // The addition is applied and answered, but may not be in the B+tree yet.
         world.turn();
         assert_eq!(world.outcome(2), Some(Ok(())));
         world.put("unconfirmed", 3);
-        // Its write follows the one in flight.
+        // The put's WAL write follows the write in flight, so two syncs are needed.
         for _ in 0..2 {
             world.turn();
             world.sync();
@@ -186,7 +186,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     assert!(world.node.view().is_sole_leader());
 }
 
-/// It still answers callers until its server has stopped.
+/// A removed leader still answers callers until its server has stopped.
 #[test]
 fn a_leader_that_is_removed_leads_no_more() {
     let mut world = World::open(MemDisk::new());
@@ -235,7 +235,7 @@ fn i4055_applied_entries_are_kept_only_for_other_members() {
     assert!(held(&world) > 0, "a learner may want the last few");
 }
 
-/// Learners are removed too, although they do not count for a majority.
+/// `--force-new-cluster` removes learners too, although they do not count for a majority.
 #[test]
 fn i12285_a_forced_new_cluster_keeps_no_learner() {
     let mut world = World::open(MemDisk::new());
@@ -280,7 +280,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     }
 }
 
-/// It has only the ids that its cluster gave it.
+/// A member that has joined and received no entries has only its member id and cluster id.
 #[test]
 fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
     let joined = Recovery { joins: Some(7), ..recovery() };
@@ -328,7 +328,8 @@ fn a_learner_can_begin_a_new_cluster() {
     assert_eq!((members, alone.outcome(1)), ((vec![us.id], vec![]), Some(Ok(()))));
 }
 
-/// The flag may have been left on the command line, or be used after a voter was added that never starts.
+/// `--force-new-cluster` may have been left on the command line, or be used after a voter was added
+/// that never starts.
 #[test]
 fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
     for adds in [false, true] {

@@ -58,7 +58,7 @@ impl World {
         self.follow(EntryType::EntryNormal, encode_entry_from(&header, RequestKind::Put, &put));
     }
 
-    /// The number of entries that it has sent to the leader.
+    /// The number of entries that the member has sent to the leader.
     fn forwarded(&self) -> usize {
         let proposals = self.out.messages.iter().filter(|m| m.r#type() == MessageType::MsgProp);
         proposals.map(|message| message.entries.len()).sum()

@@ -1,5 +1,4 @@
-//! Interrupts an operation on a data directory at each of its steps. Not here: the operations (`founding`, `damage`,
-//! `alone`).
+//! Interrupts an operation on a data directory at each of its steps.
 
 use std::io;
 use std::path::Path;

@@ -52,7 +52,7 @@ fn one_other_member_is_not_enough() {
     }
 }
 
-/// invariant I4
+/// invariant I4: the slow member commits its B+tree only after its WAL has the entries.
 #[test]
 fn its_file_waits_for_its_log_and_a_crash_loses_nothing() {
     for slow in ROLES {
@@ -110,7 +110,8 @@ fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
     assert_eq!(cluster.members[0].answers.len(), PUTS);
 }
 
-/// It sends nothing then. A proposal that raft had accepted would leave when the disk recovers, long after its timeout.
+/// A follower sends nothing while its disk hangs. A proposal that raft had accepted would leave
+/// when the disk recovers, long after its timeout.
 #[test]
 fn a_follower_whose_disk_hangs_forwards_nothing_later() {
     let mut cluster = Cluster::with_stalled(2);

@@ -1,4 +1,4 @@
-//! Proposals whose calls end before they have left.
+//! Proposals whose calls are canceled before the proposals are sent.
 
 use super::*;
 
@@ -32,7 +32,8 @@ fn canceled_puts_do_not_pile_up() {
     assert_eq!((node.proposals.len(), node.pending.len(), node.view().failed()), (0, 0, 100));
 }
 
-/// Raft would keep the message until the new term is durable.
+/// A canceled put must not reach raft, which would hold the message and send it once the new term
+/// is durable.
 #[test]
 fn a_put_does_not_leave_when_a_new_term_becomes_durable() {
     let mut cluster = Cluster::new();
@@ -49,7 +50,8 @@ fn a_put_does_not_leave_when_a_new_term_becomes_durable() {
     assert_eq!(cluster.members[1].revision(), 1);
 }
 
-/// The old leader cannot know whether the call still waits.
+/// A former leader drops an old forwarded put, because it cannot know whether the client still
+/// waits.
 #[test]
 fn a_forwarded_put_is_not_passed_on_long_after_it_arrived() {
     let mut cluster = Cluster::new();

@@ -118,7 +118,7 @@ fn i11326_leadership_for_a_member_that_is_removed_stays_where_it_is() {
     assert_eq!(cluster.members[0].node.view().leader(), cluster.id(0));
 }
 
-/// Pre-vote keeps its term from growing while it is partitioned.
+/// Pre-vote keeps a member's term from growing while it is partitioned.
 #[test]
 fn i9333_a_member_that_was_cut_off_unseats_no_leader() {
     let mut cluster = Cluster::new();

@@ -57,7 +57,8 @@ fn a_member_that_misses_entries_gives_way_to_the_next() {
     assert!((100..=200).contains(&took), "{took} ms");
 }
 
-/// A firewall that refuses connections looks the same. The others still hear the leader, and keep it.
+/// A firewall that refuses connections looks like an exited leader. The other members still hear
+/// the leader, so the leader stays.
 #[test]
 fn a_false_alarm_changes_nothing() {
     let mut cluster = Cluster::new();
@@ -74,7 +75,8 @@ fn a_false_alarm_changes_nothing() {
     cluster.put(1, &[0, 1, 2], 1);
 }
 
-/// Its heartbeats need no disk, so its clients would wait forever. The write that hangs may be the only one.
+/// A leader with a hung disk can still send heartbeats, so unless it is replaced its clients would
+/// wait forever. The write that hangs may be the only one.
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
     for writes in [1, 2] {
@@ -133,7 +135,7 @@ fn a_removed_leader_is_not_needed_for_the_next_election() {
     cluster.put(1, &[1], 3);
 }
 
-/// The other members may be down.
+/// A removed leader must respond to its removal even if the other members are down.
 #[test]
 fn the_removal_of_a_leader_is_answered_even_without_acknowledgements() {
     let mut cluster = Cluster::new();
@@ -173,7 +175,8 @@ fn an_early_election_extends_leases_until_the_old_leader_has_stepped_down() {
     assert!(!has_lease(&cluster));
 }
 
-/// Such a candidate is an etcd, or has not seen the leader end, and extends leases by one election timeout only.
+/// A candidate outside the fast election runs etcd or has not noticed the leader's exit, and
+/// extends leases by one election timeout only.
 #[test]
 fn a_candidate_that_knows_of_no_early_election_gets_no_early_vote() {
     let mut cluster = Cluster::new();

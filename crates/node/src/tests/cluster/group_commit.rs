@@ -45,7 +45,7 @@ fn proposals_wait_while_a_batch_is_in_flight() {
     cluster.turn(0);
     assert!(cluster.appended(1).is_empty(), "the first batch is in flight");
 
-    // A majority has it.
+    // Replicate the first batch to a majority.
     let second = cluster.id(1);
     for message in first.into_iter().filter(|m| m.to() == second) {
         cluster.members[1].node.step(message).expect("a valid message");

@@ -1,4 +1,4 @@
-//! Requests of etcd 3.5 in the log of a cluster that leaves that release.
+//! Requests of etcd 3.5 in the log of a cluster that is upgraded from that release.
 
 use etch_state::version::{ETCD, Version};
 
@@ -51,7 +51,7 @@ fn the_log_begins_behind_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     }
 }
 
-/// A member that joins may be of etcd 3.7.
+/// A member that joins may run etcd 3.7, which exits on requests in etcd 3.5's format.
 #[test]
 fn a_leader_sends_no_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     let mut cluster = Cluster::new();
@@ -64,7 +64,8 @@ fn a_leader_sends_no_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     assert_eq!(forgotten(&cluster), old);
 }
 
-/// The next start may be that of etcd 3.7.
+/// Old requests must still be tracked after a restart, because etcd 3.7 may later start on this
+/// WAL.
 #[test]
 fn a_start_finds_the_requests_of_etcd_3_5() {
     let mut cluster = Cluster::new();

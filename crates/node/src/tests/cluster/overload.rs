@@ -60,7 +60,8 @@ impl Cluster {
     }
 }
 
-/// Its own WAL, and the disks of the others, may be faster.
+/// A follower's backlog stays bounded even if its WAL and the other members' disks are faster than
+/// its B+tree.
 #[test]
 fn a_follower_takes_in_no_more_than_its_b_tree_can_follow() {
     let mut cluster = Cluster::new();
@@ -74,7 +75,8 @@ fn a_follower_takes_in_no_more_than_its_b_tree_can_follow() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
 }
 
-/// Nothing else may wake the member before the leader's next heartbeat.
+/// Queued appends need an immediate turn after a B+tree commit, since there may be no other wake-up
+/// before the next heartbeat.
 #[test]
 fn queued_appends_continue_at_once_after_a_commit() {
     let mut cluster = Cluster::new();
@@ -134,7 +136,7 @@ fn a_leader_that_takes_in_nothing_is_replaced() {
     cluster.put(next.expect("another one leads"), &[0, 1, 2], caller);
 }
 
-/// The leader refuses its own clients by then, but followers still forward proposals.
+/// A leader with a full backlog refuses its own clients, but followers still forward proposals.
 #[test]
 fn a_leader_takes_in_no_more_than_its_b_tree_can_follow() {
     let mut cluster = Cluster::new();
@@ -164,7 +166,7 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
             cluster.exchange(&[0, 1, 2]);
         }
     };
-    // The lease's time begins.
+    // Wait until the lease's TTL starts to run.
     wait(&mut cluster, 500);
     cluster.fill(0, 1);
     wait(&mut cluster, 6000);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Otherwise the follower might not run again before the leader's next heartbeat.
+/// The next read-index round starts in the turn that completes the previous round. Otherwise the
+/// follower might not run again before the leader's next heartbeat.
 #[test]
 fn the_next_round_begins_with_the_answer_to_the_last() {
     let mut cluster = Cluster::new();
@@ -10,7 +11,7 @@ fn the_next_round_begins_with_the_answer_to_the_last() {
     follower.node.read(1);
     follower.turn();
     let question = follower.out.messages.pop().expect("the leader is asked");
-    // This one comes too late for that round.
+    // The second read arrives after the first read-index round has begun.
     follower.node.read(2);
     follower.turn();
     assert!(follower.out.messages.is_empty(), "one round at a time");
@@ -55,7 +56,7 @@ fn a_cluster_without_writes_remembers_nothing() {
     }
 }
 
-/// The request is not retried while the disk hangs, so its retry timer must not be due.
+/// A read-index request is not retried while the disk hangs, so its retry timer must not be due.
 #[test]
 fn a_read_does_not_keep_a_member_awake_whose_disk_hangs() {
     let mut cluster = Cluster::new();

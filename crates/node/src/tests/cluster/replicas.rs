@@ -14,7 +14,7 @@ impl World {
         world
     }
 
-    /// The message of a replica that has the same entries and the same clock.
+    /// The `Resume` message of a replica that has the same entries and the same clock.
     fn position(&self) -> Resume {
         let digest = self.node.state().digests().latest();
         let hash = self.node.raft.entry(digest.index).as_ref().and_then(hash);
@@ -27,7 +27,7 @@ impl World {
         self.turn();
     }
 
-    /// Returns why the link is refused.
+    /// Resumes a replica at `position`. Returns the reason if the source refuses.
     fn resume(&mut self, link: u64, position: Resume) -> Option<End> {
         self.hear_replica(link, Link::Resume(position));
         self.link_end()
@@ -147,7 +147,8 @@ fn a_replica_resumes_at_an_entry_that_its_source_has_applied_and_not_written() {
     assert_eq!(source.resume(1, position), None);
 }
 
-/// They have no deadline, and a learner that is cut off would repeat their round for ever.
+/// A replica's read-index requests have no deadline, and a learner that is cut off would repeat
+/// their round for ever.
 #[test]
 fn the_reads_of_a_replica_end_with_its_link() {
     let source = &mut Cluster::with_replica().members[2];

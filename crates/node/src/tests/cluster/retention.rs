@@ -32,7 +32,7 @@ impl Cluster {
     }
 }
 
-/// Catching up with the writes made during the transfer may take long.
+/// Catching up with the writes made during a snapshot transfer may take long.
 #[test]
 fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     let mut cluster = Cluster::new();
@@ -57,7 +57,8 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     assert_eq!(cluster.compacted(), last - 5);
 }
 
-/// One commit of its B+tree may take longer than the timeout for a silent member.
+/// A live member may acknowledge nothing during a B+tree commit, which can outlast the retention
+/// timeout.
 #[test]
 fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
     let mut cluster = Cluster::new();

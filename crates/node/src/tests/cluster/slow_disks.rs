@@ -119,7 +119,8 @@ fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
     assert!(world.node.proposals.len() <= 70, "{} proposals wait", world.node.proposals.len());
 }
 
-/// It may be the only member that can win.
+/// A member whose disk has recovered must campaign soon, because it may be the only member that can
+/// win.
 #[test]
 fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
     let mut cluster = Cluster::new();
@@ -131,7 +132,7 @@ fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
     let member = &mut cluster.members[1];
     member.log_stalls = false;
     member.sync();
-    // The messages that it has queued meanwhile are lost.
+    // The messages that the member has queued meanwhile are lost.
     cluster.exchange(&[1]);
     cluster.wait(2500, &[1, 2]);
     assert_eq!(cluster.leader_among(&[1, 2]), Some(1));

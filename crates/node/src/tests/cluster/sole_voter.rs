@@ -65,7 +65,7 @@ fn a_crash_after_a_shrink_to_one_voter_leaves_a_member_that_serves() {
         };
         for round in 1.. {
             assert!(round < 100, "no answer");
-            // Its disk is slower than the network.
+            // The remaining member's disk is slower than the network.
             cluster.members[remaining].log_stalls = round % 10 != 0;
             BOTH.iter().for_each(|member| cluster.turn(*member));
             if is_known(&cluster) {
@@ -93,7 +93,8 @@ fn heartbeats_go_on_while_the_commit_of_a_removal_is_withheld() {
     assert!(follower.committed() < leader.committed() && follower.silent_ticks() <= 1);
 }
 
-/// If it crashes during its sync, it may start as removed, and cannot tell the other any more.
+/// A leader that crashes during the sync may restart as removed, and can then no longer tell the
+/// other voter of the commit.
 #[test]
 fn a_leader_sends_the_commit_of_its_own_removal_before_its_sync() {
     let mut cluster = Cluster::of_two();
