@@ -1,5 +1,5 @@
-//! A thread pool for slow work that no write waits for, with one job for each core at a time. Its threads keep the
-//! process's priority, since a client waits for each job. Not here: limits on the jobs that wait.
+//! A thread pool for slow work that no write waits for, with one job for each core at a time. Its
+//! threads keep the process's priority, since a client waits for each job.
 
 use std::sync::Arc;
 use std::{io, thread};
@@ -12,7 +12,7 @@ use crate::thread_group::ThreadGroup;
 pub struct BackgroundPool {
     name: &'static str,
     threads: ThreadGroup,
-    /// One for each core.
+    /// Limits the running jobs to one per CPU core.
     permits: Arc<Semaphore>,
 }
 

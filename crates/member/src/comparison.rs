@@ -1,5 +1,4 @@
-//! What a member's threads share of its comparison with the voters. Not here: the rounds (`cluster::compare`), the
-//! decisions (`etch_node::comparison`).
+//! The state of the data comparison with the voters, shared between a member's threads.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -9,21 +8,22 @@ use etch_node::comparison::{Judge, Origin};
 use etch_state::digest::Digests;
 use tokio::sync::Notify;
 
-/// The state of the comparison.
+/// The shared state of the continuous comparison of this member's data with the voters'.
 pub struct Comparison {
     pub(crate) digests: Arc<Digests>,
     pub(crate) origin: Arc<Origin>,
-    /// The start has found damage.
+    /// Whether the database was already damaged at startup.
     pub(crate) started_damaged: bool,
     judge: Mutex<Judge>,
     copies: Mutex<BTreeSet<u64>>,
     /// `InitialCorruptCheck` has not passed, so the comparison repeats it.
     pub(crate) owes_hash: AtomicBool,
-    /// The member has applied all that was committed before its start.
+    /// Notified when the member has applied all that was committed before its start.
     pub(crate) caught_up: Notify,
-    /// The first comparison after that is done.
+    /// Notified when the first comparison after catching up is done, so that clients may be served.
     pub(crate) may_open: Notify,
-    /// Held while the index is read for another member.
+    /// Held while the key index is scanned for another member, so that only one scan runs at a
+    /// time.
     pub(crate) search: tokio::sync::Mutex<()>,
 }
 
@@ -46,12 +46,12 @@ impl Comparison {
         self.judge.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The voters whose data was a copy in the last round, this one included.
+    /// The voters whose data was an unverified snapshot in the last round. May include this member.
     pub(crate) fn copies(&self) -> MutexGuard<'_, BTreeSet<u64>> {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why this member must not get a vote now.
+    /// Returns the reason why this member must not be promoted now, if any.
     pub(crate) fn objection(&self) -> Option<String> {
         self.judge().objection(self.origin.get().as_ref())
     }

@@ -1,5 +1,5 @@
-//! Follows the damage that is found in the member's database: logs and publishes it, and passes the leadership and the
-//! clients to an intact voter. Not here: finding it (`etch_disk`), the decisions and the repair (`etch_membership`).
+//! Monitors the damage that is found in the member's database: logs and publishes it, and passes
+//! the leadership and the clients to an intact voter.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,18 +19,19 @@ use crate::inbox::Command;
 use crate::lifecycle::Fatal;
 use crate::refusal::Cause;
 
-/// What to do about a database with which no member can run.
+/// The advice in error messages about a database that is too damaged to run on.
 pub const ADVICE: &str = "If other members are intact, replace this one; with --auto-join it does that itself. Otherwise \
     restore a backup, or save the intact keys with `etchutl salvage` and restore those";
 
-/// The pause between two surveys of a damaged member.
+/// How often a damaged member probes the other members for an intact voter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 /// How often an intact member checks that it is not stalled.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The keys on destroyed pages that are logged.
+/// The maximum number of keys on destroyed pages that are logged.
 const KEYS_MAX: usize = 1000;
 
-/// Puts the damage into the member's status, and returns it. That needs no login, so it names no keys.
+/// Puts the damage into the member's status, and returns it. The status is readable without
+/// authentication, so it names no keys.
 pub fn publish(member: &Member) -> Vec<Damage> {
     let mut integrity = member.integrity();
     let found = if integrity.is_on { member.backend.damage() } else { Vec::new() };
@@ -43,7 +44,7 @@ pub fn publish(member: &Member) -> Vec<Damage> {
     found
 }
 
-/// Runs as long as the member does.
+/// Watches for database damage and reacts to it, until the member stops.
 pub async fn monitor(member: Arc<Member>, config: Config) {
     let (changed, mut known) = (Arc::new(Notify::new()), Vec::new());
     let notify = Arc::clone(&changed);
@@ -98,7 +99,8 @@ fn set_refusal(member: &Member, refuses: bool) {
     }
 }
 
-/// Nothing can go on, and there is no other voter that needs this one.
+/// Halts a member that cannot apply or commit because of damage. Used if the member is the sole
+/// voter or integrity checks are off.
 fn give_up(member: &Member) {
     let cause = member.backend.damage().last().map(|last| format!(" ({last})")).unwrap_or_default();
     let why = format!("a write needs a damaged part of the database{cause}. {ADVICE}");
@@ -121,7 +123,8 @@ fn log_changes(member: &Member, known: &[Damage], found: &[Damage]) {
     }
 }
 
-/// Only the index knows which keys were on a destroyed page, and it does not survive a restart.
+/// Logs the unreadable keys. Only the in-memory index knows which keys were on a destroyed page,
+/// and it does not survive a restart.
 async fn log_keys(member: &Member) {
     let store = Arc::clone(&member.store);
     if let Ok(Ok(keys)) = tokio::task::spawn_blocking(move || salvage::damaged_keys(&store)).await {

@@ -1,5 +1,5 @@
 //! Defragmentation: shrinks the database file in steps, on request or at the start
-//! (`--bootstrap-defrag-threshold-megabytes`). Not here: one step (`etch_disk::backend`).
+//! (`--bootstrap-defrag-threshold-megabytes`).
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -8,8 +8,9 @@ use etch_disk::backend::Backend;
 use etch_host::log_info;
 use etch_host::logging::Logger;
 
-/// About the longest time that a large response holds a root. Then it continues from the newest one, which costs almost
-/// nothing. So however long a client stalls, it blocks the reuse only of the pages written in this time.
+/// About the longest time that a large response holds a B+tree root (a read snapshot). The response
+/// then continues from the newest root, which costs almost nothing. So however long a client
+/// stalls, it blocks the reuse only of the pages written in this time.
 pub const ROOT_AGE: Duration = Duration::from_secs(1);
 /// Pages moved in one step of a defragmentation. A concurrent commit waits for at most one step.
 const PAGES_PER_STEP: usize = 256;
@@ -17,8 +18,9 @@ const PAGES_PER_STEP: usize = 256;
 const MAX_STEP_PAUSE: Duration = Duration::from_millis(100);
 /// The defragmentation ends after this many steps in a row that do not shrink the file.
 const MAX_IDLE_STEPS: u32 = 8;
-/// How long to wait for readers of older roots, which keep moved pages from being freed. Responses release their roots
-/// within this time, the copy of a large rest included. Snapshots are not waited for.
+/// How long to wait for readers of older roots, which keep moved pages from being freed. Responses
+/// release their roots within this time, including the time to copy their remaining data. Snapshots
+/// are not waited for.
 const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(4);
 /// The pause between two steps while waiting for readers. It limits how much is moved: while a snapshot keeps pages
 /// from being freed, the steps would copy the rest of the file.
@@ -56,7 +58,8 @@ pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
     }
 }
 
-/// Defragments if that frees at least `megabytes`, and otherwise logs that it is skipped. 0 turns both off.
+/// Defragments if that frees at least `megabytes`, and otherwise logs that it is skipped. Does
+/// nothing if `megabytes` is 0.
 pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> io::Result<()> {
     let threshold = megabytes.saturating_mul(1 << 20);
     let (size, used) = (backend.size(), backend.size_in_use());
@@ -111,7 +114,7 @@ mod tests {
     /// A database with a reader on an older root during the first steps of shrinking.
     struct Read {
         bolt: Arc<Bolt>,
-        /// One for each of these steps.
+        /// Open read snapshots. Each shrink step releases one.
         readers: Mutex<Vec<Snapshot>>,
     }
 

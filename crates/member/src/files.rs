@@ -1,5 +1,4 @@
-//! The limits that the system sets on files: descriptors and free space. Not here: the descriptors of each port
-//! (`etch_server`).
+//! The limits that the system sets on files: descriptors and free space.
 
 use std::path::Path;
 

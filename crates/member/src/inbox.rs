@@ -1,5 +1,4 @@
-//! The command queue of the node. A batch takes one lock and at most one wake-up. Not here: handling the
-//! commands (`etch_node::driver`).
+//! The command queue of the node. A batch takes one lock and at most one wake-up.
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +23,7 @@ pub enum Caller {
     Net {
         /// The thread's number.
         thread: usize,
-        /// The call's slot there.
+        /// The call's slot in that thread's table of pending calls.
         slot: usize,
         /// Whether the call has ended; none for reads, which need not be canceled.
         ended: Option<Arc<CallEnded>>,
@@ -41,7 +40,8 @@ impl etch_node::Caller for Caller {
     }
 }
 
-/// A flag that is set by waking it. A call's connection does so when the call ends, whatever the node is doing.
+/// A flag that tells whether a client's call has ended. The connection sets the flag through its
+/// `Wake` implementation, independently of the node.
 #[derive(Debug, Default)]
 pub struct CallEnded(AtomicBool);
 
@@ -54,7 +54,8 @@ impl Wake for CallEnded {
 /// An input of the node.
 pub type Command = driver::Command<Caller>;
 
-/// The callback for a command, and the receiver of its result. That is closed if the member halts first.
+/// The callback for a command, and the receiver of its result. The channel is closed if the member
+/// halts first.
 pub fn answer_channel<T: Send + 'static>() -> (Answer<T>, oneshot::Receiver<T>) {
     let (sender, receiver) = oneshot::channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)
@@ -85,7 +86,7 @@ impl Inner {
 pub struct Inbox {
     inner: Mutex<Inner>,
     filled: Condvar,
-    /// Set while `inner` is locked.
+    /// Whether the inbox drops all commands. Only written while `inner` is locked.
     is_closed: AtomicBool,
 }
 
@@ -156,7 +157,8 @@ impl Inbox {
         is_claimed
     }
 
-    /// Stores the result of a turn, before the next one begins. Wakes the node's thread if its wait has become too long.
+    /// Stores the result of a turn, before the next one begins. Wakes the node's thread if the next
+    /// timer has moved earlier, or a queued command can no longer be deferred.
     pub fn set_idle(&self, idle: Idle) {
         let mut inner = self.lock();
         let is_earlier = idle.until < inner.idle.until;
@@ -175,7 +177,8 @@ mod tests {
 
     const LONG_MS: u64 = 60_000;
 
-    /// Lets the node's thread sleep, does something, and says what it woke up to.
+    /// Runs `what` while the node's thread sleeps. Returns the number of commands that the thread
+    /// gets when it wakes.
     fn woken_to(inbox: &Inbox, what: impl FnOnce()) -> usize {
         let clock = Clock::start();
         let idle = inbox.lock().idle;

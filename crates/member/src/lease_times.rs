@@ -1,6 +1,6 @@
-//! Saves the remaining time of leases while the only member of a cluster is stopped. They have a file of their own, so
-//! that etcd can still read the rest of the data. The file is valid only for the state for which it was written, and is
-//! deleted at the next start. Not here: the leases.
+//! Saves the remaining time of leases while the only member of a cluster is stopped. They have a
+//! file of their own, so that etcd can still read the rest of the data. The file is valid only for
+//! the state for which it was written, and is deleted at the next start.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -1,5 +1,5 @@
-//! Whether a member runs, is to stop, or has failed. Any thread reports here, and the owner of the member waits here.
-//! Not here: the order of a graceful stop (`etch_server`), exit codes (`etch`).
+//! Whether a member runs, is to stop, or has failed. Any thread reports here, and the owner of the
+//! member waits here.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{self, Receiver};
@@ -18,9 +18,9 @@ use crate::thread_group::ThreadGroup;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum End {
-    /// It was told to.
+    /// The member was asked to stop.
     Stopped,
-    /// It was removed from its cluster. Its data directory cannot be used again.
+    /// The member was removed from its cluster. Its data directory cannot be used again.
     Removed,
 }
 
@@ -55,7 +55,7 @@ impl fmt::Display for Fatal {
 
 impl error::Error for Fatal {}
 
-/// What has happened so far. No field is ever reset.
+/// The lifecycle stages that the member has reached. No field is ever reset.
 #[derive(Debug, Default)]
 pub struct Progress {
     /// The member's name and client URLs are in the log, and it has applied all that came before them.
@@ -97,7 +97,7 @@ pub struct Finished(Receiver<()>);
 impl Finished {
     /// Returns once the thread has done its work, or has panicked.
     pub fn wait(self) {
-        // Nothing is ever sent.
+        // Nothing is ever sent: `recv` returns when the thread drops the sender.
         let _ = self.0.recv();
     }
 }
@@ -194,8 +194,9 @@ impl Lifecycle {
         self.changed_async.send_replace(());
     }
 
-    /// Starts a thread that the member needs: its panic is fatal, and so is its end before the member's. The result of
-    /// `body` is dropped after the thread counts as finished, so that may take long.
+    /// Starts a thread that the member needs: its panic is fatal, and so is its end before the
+    /// member's. The result of `body` is dropped after the thread counts as finished, so a slow
+    /// drop does not delay waiters.
     pub fn spawn<T>(
         self: &Arc<Self>,
         name: &str,

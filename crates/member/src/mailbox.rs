@@ -1,5 +1,4 @@
-//! The result queue of a network thread. A batch takes one lock and one wake-up. Not here: handling the
-//! results (`etch_server`).
+//! The result queue of a network thread. A batch takes one lock and one wake-up.
 
 use std::mem;
 use std::sync::{Mutex, PoisonError};

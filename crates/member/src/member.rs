@@ -1,5 +1,5 @@
-//! The handle of a running member, which all threads share: its identity, the shared parts of its state, and the queue
-//! to its node. Not here: starting it (`start`), anything about clients (`etch_server`).
+//! The handle of a running member, which all threads share: its identity, the shared parts of its
+//! state, and the queue to its node.
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -61,7 +61,8 @@ pub struct Member {
     pub(crate) members: Arc<RwLock<Members>>,
     pub(crate) alarms: Arc<RwLock<Alarms>>,
     pub(crate) integrity: Mutex<Integrity>,
-    /// Set while there is damage, and cleared by the archive, which could miss a short one otherwise.
+    /// Set whenever damage is found, and cleared by the archive task, which could otherwise miss
+    /// short-lived damage.
     pub was_damaged: AtomicBool,
     /// Users and permissions.
     pub auth: Arc<Auth>,
@@ -69,7 +70,7 @@ pub struct Member {
     pub quota: Arc<Quota>,
     /// The B+tree, for reads of the whole file.
     pub backend: Arc<Bolt>,
-    /// Whether damage makes it refuse clients.
+    /// Whether the member refuses clients because its data is damaged or differs from the voters'.
     pub refusal: Arc<Refusal>,
     /// The directory of the B+tree's file.
     pub snap_dir: PathBuf,
@@ -81,11 +82,11 @@ pub struct Member {
     pub request_timeout_ms: u64,
     /// The monotonic clock.
     pub clock: Clock,
-    /// The log.
+    /// The logger.
     pub log: Logger,
     /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// Whether it runs, and its threads.
+    /// The member's lifecycle state and threads.
     pub lifecycle: Arc<Lifecycle>,
 }
 
@@ -140,7 +141,7 @@ impl Member {
         receiver.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Returns when a read that starts then sees every write acknowledged before the call.
+    /// Waits until a local read would see every write that was acknowledged before this call.
     pub async fn linearize(&self) -> Result<(), Error> {
         if self.view.is_sole_leader() {
             return Ok(());
@@ -148,12 +149,12 @@ impl Member {
         self.ask(Command::Read).await.map(drop)
     }
 
-    /// Whether a client that has met damage here may find an intact voter.
+    /// Whether a client whose request has hit damaged data may succeed on another voter.
     pub fn may_be_relieved(&self) -> bool {
         !self.view.is_sole_voter() && !self.refusal.is_needed.load(Ordering::Acquire)
     }
 
-    /// Whether the last majority that it has met had other data.
+    /// Whether the most recent majority of agreeing voters had different data than this member.
     pub fn is_outvoted(&self) -> bool {
         self.comparison.judge().is_outvoted()
     }

@@ -1,4 +1,4 @@
-//! Whether a member sends its clients to the others. Not here: the decisions (`damage`, `cluster::compare`).
+//! Tracks whether a member refuses clients, so that they fail over to other members.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -13,11 +13,12 @@ pub enum Cause {
     Difference = 2,
 }
 
-/// A flag that each call reads, and for which streams wait.
+/// Whether clients are refused. Every call checks this flag, and open streams wait for it to
+/// change.
 #[derive(Default)]
 pub struct Refusal {
     causes: AtomicU8,
-    /// The last survey has found no intact voter.
+    /// Set if this damaged member has found no intact voter that could take over its clients.
     pub(crate) is_needed: AtomicBool,
     changed: Notify,
 }
@@ -28,12 +29,12 @@ impl Refusal {
         self.causes.load(Ordering::Acquire) != 0
     }
 
-    /// Whether they are refused for this cause.
+    /// Whether clients are refused for this cause.
     pub fn has(&self, cause: Cause) -> bool {
         self.causes.load(Ordering::Acquire) & cause as u8 != 0
     }
 
-    /// Returns the value until now.
+    /// Turns the refusal for `cause` on or off, and returns the previous value.
     pub(crate) fn set(&self, cause: Cause, is_on: bool) -> bool {
         let was_on = self.has(cause);
         if was_on != is_on {

@@ -1,5 +1,5 @@
-//! What a start logs about the data directory: what recovery has found and changed, and where the flags contradict
-//! the stored members. Not here: recovery (`etch_node`).
+//! What a start logs about the data directory: what recovery has found and changed, and where the
+//! flags contradict the stored members.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -117,7 +117,8 @@ pub fn ignored_flags(config: &Config, member: &Member) {
 /// Whether this member advertises a URL that is not stored, or `--initial-cluster` has a member that the cluster has
 /// never had. The list is not expected to follow additions, removals and updates of other members.
 fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
-    // There the list is meant to differ while members join and leave.
+    // With auto-join, the configured list is expected to differ from the stored members while
+    // members join and leave.
     if config.auto_join.is_active() {
         return false;
     }
@@ -131,7 +132,8 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     let listed: Vec<(&str, Url)> = etch_net::ListEntry::split(&config.initial_cluster)
         .filter_map(|entry| Some((entry.name, Url::parse(entry.url).ok()?)))
         .collect();
-    // A first start stores the URL of the list or of DNS, if it resolves to the advertised one.
+    // A first start stores the URL from `--initial-cluster` or from SRV discovery, if it resolves
+    // to the advertised one.
     let is_from_flags = |url: &Url| {
         !config.discovery.srv.is_empty() || listed.iter().any(|(_, known)| known == url)
     };
@@ -143,7 +145,8 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
         let is_it = |m: &MemberRow| m.name == *name || m.peer_urls.contains(&url.to_string());
         *name != config.name && *name != "default" && !stored.iter().any(is_it)
     };
-    // Of a removed member only the id is kept, so it may be any in the list.
+    // Only the id of a removed member is stored, so any unknown entry in the list may be a removed
+    // member.
     let has_removed = stored.removed().next().is_some();
     !advertised.iter().all(is_stored) || (!has_removed && listed.iter().any(is_unknown))
 }

@@ -1,5 +1,4 @@
-//! The thread that scrubs the database, and gives checksums to pages that have none. Not here: their steps
-//! (`etch_disk::backend`), and the reaction to damage.
+//! The thread that scrubs the database, and gives checksums to pages that have none.
 
 use std::io;
 use std::sync::Arc;
@@ -12,14 +11,15 @@ use crate::Member;
 use crate::clock::unix_ms;
 use crate::lifecycle::{Finished, Progress};
 
-/// One step of each kind and this pause make at most 8 MiB/s of reads, and as much of writes.
+/// The size of one step of scrubbing or of adding checksums. With `STEP_PAUSE`, this limits reads
+/// and writes to 8 MiB/s each.
 const STEP_BYTES: usize = 1 << 20;
 const STEP_PAUSE: Duration = Duration::from_millis(125);
 /// The pause while there is nothing to do. A snapshot from an etcd can bring pages without checksums at any time.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
-/// Returns whether there was work.
+/// One step of the scrubber. Returns whether there was work to do.
 type Step = fn(&mut Scrubber) -> io::Result<bool>;
 
 struct Scrubber {
@@ -95,7 +95,7 @@ impl Scrubber {
 
     fn backfill(&mut self) -> io::Result<bool> {
         let Member { backend, quota, log, .. } = &*self.member;
-        // Trailers take room, which must not cause NOSPACE.
+        // Checksum trailers take space, which must not cause NOSPACE.
         let has_room = quota.limit() == 0 || backend.size_in_use() < quota.limit() / 10 * 9;
         if backend.is_sealed() || !has_room || !self.is_trusted() {
             return Ok(false);
@@ -107,7 +107,8 @@ impl Scrubber {
         Ok(true)
     }
 
-    /// A checksum vouches for the bytes as they are now, so another voter must have confirmed them, if there is one.
+    /// Whether checksums may be added. A checksum vouches for the bytes as they are now, so another
+    /// voter must have confirmed them, if there is one.
     fn is_trusted(&self) -> bool {
         let member = &self.member;
         let is_sole_voter = member.members().voters_and_learners().0 == [member.identity.member];

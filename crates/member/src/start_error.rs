@@ -1,4 +1,4 @@
-//! Why a member cannot start. Not here: failures of a running member (`lifecycle`).
+//! Why a member cannot start.
 
 use std::error::Error;
 use std::fmt;
@@ -42,11 +42,13 @@ impl From<String> for StartError {
     }
 }
 
-/// The message of a failed start. Its `source()` is the error behind it, if there is one. Only messages are compared.
+/// The message of a failed start. Its `source()` is the error behind it, if there is one. Equality
+/// compares only the messages.
 #[derive(Clone, Debug)]
 pub struct StartFailure {
     message: String,
-    /// It is never changed, so the library's errors stay unwind safe.
+    /// The underlying error. It is never mutated, so `AssertUnwindSafe` can keep the public error
+    /// types unwind safe.
     source: Option<Arc<AssertUnwindSafe<Box<dyn Error + Send + Sync>>>>,
 }
 

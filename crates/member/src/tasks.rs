@@ -1,9 +1,9 @@
-//! Propagates the panic of a task to its thread. Not here: the consequences (`lifecycle`).
+//! Propagates the panic of a task to its thread.
 
 use tokio::task::JoinSet;
 
-/// Panics as soon as one of these tasks has, and never returns. The thread depends on them: without them it would still
-/// accept requests, and answer none.
+/// Propagates the first panic among `tasks`, and never returns. Without its tasks, the thread would
+/// still accept requests but answer none.
 pub async fn panic_with(tasks: &mut JoinSet<()>) {
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended

@@ -1,4 +1,4 @@
-//! The threads of one server, so that all can be joined when it ends. Not here: when they end (`lifecycle`).
+//! The threads of one server, so that all can be joined when it ends.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ impl ThreadGroup {
         self.spawn_with(Builder::new().name(name.into()), body)
     }
 
-    /// The same with other options.
+    /// Like `spawn`, with the thread options in `builder`.
     pub fn spawn_with(
         &self,
         builder: Builder,
@@ -33,7 +33,7 @@ impl ThreadGroup {
     pub fn join_all(&self) {
         loop {
             let Some(handle) = self.handles().pop() else { return };
-            // The thread's owner has seen its panic.
+            // Ignore a panic here, because the code that started the thread has already handled it.
             let _ = handle.join();
         }
     }

@@ -1,5 +1,5 @@
-//! The member calls of a process that joins by itself. It is an ordinary client of the voters, so etcd and etch check
-//! its user and the quorum alike. Not here: the texts of errors (`failure`).
+//! The membership RPCs of a process that joins automatically. The process is an ordinary client of
+//! the voters, so both etcd and etch check its permissions and the quorum.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -22,7 +22,7 @@ const MIN_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const SLOW_LOGINS_MAX: u32 = 3;
 /// How long a voter has to answer `MemberList` before the next is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// How long a connection and its login are reused. A cluster at rest has none.
+/// How long a connection and its login are reused. An idle cluster keeps no such connections open.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// The pause before a refused password is tried again, since each attempt costs a voter a bcrypt hash.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(5);
@@ -43,9 +43,10 @@ struct Cache {
     preferred: u64,
     /// The password that was last refused, until when, and the error.
     refused: Option<(Vec<String>, Instant, Error)>,
-    /// Which of the two readings of the password file is tried first.
+    /// The index of the password to try first, if the password file can be interpreted in two ways.
     reading: usize,
-    /// How often the timeout of a login is doubled. A slow voter goes on hashing for those that were given up.
+    /// How many times the login timeout has been doubled. A slow voter keeps hashing passwords for
+    /// logins that have timed out.
     slow_logins: u32,
 }
 
@@ -87,14 +88,15 @@ impl Calls {
                     let cluster = list.header.unwrap_or_default().cluster_id;
                     return Ok(Roster { cluster, members: rows(list.members) });
                 }
-                // All voters have the same users.
+                // All voters have the same users, so the other voters would refuse the password
+                // too.
                 Err(error) if is_wrong_password(&error) => {
                     return Err(self.explain(&error, voter));
                 }
                 Err(error) => errors.push((voter.id, self.explain(&error, voter))),
             }
         }
-        // In an order that does not depend on timing, so that the reason stays the same.
+        // Sort the errors, so that the reported error does not depend on timing.
         errors.sort_by_key(|(id, error)| (!matches!(error, CallError::Denied(_)), *id));
         Err(errors.into_iter().next().map_or_else(no_voter, |(_, error)| error))
     }
@@ -133,7 +135,8 @@ impl Calls {
         self.change(&voters, async |client| client.member_promote(id).await).await.map(drop)
     }
 
-    /// Tests on new connections whether each of the voters `via` would accept the calls above. It changes nothing.
+    /// Tests on new connections whether each of the voters `via` would accept this process's
+    /// membership RPCs. It changes nothing.
     pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
         self.config.join_password().map_err(CallError::Denied)?;
         self.cache().refused = None;
@@ -141,13 +144,14 @@ impl Calls {
             let asked = async {
                 let client = self.connect(voter).await?;
                 match has_auth {
-                    // Like a change of members, it needs the role root.
+                    // `RoleList` needs the root role, as a membership change does.
                     true => client.role_list().await.map(|answer| answer.header),
                     false => client.member_list().await.map(|answer| answer.header),
                 }
             };
             let header = asked.await.map_err(|error| self.explain(&error, voter))?;
-            // A further URL may be that of a load balancer.
+            // If the voter has several client URLs, one may be a load balancer that leads to
+            // another member.
             if voter.client_urls.len() == 1
                 && header.is_some_and(|header| header.member_id != voter.id)
             {
@@ -158,12 +162,13 @@ impl Calls {
         Ok(())
     }
 
-    /// Whether the last test has ended at a wrong password.
+    /// Whether the last credential test has failed because of a wrong password.
     pub fn is_password_refused(&self) -> bool {
         self.cache().refused.is_some()
     }
 
-    /// Sends a change to the voters in turn, until one may have proposed it.
+    /// Sends a membership change to each voter in turn. Stops as soon as a voter may have proposed
+    /// the change.
     async fn change<T>(
         &self,
         voters: &[&Row],
@@ -258,7 +263,8 @@ impl Calls {
         let mut config = etch_client::Config::new(&voter.client_urls)
             .dial_timeout(self.dial_timeout() * (1 << slow_logins))
             .require_leader(true)
-            // The next round is the retry.
+            // Few retries are needed, because the auto-join loop repeats the call in its next
+            // round.
             .max_unary_retries(2);
         if voter.client_urls.iter().any(|url| Url::parse(url).is_ok_and(|url| url.is_tls())) {
             config = config.tls(self.tls.clone());

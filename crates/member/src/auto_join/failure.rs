@@ -1,5 +1,5 @@
-//! What a failed member call means, in words that name the flag to correct and stay the same while the cause does. Not
-//! here: the calls.
+//! Error messages for failed membership RPCs. A message names the flag to correct, and does not
+//! change while the cause is the same.
 
 use etch_client::{Error, EtcdError};
 use etch_config::AutoJoin;
@@ -33,7 +33,8 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
                 why.split(": current time").next().unwrap_or(why)
             ))
         }
-        // The alert and the end of the connection race, so the details vary.
+        // The TLS alert races with the closing of the connection, so the details vary and are
+        // omitted.
         (_, Some((_, faults)))
             if faults.iter().any(|f| matches!(f, Alert(_) | ClosedAfterHandshake)) =>
         {
@@ -50,7 +51,8 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
     }
 }
 
-/// This also covers a root that has no password, for which etcd's client has no error.
+/// Whether the password was refused. This also covers a root user that has no password, for which
+/// etcd's client has no error.
 pub(super) fn is_wrong_password(error: &Error) -> bool {
     error.reports(EtcdError::AuthFailed)
 }

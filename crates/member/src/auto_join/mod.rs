@@ -1,5 +1,5 @@
-//! What `--auto-join` and `--observer` ask of other processes and of the running member: probes of peer ports, member
-//! calls on client ports, and the member's status. Not here: decisions (`etch_membership`), the loop (`etch_server`).
+//! The requests that `--auto-join` and `--observer` need: probes of peer ports, membership RPCs on
+//! client ports, and the member's status.
 
 mod calls;
 mod failure;
@@ -22,7 +22,8 @@ pub fn member_status(member: &Member) -> MemberStatus {
     }
     let members = member.members().iter().cloned().collect();
     let mut integrity = member.integrity().clone();
-    // Not from the last round: a snapshot may have come since.
+    // Recompute the objection to a promotion, since a snapshot may have arrived after the last
+    // comparison.
     integrity.objection = member.comparison.objection().filter(|_| integrity.is_on);
     integrity.is_outvoted = member.is_outvoted();
     MemberStatus {

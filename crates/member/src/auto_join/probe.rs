@@ -1,4 +1,4 @@
-//! Asks peer ports what runs behind them. Not here: what follows from the answers (`etch_membership`).
+//! Probes peer ports to find out whether etch or etcd runs there, and in which cluster.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,11 +17,12 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The header in which a process with `--auto-join` names its own peer URL.
 const FROM: &str = "x-etch-peer-url";
-/// How long a prober is remembered, and how many are.
+/// How long the sender of a probe is remembered, and the maximum number of remembered senders.
 const PROBER_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBERS_MAX: usize = 16;
 
-/// The processes that have this one in their lists. They may be in a cluster of which its own list names no member.
+/// The processes that have recently probed this process, because their member lists name it. They
+/// may belong to a cluster that this process's own list does not mention.
 #[derive(Default)]
 pub struct Probers(BTreeMap<String, Instant>);
 
@@ -35,7 +36,7 @@ impl Probers {
         }
     }
 
-    /// Their peer URLs.
+    /// Returns the peer URLs of the processes that have recently sent a probe.
     pub fn recent(&self) -> Vec<String> {
         let recent = self.0.iter().filter(|(_, at)| at.elapsed() < PROBER_TIMEOUT);
         recent.map(|(url, _)| url.clone()).collect()

@@ -1,8 +1,8 @@
-//! The leader disarms the NOSPACE alarms of removed members, which would block all writes. It does so by a proposal,
-//! since apply must keep them, as etcd does. Not here: raising alarms, and their effect (`etch_state`).
+//! The leader disarms the NOSPACE alarms of removed members, which would block all writes. It does
+//! so by a proposal, since apply must keep them, as etcd does.
 //!
-//! If the remaining members lack space too, their next write raises the alarm again. CORRUPT stays: nothing may raise it
-//! again, and the member that it names need not be the damaged one.
+//! If the remaining members lack space too, their next write raises the alarm again. CORRUPT stays:
+//! nothing may raise it again, and the member that it names need not be the damaged one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::Member;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs for as long as the member does. A proposal that fails is repeated in the next round.
+/// Disarms the NOSPACE alarms of removed members while this member leads. A proposal that fails is
+/// repeated in the next round.
 pub async fn monitor(member: Arc<Member>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

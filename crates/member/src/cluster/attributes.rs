@@ -1,5 +1,5 @@
-//! Restores the names and client URLs that the member table lacks. etcd up to 3.5.19 did not write them to the database,
-//! and a member publishes them only at its start. Not here: this member's own first entry (`publish`).
+//! Restores the names and client URLs that the member table lacks. etcd up to 3.5.19 did not write
+//! them to the database, and a member publishes them only at its start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,11 @@ use super::corruption::{get, linearize_peer};
 use super::routes::MEMBERS;
 use crate::Member;
 
-/// A snapshot of an old leader can take them away at any time.
+/// How often to check for missing names and client URLs. A snapshot from an old etcd leader can
+/// remove them at any time.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs for as long as the member does.
+/// Restores missing names and client URLs in the member table, until the member stops.
 pub(super) async fn monitor(member: Arc<Member>, own: Attributes) {
     member.lifecycle.until(|progress| progress.is_published).await;
     loop {
@@ -37,7 +38,7 @@ pub(super) async fn monitor(member: Arc<Member>, own: Attributes) {
     }
 }
 
-/// What a member has about itself, once it has caught up.
+/// Asks the member `row` for its own name and client URLs, after it has caught up.
 async fn ask(member: &Member, row: &MemberRow) -> Option<Attributes> {
     member.peers.transport.active_since(row.id)?;
     linearize_peer(member, &row.peer_urls).await?;
@@ -48,7 +49,7 @@ async fn ask(member: &Member, row: &MemberRow) -> Option<Attributes> {
 }
 
 async fn restore(member: &Member, row: &MemberRow, attributes: Attributes) {
-    // A new member has just published them itself.
+    // A new member may have published its attributes itself in the meantime.
     if member.linearize().await.is_err() || member.members().get(row.id) != Some(row) {
         return;
     }

@@ -1,5 +1,5 @@
-//! Automatic compaction, by time (`periodic`) or number of revisions (`revision`), at etcd's intervals. Not
-//! here: the compaction, which goes through the log like a client's.
+//! Automatic compaction, by time (`periodic`) or number of revisions (`revision`), at etcd's
+//! intervals.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ struct LogFields {
     retry: Duration,
 }
 
-/// Compacts for as long as it is polled.
+/// Runs automatic compaction until the future is dropped. Returns immediately if `mode` is `Off`.
 pub async fn run(mode: AutoCompaction, member: &Member) {
     match mode {
         AutoCompaction::Off => {}

@@ -1,6 +1,5 @@
-//! Checks whether all members have the same keys. Their hashes at the same revision are compared: at a start, at
-//! intervals, and after compactions. Not here: how keys are hashed (`etch_state::mvcc`), what follows from the hashes
-//! (`etch_node::corruption`), and the effect of the alarm (`etch_state`).
+//! Checks whether all members have the same keys. Their hashes at the same revision are compared:
+//! at a start, at intervals, and after compactions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,7 +56,8 @@ impl HashClient<'_> {
         answers
     }
 
-    /// Fails with an [`etch_api::Error`] within the box if the member's answer names one.
+    /// Requests a member's hash at `revision`. If the response names an etcd error, the boxed error
+    /// is an [`etch_api::Error`].
     pub(super) async fn fetch(&self, urls: &[String], revision: i64) -> Result<PeerHash, BoxError> {
         let mut request = Request::new(Bytes::from(serde_json::to_vec(&HashRequest { revision })?));
         *request.uri_mut() = http::Uri::from_static(HASH);
@@ -137,7 +137,7 @@ fn witnesses(member: &Member) -> Witnesses {
     Witnesses { us: member.identity.member, voters, copies }
 }
 
-/// The body of a page on another member's peer port; `None` if the request fails.
+/// Returns the body of a GET request to another member's peer port; `None` if the request fails.
 pub(super) async fn get(member: &Member, urls: &[String], path: &'static str) -> Option<Bytes> {
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = http::Uri::from_static(path);
@@ -149,7 +149,7 @@ pub(super) async fn get(member: &Member, urls: &[String], path: &'static str) ->
 
 /// Waits until another member has applied all that is committed now; `None` if the request fails.
 pub(super) async fn linearize_peer(member: &Member, urls: &[String]) -> Option<()> {
-    // The one page of the peer port that etcd answers after a linearizable read.
+    // This is the only peer endpoint that etcd answers after a linearizable read.
     get(member, urls, DOWNGRADE).await.map(drop)
 }
 
@@ -215,7 +215,7 @@ pub async fn monitor_compactions(member: Arc<Member>, interval: Duration) {
             let answers = hash_client(&member).fetch_all(&others, ours.hash_revision).await;
             match compare(&witnesses(&member), &ours, &answers) {
                 Compared::Equal => checked = checked.max(ours.hash_revision),
-                // All members may still have an older hash.
+                // Try the hash of an older compaction, which all members may still have.
                 Compared::Incomplete => continue,
                 Compared::Corrupt(members) => {
                     for corrupt in members {

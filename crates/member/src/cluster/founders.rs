@@ -1,7 +1,8 @@
-//! The first members of a cluster compare their keys once, when they first connect. Raft assumes that they begin with
-//! the same state; after restores from different snapshots, or on only some of them, they do not. Members that are
-//! added later get their state from a leader. Not here: what follows from revisions and hashes
-//! (`etch_node::corruption`), and the checks that flags turn on (`corruption`).
+//! The initial members of a cluster compare their keys once, when they first connect. Raft assumes
+//! that they begin with the same state; after restores from different snapshots, or on only some of
+//! them, they do not. Members that are added later get their state from a leader. Not here: what
+//! follows from revisions and hashes (`etch_node::corruption`), and the checks that flags turn on
+//! (`corruption`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,15 +20,16 @@ use super::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_p
 use crate::Member;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a comparison without a result doubles up to this, as each one reads both databases.
+/// The maximum backoff after an inconclusive comparison. Each comparison reads both databases.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// The ids of the members that are still to be compared, one on each line. There is no file once all were equal.
+/// The path of the file that lists the ids of the members that are still to be compared, one on
+/// each line. There is no file once all were equal.
 fn file(snap_dir: &Path) -> PathBuf {
     snap_dir.with_file_name("uncompared")
 }
 
-/// Whether a first member is not known to have begun with the same keys.
+/// Whether any initial member has not yet been verified to have started with the same keys.
 pub(super) fn is_pending(member: &Member) -> bool {
     file(&member.snap_dir).exists()
 }
@@ -55,7 +57,8 @@ struct Pending {
     has_alarm: bool,
 }
 
-/// Compares this member with each one in the file, and raises the alarm CORRUPT if they differ.
+/// Compares this member with each member in the `uncompared` file, and raises the alarm CORRUPT if
+/// they differ.
 pub async fn monitor(member: Arc<Member>) {
     let text = fs::read_to_string(file(&member.snap_dir)).unwrap_or_default();
     let new = || Pending {
@@ -113,7 +116,8 @@ impl Comparer<'_> {
                     "local-revision" => before,
                     "remote-revision" => theirs,
                 );
-                // Member 0, as in etcd where no member is to blame: the majority may be the ones that are empty.
+                // Raise the alarm for member 0, as etcd does if it cannot tell which member is
+                // corrupt. The majority may be the members that have started empty.
                 pending.has_alarm = raise(member, 0).await;
             }
             Some((Meeting::Unknown, _)) | None => pending.differences = 0,
@@ -123,7 +127,8 @@ impl Comparer<'_> {
         false
     }
 
-    /// Returns the member's URLs, and a revision of ours whose entry it has applied.
+    /// Waits until member `id` has caught up with our current revision. Returns its peer URLs and
+    /// that revision.
     async fn synchronize(&self, id: u64) -> Option<(Vec<String>, i64)> {
         let member = self.member;
         member.peers.transport.active_since(id).filter(|_| member.view.leader() != 0)?;
@@ -134,7 +139,8 @@ impl Comparer<'_> {
         Some((urls, revision))
     }
 
-    /// The result, and the other member's revision as text for the log. `None` if a step has failed.
+    /// Compares the hashes at revision `before`. Returns the result and the other member's revision
+    /// as text for the log. `None` if a step has failed.
     async fn compare(&mut self, urls: &[String], before: i64) -> Option<(Meeting, String)> {
         let member = self.member;
         let theirs = match (HashClient { time: HASH_TIMEOUT, ..hash_client(member) })

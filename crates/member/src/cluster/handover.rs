@@ -1,4 +1,4 @@
-//! The transfer of leadership before a stop. Not here: the stop (`etch_server`), the transfer itself (`etch_node`).
+//! The transfer of leadership before a stop.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Forwards requests that only the leader can answer: the renewal and TTL of leases, and the promotion of learners. Not
-//! here: the leader's side (`etch_server`).
+//! Forwards requests that only the leader can answer: the renewal and TTL of leases, and the
+//! promotion of learners.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ pub async fn relay(member: &Member, mut request: Request<Bytes>) -> Option<Respo
 /// Returns once a member other than `leader` leads. The old leader may have stopped or be cut off, and waiting for its
 /// response would cost a client a lease that it has renewed in time.
 async fn leader_replaced(member: &Member, leader: u64, urls: &[String]) {
-    // A replica's way to the leader also changes with its source.
+    // A replica's route to the leader also changes with its source.
     let is_same_way = |now: Vec<String>| now.is_empty() || now == urls;
     while [0, leader].contains(&member.view.leader()) && is_same_way(member.leader_urls()) {
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -151,8 +151,8 @@ pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<()
     forward(member, &request, promotion_result).await
 }
 
-/// Asks whether a learner can be promoted, and fails as a promotion would. False if the leader does not know the
-/// question: it is an etcd.
+/// Asks whether a learner can be promoted, and fails as a promotion would. False if the leader does
+/// not have this endpoint, because it runs etcd.
 pub async fn check_learner(member: &Member, id: u64) -> Result<bool, Error> {
     let mut request = post(&format!("{CAUGHT_UP}{id}"), Bytes::new());
     *request.method_mut() = Method::GET;

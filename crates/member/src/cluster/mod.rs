@@ -1,5 +1,5 @@
-//! The tasks that a member runs for its cluster, and its requests to other members that are not raft's. Not here: the
-//! transport (`peers`), the answers to such requests (`etch_server`).
+//! The tasks that a member runs for its cluster, and its requests to other members that are not
+//! raft's.
 
 mod alarms;
 mod attributes;
@@ -44,7 +44,7 @@ impl ClusterTasks {
     pub async fn run(self) {
         let Self { config, compaction, member, driver, received } = self;
         if member.view.is_replica() {
-            // It has no peers, and does nothing for the cluster.
+            // A read replica has no peers and runs no cluster tasks.
             return Arc::clone(&member.peers.transport).run().await;
         }
         let shared = || Arc::clone(&member);

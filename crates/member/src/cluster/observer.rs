@@ -1,5 +1,5 @@
-//! The tasks of an observer: it compares its member list with the voters', and warns if it is promoted. Not here: the
-//! comparison of its data (`compare`), what it serves and proposes (`etch_node`), and how it joins.
+//! The tasks of an observer: it compares its member list with the voters', and warns if it is
+//! promoted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -71,12 +71,14 @@ async fn difference(member: &Member, interval: Duration) -> &'static str {
             Meeting::Equal if verdict == Verdict::Confirmed => {
                 log_info!(member.log, "compared this observer with a voter; they are equal")
             }
-            // `compare` has reported the difference, or is turned off.
+            // The `compare` module has already reported the data difference, or integrity checks
+            // are off.
             Meeting::Equal if verdict != Verdict::Unknown || !member.integrity().is_on => {}
             Meeting::Equal | Meeting::Unknown => {
                 log_warn!(member.log, "failed to compare this observer with the voters")
             }
-            // The data of a voter is replaced only on stronger evidence.
+            // The observer was promoted meanwhile. The data of a voter is replaced only on stronger
+            // evidence.
             _ if !member.view.is_observer() => {}
             Meeting::Different => {
                 return "its member list differs from that of the voters; --max-learners must be the same on all members";

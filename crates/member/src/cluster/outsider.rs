@@ -21,14 +21,15 @@ use crate::lifecycle::Fatal;
 pub struct Caller {
     id: u64,
     urls: String,
-    /// Its cluster.
+    /// The sender's cluster id.
     pub cluster: u64,
-    /// The member that it is addressed to. Only requests for streams have this header.
+    /// The member that the request is addressed to. Only requests for streams have this header.
     pub target: Option<u64>,
 }
 
 impl Caller {
-    /// None for a request that is not from a member other than `us`.
+    /// Parses the sender from the headers. Returns `None` unless the sender is a member other than
+    /// `us`.
     pub fn of(headers: &HeaderMap, us: u64) -> Option<Self> {
         let text = |name| headers.get(name)?.to_str().ok();
         let number = |name| u64::from_str_radix(text(name)?, 16).ok();
@@ -77,25 +78,28 @@ impl fmt::Display for Caller {
     }
 }
 
-/// A member that is about to begin a cluster alone.
+/// A member that is about to create a single-member cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct SoleFounder {
-    /// Its ids.
+    /// The ids of the member and of its new cluster.
     pub identity: Identity,
-    /// It has no data directory, as opposed to a restored one.
+    /// True if the member starts without data, and false if its data was restored from a snapshot.
     pub is_empty: bool,
 }
 
 impl SoleFounder {
-    /// A cluster that was founded or restored with several members has another id, but the same one for this member. A
-    /// restore beside such a cluster is deliberate, and the two refuse each other's messages.
+    /// Whether the caller's cluster already contains this member. A cluster that was created or
+    /// restored with several members has a different cluster id, but the same id for this member.
+    /// That match counts only for an empty member: a restore beside such a cluster is deliberate,
+    /// and the two clusters refuse each other's messages.
     pub fn is_known_to(&self, caller: &Caller) -> bool {
         let Identity { member, cluster } = self.identity;
         caller.cluster == cluster || (self.is_empty && caller.target == Some(member))
     }
 }
 
-/// Without this file, a supervisor would restart the member, and it would serve until the next heartbeat each time.
+/// The path of the file that marks the data as diverged. Without this file, a supervisor would
+/// restart the member, and it would serve until the next heartbeat each time.
 fn marker(snap_dir: &Path) -> PathBuf {
     snap_dir.with_file_name(DIVERGED)
 }
@@ -109,7 +113,8 @@ fn explain(why: &str, marker: &Path) -> String {
     )
 }
 
-/// Refuses a data directory whose member was stopped by an outsider.
+/// Refuses a data directory whose member was stopped because another cluster with the same id has
+/// contacted it.
 ///
 /// # Errors
 /// The text says what has happened and what to do.

@@ -25,7 +25,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What this member publishes.
+/// Returns the name and client URLs that this member publishes.
 pub(super) fn attributes(config: &Config) -> Attributes {
     Attributes {
         name: config.name.clone(),
@@ -39,7 +39,8 @@ fn request(member: &Member, attributes: Attributes) -> Bytes {
 }
 
 impl Member {
-    /// Publishes the same again. That is an entry which changes nothing, and which an observer may propose too.
+    /// Proposes this member's current name and client URLs again. The entry changes nothing, and
+    /// even an observer may propose it.
     pub async fn publish_again(&self) -> Result<(), Error> {
         let us = self.members().get(self.identity.member).cloned().ok_or(Error::Stopped)?;
         let body = request(self, Attributes { name: us.name, client_urls: us.client_urls });
@@ -86,8 +87,8 @@ pub(super) async fn run(config: &Config, member: &Member) {
     member.lifecycle.set_published();
 }
 
-/// Programs that start with a new cluster parse the first answer of `/version`. The wait has a limit, since the member
-/// can serve without a version.
+/// Waits until the cluster version is set. Programs that start with a new cluster parse the first
+/// answer of `/version`. The wait has a limit, since the member can serve without a version.
 async fn wait_for_cluster_version(member: &Member) {
     let deadline = Instant::now() + Duration::from_millis(member.request_timeout_ms);
     while member.members().version().is_none() && Instant::now() < deadline {

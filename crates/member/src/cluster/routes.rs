@@ -1,4 +1,4 @@
-//! The paths and JSON bodies of the requests between members that are not raft's. Not here: sending and answering them.
+//! The paths and JSON bodies of the requests between members that are not raft's.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,8 @@ pub const LEASES_INTERNAL: &str = "/leases/internal";
 pub const PROMOTE: &str = "/members/promote/";
 /// Whether a learner has caught up, followed by its decimal id. Only etch has this path.
 pub const CAUGHT_UP: &str = "/etch/members/caught-up/";
-/// The header with which a replica has its source pass one of the requests above on to the leader.
+/// The header with which a read replica asks its source to forward a lease or promotion request to
+/// the leader.
 pub const RELAY: &str = "x-etch-relay";
 /// The member table.
 pub const MEMBERS: &str = "/members";

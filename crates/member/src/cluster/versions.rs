@@ -1,6 +1,5 @@
-//! A leader's checks of its members' versions. The node sets the cluster's version by the lowest one, and a downgrade
-//! is complete when all members have the lower version. Not here: setting the version (`etch_node`), and which members
-//! may join.
+//! A leader's checks of its members' versions. The node sets the cluster's version by the lowest
+//! one, and a downgrade is complete when all members have the lower version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,7 +68,7 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
 }
 
 async fn server_version(member: &Member, id: u64, urls: &[String]) -> Result<Version, String> {
-    // A member whose machine is off must not delay the first version for long.
+    // A member whose machine is off must not delay the initial cluster version for long.
     let is_connected = member.peers.transport.active_since(id).is_some();
     let ms = if is_connected { member.request_timeout_ms } else { member.election_ms };
     let limits = CallLimits { time: Duration::from_millis(ms), ..CallLimits::default() };

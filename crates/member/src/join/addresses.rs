@@ -1,4 +1,4 @@
-//! The lookups of a member that joins, with their log lines. Not here: comparing URLs (`etch_net`).
+//! The DNS lookups of a member that joins, with their log lines.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! The requests of a starting member to the peer ports of the others: for the members of the cluster, and their
-//! versions. Not here: what follows from the answers.
+//! The requests of a starting member to the peer ports of the others: for the members of the
+//! cluster, and their versions.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) struct Page {
     pub(super) body: Bytes,
 }
 
-/// Gets pages from peer ports.
+/// Sends HTTP GET requests to peer ports.
 pub(crate) trait Peers {
     /// Gets `path` below a peer URL.
     async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String>;

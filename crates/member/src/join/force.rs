@@ -1,5 +1,5 @@
-//! Before `--force-new-cluster` removes the other members, it asks them whether their cluster still works: the flag
-//! would make them stop, and lose the writes that only they have. Not here: the removal (`etch_node`).
+//! Before `--force-new-cluster` removes the other members, it asks them whether their cluster still
+//! works: the flag would make them stop, and lose the writes that only they have.
 
 use std::time::Duration;
 
@@ -47,7 +47,8 @@ pub(super) async fn check_no_leader(
 async fn finds_leader(peers: &impl Peers, url: &str, cluster: u64, timeout: Duration) -> bool {
     let search = async {
         while ask::members(peers, url, timeout).await.is_ok_and(|found| found.cluster == cluster) {
-            // The one page of the peer port that needs a linearizable read. An election can make it fail.
+            // This is the only peer endpoint that needs a linearizable read. An election can make
+            // it fail.
             if peers.get(url, DOWNGRADE, timeout).await.is_ok() {
                 return true;
             }

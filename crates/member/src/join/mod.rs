@@ -1,6 +1,7 @@
-//! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery service, or by asking
-//! the running cluster to which it was added. Not here: members with data, since the data names their cluster; only
-//! one that is to leave it by force asks the others (`force`).
+//! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery
+//! service, or by asking the running cluster to which it was added. Not here: members with data,
+//! since the data names their cluster; only a member with `--force-new-cluster` asks the others
+//! (`force`).
 
 mod addresses;
 pub(crate) mod ask;
@@ -22,7 +23,7 @@ use futures_util::future::join_all;
 use self::addresses::{Names, SystemNames, resolver};
 use self::ask::Peers;
 
-/// The timeout for asking the other founders whether this member was bootstrapped before.
+/// The timeout for asking the other initial members whether this member was bootstrapped before.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where this member's cluster comes from.
@@ -32,12 +33,12 @@ pub enum Origin {
     Founded {
         /// This member.
         us: Member,
-        /// The other founders.
+        /// The other initial members.
         others: Vec<Member>,
     },
     /// A running cluster that has added us.
     Joined {
-        /// Its id.
+        /// The cluster id.
         cluster: u64,
         /// This member, with the id that the cluster gave it.
         us: Member,
@@ -58,11 +59,11 @@ pub fn find_cluster(
     block_on(|| find(config, client, &SystemNames, log))
 }
 
-/// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It blocks for at most the
-/// request timeout.
+/// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It
+/// blocks for at most the request timeout.
 ///
 /// # Errors
-/// The text names that member.
+/// The text names the member that has a leader.
 pub fn check_no_leader(
     config: &Config,
     client: &etch_peer::Client,
@@ -96,7 +97,7 @@ async fn find(
 ) -> Result<Origin, String> {
     let discovery = &config.discovery;
     let found = if !discovery.endpoints.is_empty() {
-        // The others are found once we have registered.
+        // The discovery service lists the other members after this member has registered.
         Ok(InitialCluster::of(&config.name, &config.initial_advertise_peer_urls))
     } else if !discovery.srv.is_empty() {
         srv::find(config, names, log).await
@@ -136,7 +137,7 @@ fn founders(initial: &InitialCluster, token: &str) -> Result<Vec<Member>, String
     Ok(founders)
 }
 
-/// Founds a new cluster, unless one of its members reports that this member was in it before.
+/// Bootstraps a new cluster, unless one of its members reports that this member was in it before.
 async fn found_cluster(
     config: &Config,
     initial: &InitialCluster,
@@ -219,7 +220,9 @@ async fn check_never_bootstrapped(
     Ok(())
 }
 
-/// A member that was added has another id than the flags give it. It has no name until it has run.
+/// Fails if a running cluster has added this member with `MemberAdd`. An added member is matched by
+/// peer URL: its id differs from the id derived from the flags, and it has no name until it has
+/// run.
 fn check_not_added(us: &Member, running: &ask::Running) -> Result<(), String> {
     let is_us = |m: &&Member| m.peer_urls.iter().any(|url| us.peer_urls.contains(url));
     let Some(added) = running.members.iter().filter(is_us).find(|m| !m.is_started()) else {
@@ -232,9 +235,11 @@ fn check_not_added(us: &Member, running: &ask::Running) -> Result<(), String> {
     ))
 }
 
-/// A cluster that was founded with this member, and lacks it, has removed it.
+/// Fails if this member was removed: it was an initial member of the running cluster, and is no
+/// longer listed.
 fn check_not_removed(us: &Member, running: &ask::Running) -> Result<(), String> {
-    // A list is incomplete until the first entries are applied. Members publish themselves after these.
+    // A member list is incomplete until the bootstrap entries are applied. Members publish their
+    // client URLs only after those entries.
     let is_complete = running.members.iter().any(Member::has_run);
     if !is_complete || running.members.iter().any(|member| member.id == us.id) {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Finds the first members by a discovery service: an etcd or etch in which each new member writes its name and URLs,
-//! and then waits until the list is complete. Not here: how the list is used.
+//! Finds the first members by a discovery service: an etcd or etch in which each new member writes
+//! its name and URLs, and then waits until the list is complete.
 
 use std::time::Duration;
 

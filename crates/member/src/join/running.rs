@@ -1,5 +1,5 @@
-//! Joins a running cluster: finds out which of its members this one is, and checks that the flags match the cluster.
-//! Not here: the requests to its members (`ask`).
+//! Joins a running cluster: finds out which of its members this one is, and checks that the flags
+//! match the cluster.
 
 use std::future::ready;
 use std::time::Duration;
@@ -142,7 +142,8 @@ async fn find_us(
             None => left.push((member, urls)),
         }
     }
-    // Only those whose texts differ need DNS: a name that does not resolve may be that of a member which is down.
+    // Resolve only the URLs that did not match as strings: a name that does not resolve may be that
+    // of a member which is down.
     while !left.is_empty() {
         let mut unresolved = None;
         let mut known = Vec::new();

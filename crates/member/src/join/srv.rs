@@ -1,5 +1,4 @@
-//! The first members from DNS: the SRV records of `etcd-server-ssl` and `etcd-server`. Not here: the look-up itself
-//! (`etch_net`).
+//! The first members from DNS: the SRV records of `etcd-server-ssl` and `etcd-server`.
 
 use std::net::SocketAddr;
 
@@ -10,8 +9,8 @@ use etch_net::InitialCluster;
 
 use super::addresses::Names;
 
-/// The cluster that `--discovery-srv` names. Records have no names of members: ours is the one that leads to a peer URL
-/// that we advertise, the others get numbers.
+/// The cluster that `--discovery-srv` names. Records have no names of members: the record that
+/// resolves to an advertised peer URL gets this member's name, and the other records are numbered.
 pub(super) async fn find(
     config: &Config,
     names: &impl Names,
@@ -73,7 +72,7 @@ async fn records(
         ours.push((resolve(url, names).await?, url));
     }
     let mut records = names.services(service, &config.discovery.srv).await?;
-    // The same order on all members and for both services: equal numbers are one member.
+    // Sort, so that a member gets the same number on all members and in both SRV services.
     records.sort_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
     let mut out = Vec::new();
     let mut wrong = None;

@@ -1,5 +1,4 @@
-//! Every way to join a cluster, with tables instead of members and a name server. Not here: real members and a real
-//! name server (`tests/interop/cluster_start_test.go`).
+//! Every way to join a cluster, with fake peers and a fake DNS resolver.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -85,13 +84,13 @@ fn search(config: &Config, peers: &impl Peers) -> Result<Origin, String> {
     search_among(config, peers, &Table::default())
 }
 
-/// A member as a running cluster has it.
+/// Builds an entry of a running cluster's member list.
 fn row(id: u64, name: &str, url: &str) -> Member {
     let client_urls = if name.is_empty() { vec![] } else { vec!["http://client".to_owned()] };
     Member { id, name: name.into(), peer_urls: vec![url.into()], client_urls, is_learner: false }
 }
 
-/// The three, of which `c` has just been added.
+/// A list of three members, of which `c` has just been added.
 fn grown() -> Vec<Member> {
     vec![row(1, "a", "http://a:1"), row(2, "b", "http://b:1"), row(3, "", "http://c:1")]
 }
@@ -108,7 +107,7 @@ fn founders_agree_on_all_ids() {
         seen.push(others);
     }
     assert!(seen.windows(2).all(|pair| pair[0] == pair[1]), "{seen:?}");
-    // SHA-1 over the URL and the token, as etcd makes them.
+    // As in etcd, a member id is derived from the SHA-1 of the peer URL and the cluster token.
     let ids: Vec<String> = seen[0].iter().map(|member| format!("{:x}", member.id)).collect();
     assert_eq!(ids, ["1a6f1dac6322dba0", "ced88b0a1d6e7611", "e52007ba15bf795c"]);
     assert_eq!(format!("{:x}", cluster_id(&seen[0])), "45d78f0b8d7636e8");
@@ -171,7 +170,7 @@ fn i13509_a_member_that_has_lost_its_data_does_not_vote_again() {
     members.last_mut().expect("ours").client_urls.clear();
     let quick = Answers::default().with("http://c:1", 7, &members);
     assert!(search(&config("a", THREE), &quick).is_ok());
-    // The same with `existing`, where etcd would rejoin.
+    // The member is also refused with `--initial-cluster-state=existing`, where etcd would rejoin.
     let rows = [row(1, "a", "http://a:1"), row(2, "b", "http://b:1"), row(3, "c", "http://c:1")];
     let why = search(&existing("c", THREE), &Answers::default().with("http://a:1", 7, &rows));
     let why = why.expect_err("it has run");

@@ -1,8 +1,9 @@
-//! The metric families by area, with etcd's names and types. Not here: counting, the page.
+//! The metric families by area, with etcd's names and types.
 
 use etch_host::metrics::{Counter, Counters, Gauge, Gauges, Histogram, Info, Page};
 
-/// Defines an area: a struct with a field for each family, and the page's part of it.
+/// Defines a group of metrics: a struct with a field for each family, and a method that writes the
+/// families to `/metrics`.
 macro_rules! area {
     ($(#[$doc:meta])* $area:ident {
         $($field:ident: $kind:ty = $new:expr, $name:literal, $help:literal;)*

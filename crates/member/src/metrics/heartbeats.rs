@@ -1,5 +1,4 @@
-//! Checks whether a leader sends its heartbeats in time: a slow disk or processor shows here first. Not here: sending
-//! them.
+//! Checks whether a leader sends its heartbeats in time: a slow disk or processor shows here first.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -25,7 +24,7 @@ pub struct Late {
 }
 
 impl Heartbeats {
-    /// No heartbeats sent yet.
+    /// Creates a tracker for heartbeats that are due every `interval`.
     pub fn new(interval: Duration) -> Self {
         Self { interval, last: Mutex::default() }
     }

@@ -1,6 +1,5 @@
-//! The metrics, under the names that etcd's dashboards and tests use. A counter is a relaxed atomic; values
-//! that other parts own are read when a page is requested ([`Metrics::add_source`]). Not here: counting, the
-//! HTTP response.
+//! The metrics, under the names that etcd's dashboards and tests use. A counter is a relaxed
+//! atomic; values that other parts own are read when a page is requested ([`Metrics::add_source`]).
 
 mod areas;
 mod heartbeats;
@@ -29,7 +28,7 @@ type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 
 /// All metrics, by area.
 pub struct Metrics {
-    /// The member.
+    /// Raft, versions, requests and health.
     pub server: Server,
     /// Keys, revisions, watches, compaction.
     pub mvcc: Mvcc,
@@ -39,11 +38,11 @@ pub struct Metrics {
     pub disk: Disk,
     /// Clients, peers, and scrapes.
     pub network: Network,
-    /// The other members.
+    /// Traffic to and from the other members.
     pub peers: Peers,
     /// A leader's heartbeats.
     pub heartbeats: Heartbeats,
-    /// Calls.
+    /// gRPC calls.
     pub grpc: Grpc,
     /// Requests by type.
     pub ops: Ops,
@@ -61,7 +60,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Metrics with nothing counted, as the flags ask for them.
+    /// Creates the metrics that the configuration enables, with all counters at zero.
     pub fn new(config: &Config) -> Metrics {
         let metrics = Metrics {
             server: Server::new(),
@@ -97,7 +96,7 @@ impl Metrics {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(refresh));
     }
 
-    /// Appends the page in the text format 0.0.4.
+    /// Appends all metrics to `out` in the Prometheus text format 0.0.4.
     pub fn render(&self, out: &mut String) {
         for refresh in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             refresh(self);

@@ -1,4 +1,4 @@
-//! Durations of requests by type: in total, and in apply alone. Not here: gRPC's view of a call (`grpc`).
+//! Durations of requests by type: in total, and in apply alone.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use etch_host::metrics::{Histogram, Page};
 
 macro_rules! ops {
     ($($name:ident $what:literal)*; $($read:ident $asks:literal)*) => {
-        /// The type of a request, as labeled on the page.
+        /// The type of a request, as labeled in the metrics.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Op {
             $(#[doc = $what] $name,)*
@@ -84,7 +84,7 @@ impl Op {
 
 /// The histograms by operation and success. A series is shown once something was counted in it.
 pub struct Ops {
-    /// By operation: failed, succeeded.
+    /// Request durations, indexed by operation and then by result (failed, succeeded).
     requests: Vec<[Histogram; 2]>,
     applies: Vec<[Histogram; 2]>,
     ranges: [Histogram; 2],

@@ -1,4 +1,4 @@
-//! Metrics of the traffic between members, under etcd's names. Not here: counting, which the transport does.
+//! Metrics of the traffic between members, under etcd's names.
 
 use std::sync::{Mutex, PoisonError};
 

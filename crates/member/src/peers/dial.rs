@@ -1,4 +1,4 @@
-//! Connections to other members, with TLS where their URLs ask for it. Not here: the rules on certificates (`etch_tls`).
+//! Connections to other members, with TLS where their URLs ask for it.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The last errors of snapshot transfers, for the status page. Not here: logging them (`link`).
+//! The last errors of snapshot transfers, for the status page.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

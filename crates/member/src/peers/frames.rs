@@ -1,8 +1,8 @@
-//! The frames between a replica and its source, and their encoding. Not here: their order (`etch_server`), and the
-//! meaning of the nodes' messages (`etch_node::replica`).
+//! The frames between a replica and its source, and their encoding.
 //!
-//! A frame is one byte for its kind, and then JSON; entries are in raft's encoding, and the database is as it is stored.
-//! A CRC-32C ends it: the digest would find a changed entry only after watchers have got it.
+//! A frame is one byte for its kind, and then JSON; entries are in raft's encoding, and the
+//! database is as it is stored. A CRC-32C ends the frame, because the state digest would find a
+//! changed entry only after watchers have got it.
 
 use std::time::Duration;
 
@@ -19,16 +19,19 @@ use serde::{Deserialize, Serialize};
 /// The path on the peer port. `GET` tells whether the process can be a source, and `POST` opens a link. The number is the
 /// version of the frames and of the digest.
 pub const PATH: &str = "/etch/feed/1";
-/// The header of the response to `GET`: the ids of that replica, and of those that it follows or waits for.
+/// The header of the response to `GET`: the ids of the responding replica, and of the nodes that it
+/// follows or waits for.
 pub const UPSTREAM: &str = "x-etch-upstream";
-/// Another such header: the id of its cluster, also while that has no leader; 0 for a replica that has none.
+/// A header of the response to `GET`: the responder's cluster id, even while the cluster has no
+/// leader. 0 for a replica without a cluster.
 pub const CLUSTER: &str = "x-etch-cluster";
-/// A link ends after this time without a byte. A replica that follows leaves much earlier.
+/// A link ends after this time without a byte. A replica that is following a source disconnects
+/// much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size of the first frame, whose sender is not trusted yet.
+/// The maximum size of the first frame, whose sender is not trusted yet.
 const FIRST_BYTES_MAX: u64 = 16 << 10;
 
-/// The frames in one write.
+/// The maximum number of frames in one write.
 pub const BATCH_MAX: usize = 16;
 
 const JSON: u8 = 0;
@@ -40,21 +43,22 @@ const PIECE: u8 = 3;
 #[derive(PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Frame {
-    /// The replica's first.
+    /// The first frame that a replica sends.
     Hello {
-        /// Its `--name`.
+        /// The replica's `--name`.
         name: String,
-        /// Root's password, if it has one.
+        /// Root's password, if the replica has one.
         password: Option<String>,
     },
-    /// The source's answer.
+    /// The source's response to `Hello` if it accepts the replica.
     Welcome(Welcome),
-    /// The other answer: why the replica may not have the data.
+    /// The source's response to `Hello` if it refuses the replica, with the reason.
     Untrusted(String),
     /// A part of the database file. An empty one is the last.
     #[serde(skip)]
     Piece(Bytes),
-    /// From the replica, once a second: itself, and those that follow it.
+    /// From the replica, once a second: its own status, and the status of the replicas that follow
+    /// it.
     Report(Vec<Replica>),
     /// A message between the nodes.
     Node(Message),
@@ -65,9 +69,9 @@ pub enum Frame {
 pub struct Welcome {
     /// The cluster's id.
     pub cluster: u64,
-    /// Its `--name`.
+    /// The source's `--name`.
     pub name: String,
-    /// The size of its database file.
+    /// The size of the source's database file.
     pub database_bytes: u64,
     /// `--heartbeat-interval`.
     pub heartbeat_ms: u64,
@@ -124,7 +128,8 @@ impl Frame {
     }
 }
 
-/// Sends frames in one write, and returns its size. [`Message::End`] is the last, and is returned as the error.
+/// Sends frames in one write, and returns the number of bytes. If a frame is [`Message::End`], its
+/// reason is returned as the error after sending.
 pub async fn send(to: &Sender, frames: impl IntoIterator<Item = Frame>) -> Result<u64, End> {
     let (mut out, mut result) = (BytesMut::new(), Ok(()));
     for frame in frames {

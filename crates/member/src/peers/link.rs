@@ -1,5 +1,4 @@
-//! Receives the transport's events: raft's messages go to the node, other events to the log. Not here: incoming
-//! snapshots (`receive`).
+//! Receives the transport's events: raft's messages go to the node, other events to the log.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -14,7 +13,7 @@ use super::{FailedSnapshots, low_priority};
 use crate::inbox::{Command, Inbox};
 use crate::lifecycle::{End, Lifecycle};
 
-/// The transport's owner.
+/// Handles the callbacks of the peer transport.
 pub struct Link {
     /// This member's id.
     pub member: u64,
@@ -30,7 +29,7 @@ pub struct Link {
     pub failed_snapshots: Arc<FailedSnapshots>,
     /// Notified when this member has been removed from the cluster.
     pub lifecycle: Arc<Lifecycle>,
-    /// The log.
+    /// The logger.
     pub log: Logger,
 }
 

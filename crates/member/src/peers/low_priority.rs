@@ -1,5 +1,5 @@
-//! Threads that send, store and load snapshots. They keep a core busy for seconds, so they have a lower priority than
-//! threads that serve requests. Not here: their work (`send`, `receive`, `etch_peer`).
+//! Threads that send, store and load snapshots. They keep a core busy for seconds, so they have a
+//! lower priority than threads that serve requests.
 
 use std::io;
 

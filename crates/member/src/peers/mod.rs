@@ -1,5 +1,5 @@
-//! The member's side of the transport: it passes the transport's events to the node, and sends and receives databases.
-//! Not here: the protocol (`etch_peer`), raft (`etch_node`), other requests between members (`cluster`).
+//! The member's side of the transport: it passes the transport's events to the node, and sends and
+//! receives databases.
 
 mod dial;
 mod failures;
@@ -26,9 +26,9 @@ pub(crate) use self::send::Source;
 
 /// A member's connections to the others.
 pub struct Peers {
-    /// Raft's messages.
+    /// The transport for raft messages.
     pub transport: Arc<Transport>,
-    /// All other requests.
+    /// The HTTP client for peer requests other than raft messages.
     pub client: Client,
     /// The links to replicas, and that of a replica to its source.
     pub links: Arc<replicas::Links>,

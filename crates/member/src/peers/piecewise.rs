@@ -1,6 +1,6 @@
-//! Incremental writeback of a large file: each piece goes to the disk as soon as it is written. A sync of a WAL on the
-//! same disk then waits for one piece at most; behind one sync of the whole file it would wait for seconds. Not here:
-//! where the bytes come from (`receive`).
+//! Incremental writeback of a large file: each piece goes to the disk as soon as it is written. A
+//! sync of a WAL on the same disk then waits for one piece at most; behind one sync of the whole
+//! file it would wait for seconds.
 
 use std::io;
 
@@ -121,7 +121,8 @@ mod tests {
         assert_eq!(*file.calls.lock().unwrap(), expected);
     }
 
-    /// The kernel would not report it again to the sync at the end.
+    /// A writeback error must be returned, because the kernel would not report it again at the
+    /// final sync.
     #[test]
     fn a_piece_that_cannot_be_written_back_is_an_error() {
         let file = RecordingFile { is_broken: true, ..RecordingFile::default() };

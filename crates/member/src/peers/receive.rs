@@ -1,5 +1,5 @@
-//! Receives the leader's snapshot on background threads: one writes the database to a file, and another takes it to the
-//! node. Not here: the transfer (`etch_peer`), and the order of the steps (`etch_node::driver::Installer`).
+//! Receives the leader's snapshot on background threads: one writes the database to a file, and
+//! another takes it to the node.
 
 use std::io;
 use std::path::PathBuf;
@@ -70,7 +70,8 @@ impl Receiver {
         let (disk, dir, message) = (Arc::clone(&self.disk), self.snap_dir.clone(), message.clone());
         let (sender, pieces) = mpsc::channel(QUEUED_PIECES_MAX);
         let (result, written) = oneshot::channel();
-        // If this future is dropped, that thread deletes the file, which takes long for a large one.
+        // If this future is dropped, the writer thread deletes the file, which takes long for a
+        // large one.
         low_priority::spawn(&self.threads, move || {
             let download = Download::create(disk, &dir, number, &message);
             drop(result.send(download.and_then(|download| write(download, pieces))));
@@ -157,7 +158,8 @@ mod tests {
         SnapshotBody::new(Box::pin(whole) as PlainBody, Duration::from_secs(60))
     }
 
-    /// Receives until that is done, or until the node is asked, whatever comes first. The sender is gone then.
+    /// Receives a snapshot until it is done or the node gets an `Install` command, whose callback
+    /// is returned as `Err`. The transfer is then dropped, as if the sender had disconnected.
     fn receive(receiver: &Receiver, message: &Message, database: &[u8]) -> Result<(), Answer> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut body = body(database);
@@ -237,7 +239,8 @@ mod tests {
         drop(answer);
     }
 
-    /// The node may have the file by then: another one of its name must not replace it.
+    /// When the sender disconnects, the node may already own the file. A second download with the
+    /// same name must not replace the file.
     #[test]
     fn a_sender_that_goes_away_leaves_the_file_to_the_node() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,5 @@
-//! Passes raft's messages from other members to the node. The thread that reads them usually runs the node itself and
-//! also sends the answers, so that one wake-up is enough instead of three. Not here: the connections (`etch_peer`), and
-//! how the node handles a message.
+//! Passes raft's messages from other members to the node. The thread that reads them usually runs
+//! the node itself and also sends the answers, so that one wake-up is enough instead of three.
 
 use std::mem;
 use std::sync::{Mutex, PoisonError};
@@ -25,7 +24,8 @@ impl Received {
         self.filled.notify_one();
     }
 
-    /// The task that submits the messages. It runs after all connections that were ready, so theirs form one batch.
+    /// The task that submits the messages. It runs after all connections that were ready, so their
+    /// messages form one batch.
     pub async fn hand_over(&self, submit: impl Fn(&mut Vec<Command>)) {
         let mut messages = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! A node's open links to its replicas and to its source. Not here: their connections (`etch_server`).
+//! A node's open links to its replicas and to its source.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,12 +10,12 @@ use tokio::sync::mpsc;
 
 use crate::inbox::{Command, Inbox};
 
-/// A replica sends a report in each such interval.
+/// How often a replica reports its status to its source.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The replicas that one status page lists.
+/// The maximum number of replicas that one status page lists.
 const LISTED_MAX: usize = 1000;
 
-/// The table of links.
+/// The open connections to read replicas and to this replica's source, by link number.
 #[derive(Default)]
 pub struct Links(Mutex<Table>);
 
@@ -26,7 +26,8 @@ struct Table {
 }
 
 struct Row {
-    /// Bounded by the node: its window of entries, and its limit of proposals.
+    /// The outgoing messages. The node bounds the queue by its send window and its limit on
+    /// proposals.
     queue: mpsc::UnboundedSender<Message>,
     /// The peer URL, if this is the link to the source.
     source: Option<String>,
@@ -36,7 +37,8 @@ struct Row {
 /// The messages of the node for one link.
 pub type Outbox = mpsc::UnboundedReceiver<Message>;
 
-/// One link. Dropping it tells the node that it is closed.
+/// The handle of a connection between a replica and its source. Dropping the handle tells the node
+/// that the link is closed.
 pub struct OpenLink {
     number: u64,
     links: Arc<Links>,
@@ -65,7 +67,7 @@ impl Links {
     pub(crate) fn send(&self, messages: &mut Vec<(u64, Message)>) {
         let table = self.table();
         for (link, message) in messages.drain(..) {
-            // The node has yet to learn that a link is closed.
+            // Drop messages for a closed link, which the node may not know about yet.
             let _ = table.rows.get(&link).map(|row| row.queue.send(message));
         }
     }
@@ -75,12 +77,13 @@ impl Links {
         self.table().rows.values().find_map(|row| row.source.clone())
     }
 
-    /// The number of replicas that this node feeds itself.
+    /// The number of replicas that are directly connected to this node.
     pub fn feeds(&self) -> usize {
         self.table().rows.values().filter(|row| row.source.is_none()).count()
     }
 
-    /// All replicas below this node. The time for which a report is overdue counts as lag.
+    /// All replicas that follow this node, directly or indirectly. The time for which a report is
+    /// overdue counts as lag.
     pub fn replicas(&self) -> Vec<Replica> {
         let table = self.table();
         let reports = table.rows.values().filter_map(|row| row.report.as_ref());

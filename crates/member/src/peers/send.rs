@@ -1,5 +1,4 @@
-//! Sends the database to a member that is too far behind to get log entries. Not here: when this happens (`etch_node`),
-//! and the protocol (`etch_peer`).
+//! Sends the database to a member that is too far behind to get log entries.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,15 +27,15 @@ const READ_AHEAD_PIECES: usize = 4;
 
 /// Sends databases to other members.
 pub struct SnapshotSender {
-    /// The connections to them.
+    /// The connections to the other members.
     pub transport: Arc<Transport>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// The database's directory, in which a temporary copy may be made.
     pub dir: PathBuf,
-    /// Starts the threads that read it.
+    /// Starts the threads that read the database.
     pub threads: ThreadGroup,
-    /// Tells whether the member was outvoted.
+    /// Tells whether the member has data that differs from the majority's.
     pub origin: Arc<Origin>,
 }
 
@@ -44,7 +43,7 @@ impl SnapshotSender {
     /// Begins to send a snapshot message and its database.
     pub fn send(&self, message: Message, file: DatabaseReader) {
         let source = match self.origin.was_outvoted() {
-            // It would replace the data of a member that is right.
+            // Data that differs from the majority's must not replace another member's correct data.
             true => Source::failed(file.size(), OUTVOTED_TEXT),
             false => Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads),
         };
@@ -52,7 +51,7 @@ impl SnapshotSender {
     }
 }
 
-/// The file as it was after one commit, read ahead by a thread of its own.
+/// The database file as it was after one commit, read ahead by a thread of its own.
 pub(crate) struct Source {
     size: u64,
     pieces: mpsc::Receiver<io::Result<Bytes>>,
@@ -167,7 +166,7 @@ mod tests {
         }
         let metrics = Arc::new(Metrics::new(&Config::default()));
         let mut source = Source::new(file, dir.path().to_owned(), metrics, &ThreadGroup::default());
-        // Nothing is taken meanwhile.
+        // The receiver reads nothing while the database is rewritten.
         let began = Instant::now();
         while bolt.held_bytes() > (20 * MIB) as u64 {
             assert!(began.elapsed() < Duration::from_secs(60), "{} are held", bolt.held_bytes());

@@ -1,6 +1,6 @@
-//! Starts a member in three steps, between which the server binds its ports and opens its own files: [`Startup::new`]
-//! inspects the data directory, [`Startup::recover`] finds the cluster and reads the data, and [`Stopped::run`] starts
-//! the threads. Not here: recovery itself (`etch_node`), finding the cluster (`join`).
+//! Starts a member in three steps, between which the server binds its ports and opens its own
+//! files: [`Startup::new`] inspects the data directory, [`Startup::recover`] finds the cluster and
+//! reads the data, and [`Stopped::run`] starts the threads.
 
 mod running;
 mod settings;
@@ -30,7 +30,7 @@ pub struct Startup<'a> {
     disk: Arc<dyn Disk>,
     recovery: Recovery,
     dialer: Arc<MemberDialer>,
-    /// The directory has no member.
+    /// Whether the data directory holds no member yet.
     is_new: bool,
     /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
     remotes: Vec<MemberRow>,
@@ -49,7 +49,9 @@ impl<'a> Startup<'a> {
         if is_new && !config.is_replica() {
             report::data_nearby(config, disk.as_ref(), log);
         }
-        // A WAL may have been removed by hand, to start the member anew. With `--auto-join` the member does that itself.
+        // Ignore damage markers if the WAL is gone, since an operator may have removed it to reset
+        // the member. With `--auto-join` the markers always count, because the member resets
+        // itself.
         if !is_new || config.auto_join.is_active() {
             check_not_marked(&recovery, disk.as_ref())
                 .map_err(|why| StartError::Damaged(StartFailure::new(why, None)))?;
@@ -107,7 +109,7 @@ impl<'a> Startup<'a> {
                 return Err(format!("cannot join as a new member: {dir} is not empty").into());
             }
         } else if self.config.auto_join.is_active() {
-            // Founding by the flags could begin a second cluster.
+            // With auto-join, never bootstrap from the flags: that could create a second cluster.
             return self.recovery.open_existing(&self.disk).map_err(|e| explain(e, &self.recovery));
         } else if self.is_new {
             self.find_cluster(check_alone)?;
@@ -125,7 +127,8 @@ impl<'a> Startup<'a> {
     ) -> Result<(), String> {
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
-                // Before the directory is made, which would be in the way of joining the cluster that calls.
+                // Check before creating the data directory, which would prevent joining an existing
+                // cluster that has this member.
                 if others.is_empty() {
                     let cluster = cluster_id(std::slice::from_ref(&us));
                     let identity = Identity { member: us.id, cluster };

@@ -1,4 +1,4 @@
-//! Divides a recovered member among its threads, and stops them. Not here: what the threads do (`threads`).
+//! Divides a recovered member among its threads, and stops them.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
@@ -28,7 +28,7 @@ use crate::{Member, damage, lease_times, scrubber};
 
 /// A recovered member whose threads do not run yet.
 pub struct Stopped<'a> {
-    /// Its handle.
+    /// The shared handle of the member.
     pub member: Arc<Member>,
     config: &'a etch_config::Config,
     node: Node<Caller>,

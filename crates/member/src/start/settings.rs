@@ -1,4 +1,4 @@
-//! The flags as settings of recovery, node and transport. Not here: using them (`start`).
+//! Converts the flags to the settings of recovery, the node and the transport.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,8 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
     };
     let peer_urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
     let new_member = MemberRow::new(&config.name, &peer_urls, &config.initial_cluster_token, None);
-    // One and a half election timeouts in whole heartbeats, and these in whole seconds, as in etcd: members must agree.
+    // The minimum lease TTL is 1.5 election timeouts, rounded down to heartbeats and then up to
+    // seconds. This matches etcd, because all members must agree.
     let heartbeat = config.heartbeat_interval.max(1);
     let min_ttl = (config.election_timeout / heartbeat * 3 / 2 * heartbeat).div_ceil(1000);
     let checkpoints = config.feature_gates.enabled("LeaseCheckpoint");

@@ -1,5 +1,4 @@
-//! The backend thread: it commits the B+tree and saves raft snapshots. Not here: the order of the steps
-//! (`etch_node::driver::Committer`), the file format (`etch_disk::backend`).
+//! The backend thread: it commits the B+tree and saves raft snapshots.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +20,7 @@ struct BackendThread<'a> {
     context: &'a Context,
 }
 
-/// Runs until the node is dropped.
+/// Runs the backend thread, which commits the B+tree, until the node is dropped.
 pub fn run(
     committer: Committer,
     commits: &Receiver<Commit>,
@@ -66,7 +65,7 @@ impl DiskThread for BackendThread<'_> {
         self.commit(commit).or_else(stall).map_err(|error| {
             let error = format!("{}: {error}", self.database.display());
             log_error!(self.context.log, "failed to commit the backend", "error" => error);
-            // The line that etcd ends with.
+            // etcd logs this message before it exits on the same failure.
             log_fatal!(self.context.log, "failed to commit tx", "error" => error);
             Fatal::Storage(error)
         })

@@ -1,4 +1,4 @@
-//! Metrics and warnings about the node's jobs: applied requests and compactions. Not here: the metric types (`metrics`).
+//! Metrics and warnings about the node's jobs: applied requests and compactions.
 
 use std::time::{Duration, Instant};
 

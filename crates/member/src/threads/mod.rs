@@ -1,5 +1,5 @@
-//! The node, apply, WAL and backend threads. They run the steps of `etch_node::driver`, and add queues, metrics and log
-//! lines. Not here: the order of those steps (`etch_node`), connections (`peers`).
+//! The node, apply, WAL and backend threads. They run the steps of `etch_node::driver`, and add
+//! queues, metrics and log lines.
 
 pub mod backend_thread;
 mod job_metrics;
@@ -42,18 +42,18 @@ pub struct Context {
     pub metrics: Arc<Metrics>,
     /// The member's clock.
     pub clock: Clock,
-    /// The log.
+    /// The logger.
     pub log: Logger,
 }
 
 /// A thread that writes one file of the data directory.
 trait DiskThread: Sized {
-    /// An item of its queue.
+    /// An item of the thread's work queue.
     type Work;
 
     fn work(&mut self, work: Self::Work, queue: &Receiver<Self::Work>) -> Result<(), Fatal>;
 
-    /// The file's path, and whether that still leads to the open file.
+    /// The file's path, and whether the path still refers to the open file.
     fn file(&self) -> (&Path, io::Result<bool>);
 
     /// Works until the node is dropped, or the first failure.
@@ -68,7 +68,8 @@ trait DiskThread: Sized {
             if checked.elapsed() < FILE_POLL_INTERVAL {
                 continue;
             }
-            // Writes to a file without its name would be lost at a restart. An error of the check proves nothing.
+            // Writes to a deleted or replaced file would be lost at a restart. An error of the
+            // check proves nothing.
             if let (path, Ok(false)) = self.file() {
                 let path = path.display().to_string();
                 log_error!(context.log, "a file of the data directory was removed or replaced under the running server", "path" => path);

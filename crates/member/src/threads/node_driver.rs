@@ -1,6 +1,6 @@
-//! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's thread, or *inline* on
-//! the peers thread, which saves two wake-ups for a message and its answer. It never waits for a disk. Not here:
-//! decisions (`etch_node`).
+//! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's
+//! thread, or *inline* on the peers thread, which saves two wake-ups for a message and its answer.
+//! It never waits for a disk.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -53,7 +53,7 @@ struct NodeDriver {
 }
 
 impl NodeDriver {
-    /// Takes a turn with `commands`, which are left empty. Returns whether the node goes on.
+    /// Runs one turn of the node, draining `commands`. Returns false once the node has stopped.
     fn turn(&mut self, commands: &mut Vec<Command>) -> bool {
         let now_ms = self.context.clock.now_ms();
         if now_ms >= self.connections_due_ms {
@@ -61,14 +61,14 @@ impl NodeDriver {
             commands.insert(0, self.connected(now_ms));
         }
         let mut idle = self.run_node(now_ms, commands.drain(..));
-        // One at most, so that a turn stays short.
+        // Run at most one job inline, so that a turn stays short.
         if let Some(job) = self.out.job.take_if(|job| idle.is_some() && job.is_quick()) {
             idle = self.run_node(now_ms, [run(job)]);
         }
         // A member that has failed sends no message and no answer any more.
         let is_sent = !self.context.inbox.is_closed() && self.dispatch();
         let idle = idle.filter(|_| is_sent);
-        // The default wakes the node's thread, which then ends.
+        // If the node has stopped, the default `Idle` wakes the node's thread so that it exits.
         self.context.inbox.set_idle(idle.unwrap_or_default());
         idle.is_some()
     }
@@ -109,7 +109,8 @@ impl NodeDriver {
         }
     }
 
-    /// The reachable members. A follower holds proposals back without its leader, and timeouts name the cause.
+    /// Builds the command that lists the reachable members. A follower holds proposals back while
+    /// its leader is unreachable, and timeout errors mention a lost connection.
     fn connected(&self, now_ms: u64) -> Command {
         let since = |member: u64| {
             let connected = self.to.transport.reached_since(member)?.elapsed().as_millis();
@@ -120,10 +121,12 @@ impl NodeDriver {
         Command::Connected(others.filter_map(since).collect())
     }
 
-    /// Passes the outputs on. Returns false if a worker has ended, which has reported why.
+    /// Passes the turn's outputs to the other threads. Returns false if a worker thread has exited;
+    /// the worker has already reported the cause.
     fn dispatch(&mut self) -> bool {
         let Self { out, to, context, batches, .. } = self;
-        // Before this member's own write, so that the others sync at the same time.
+        // Send messages before this member's own WAL write, so that the others sync at the same
+        // time.
         if !out.messages.is_empty() {
             context.metrics.messages_leave(&out.messages, &context.log);
             to.transport.send(mem::take(&mut out.messages));
@@ -169,7 +172,7 @@ impl NodeDriver {
                 self.to.leader_changed.notify_one();
             }
             Note::Removed => lifecycle.request_end(End::Removed),
-            // The next start finds the new store beside the old one, and goes on with it.
+            // The next start finds the received database and completes the installation.
             Note::StorageFailed(why) => lifecycle.fail(Fatal::Storage(why.to_string())),
             Note::ObserverOutOfSpace => {
                 lifecycle.fail(Fatal::Storage(notes::OBSERVER_OUT_OF_SPACE.to_owned()));
@@ -209,7 +212,7 @@ pub struct SharedDriver {
 }
 
 impl SharedDriver {
-    /// A request that takes longer than `slow_apply` to apply is logged.
+    /// Creates the driver. A request that takes longer than `slow_apply` to apply is logged.
     pub fn new(node: Node<Caller>, to: Outputs, context: Context, slow_apply: Duration) -> Self {
         let (inbox, clock) = (Arc::clone(&context.inbox), context.clock);
         let driver = NodeDriver {
@@ -244,14 +247,15 @@ impl SharedDriver {
         }
     }
 
-    /// A turn on the node's thread. Returns whether the node goes on.
+    /// Runs a turn on the node's thread. Returns false once the node has stopped.
     fn turn(&self, commands: &mut Vec<Command>) -> bool {
-        // What a panicked turn has left half done must not go on.
+        // A panic may have left the node inconsistent, so do not recover from a poisoned lock.
         let mut held = self.driver.lock().expect("a turn of the node panicked");
         held.as_mut().is_some_and(|driver| driver.turn(commands))
     }
 
-    /// Handles `commands` in an inline turn if that saves a wake-up, and queues them otherwise. They are left empty.
+    /// Handles `commands` in an inline turn if that saves a wake-up, and queues them otherwise.
+    /// `commands` is left empty.
     pub fn submit(&self, commands: &mut Vec<Command>) {
         // If a turn has panicked, the node's thread will find the lock poisoned, and report it.
         if self.inbox.claim_inline_turn(commands)

@@ -1,4 +1,4 @@
-//! Writes the node's events to the log, with the texts that people and scripts search for. Not here: when they happen.
+//! Writes the node's events to the log, with the texts that people and scripts search for.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::inbox::Caller;
 pub const OBSERVER_OUT_OF_SPACE: &str = "the database exceeds the quota of this observer, which stops instead of \
     raising an alarm; raise --quota-backend-bytes to at least that of the voters";
 
-/// Logs one note.
+/// Logs one event of the node.
 pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
     match note {
         Note::Leader { before, leader, term } => {
@@ -73,7 +73,8 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
     }
 }
 
-/// Raft's lines in etcd, from whose texts monitors take the leader and the term.
+/// Logs a leader change with etcd's raft messages, from which monitoring tools parse the leader and
+/// the term.
 fn leader_changed(log: &Logger, us: u64, before: u64, leader: u64, term: u64) {
     let log = log.named("raft");
     let change = match (before, leader) {
@@ -170,7 +171,7 @@ fn member_changed(log: &Logger, identity: Identity, change: MemberChange, member
     );
 }
 
-/// Says that a member was not in the database as raft's configuration has it.
+/// Logs that a member's record in the database was corrected to match raft's configuration.
 pub fn member_corrected(log: &Logger, member: u64, why: Difference) {
     let (id, why) = (format!("{member:x}"), why.to_string());
     log_warn!(log, "corrected a member in the database", "member-id" => id, "reason" => why);

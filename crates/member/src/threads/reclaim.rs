@@ -1,6 +1,6 @@
-//! Frees the space of deleted log segments in small steps, on a thread of its own. Freeing a segment at once takes tens
-//! of milliseconds, and on a file system that discards freed blocks every sync on the disk waits for it. Not here: which
-//! segments are deleted (`etch_disk::wal`).
+//! Frees the space of deleted log segments in small steps, on a thread of its own. Freeing a
+//! segment at once takes tens of milliseconds, and on a file system that discards freed blocks
+//! every sync on the disk waits for it.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::MetadataExt as _;
@@ -19,7 +19,8 @@ use crate::thread_group::ThreadGroup;
 const STEP_BYTES: u64 = 512 << 10;
 /// The pause between two steps: about 50 MB are freed a second.
 const STEP_INTERVAL: Duration = Duration::from_millis(10);
-/// The most files that are kept open for this. Any others are freed when they are deleted.
+/// The maximum number of segments that are kept open to be freed gradually. Any others are freed
+/// when they are deleted.
 const OPEN_FILES_MAX: usize = 64;
 
 /// The handle of the thread, which ends when this is dropped.
@@ -57,15 +58,15 @@ impl Reclaimer {
         // A file that still has a name must stay whole. That can also be a hard link in a backup.
         files.retain(|file| file.metadata().is_ok_and(|file| file.nlink() == 0));
         if !files.is_empty() {
-            // Without the thread they are closed here.
+            // If the reclaim thread is not running, the files are closed, and so freed, here.
             let _ = self.0.send(files);
         }
         result
     }
 }
 
-/// Shrinks the files of the newest batch. What is left of the one before is freed at once: the log grows faster than this
-/// frees it then, and must not fill the disk.
+/// Shrinks the files of the newest batch. The rest of the previous batch is freed at once, because
+/// the WAL then grows faster than this thread frees space, and must not fill the disk.
 fn run(batches: &Receiver<Vec<File>>, pause: Duration) {
     let mut files = Vec::new();
     loop {

@@ -1,5 +1,5 @@
-//! The WAL thread: it appends all queued writes, syncs once, and reports up to where the log is durable. Not here: the
-//! order of the steps (`etch_node::driver::LogWriter`), the file format (`etch_disk::wal`).
+//! The WAL thread: it appends all queued writes, syncs once, and reports up to where the log is
+//! durable.
 
 use std::path::Path;
 use std::sync::mpsc::Receiver;
@@ -21,7 +21,7 @@ struct WalThread<'a> {
     context: &'a Context,
 }
 
-/// Runs until the node is dropped and its writes are durable.
+/// Runs the WAL thread until the node is dropped and its writes are durable.
 pub fn run(writer: LogWriter, writes: &Receiver<LogWrite>, context: &Context) {
     let reclaimer = Reclaimer::start(&context.lifecycle.threads);
     WalThread { writer, reclaimer, context }.serve(writes, context);
@@ -75,7 +75,7 @@ impl DiskThread for WalThread<'_> {
         self.write(first, queue).map_err(|error| {
             let error = error.to_string();
             log_error!(self.context.log, "failed to write the WAL", "error" => error);
-            // The line that etcd ends with.
+            // etcd logs this message before it exits on the same failure.
             log_fatal!(self.context.log, "failed to save Raft hard state and entries", "error" => error);
             Fatal::Storage(error)
         })

@@ -1,5 +1,5 @@
-//! The comparison by HashKV, for what digests do not cover: voters that have none, and the old versions in a database
-//! without checksums. It reads whole databases, so it is rare. Not here: the rounds (`super`).
+//! The comparison by HashKV, for the cases that digests do not cover: voters without digests, and
+//! old versions of keys in a database without checksums. It reads whole databases, so it is rare.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use super::pages::urls;
 use crate::Member;
 use crate::cluster::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer};
 
-/// The pause after a difference, or a comparison without a result, doubles between these.
+/// The bounds of the exponential backoff after a mismatch or an inconclusive comparison.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// When hashes are compared.
+/// Decides when the next HashKV comparison is due.
 pub(super) struct Schedule {
     /// The pause after equal hashes, while a voter has no digest.
     interval: Duration,
@@ -34,7 +34,8 @@ impl Schedule {
         Self { interval, last: None, backoff: None, asked: Default::default() }
     }
 
-    /// Forgets the last comparison. With `is_needed` the next does not depend on a voter without a digest.
+    /// Forgets the last comparison. With `is_needed` the next comparison runs even if all voters
+    /// have digests.
     pub fn restart(&mut self, is_needed: bool) {
         (self.last, self.backoff) =
             (None, (is_needed || self.backoff.is_some()).then_some(Duration::ZERO));
@@ -68,7 +69,8 @@ pub(super) async fn compare(member: &Member, round: &mut Round) {
     let mut voters: Vec<u64> = round.answers.keys().copied().collect();
     voters.sort_by_key(|id| *id == member.view.leader());
     let client = HashClient { time: HASH_TIMEOUT, ..hash_client(member) };
-    // Asked for the revision of a compaction, a member gives its hash from before it. 0 asks for the newest revision.
+    // For the compaction revision, a member returns the hash from before the compaction. So request
+    // revision 0, the newest, in that case.
     let revision = if ours.hash_revision == ours.compact_revision { 0 } else { ours.hash_revision };
     for id in voters {
         let urls = urls(member, id);

@@ -1,5 +1,5 @@
-//! Compares this member with the voters once a second, and carries out what follows: reports, refusing clients, handing
-//! over the leadership. Not here: the decisions (`etch_node::comparison`), replacing the data (`etch_membership`).
+//! Compares this member with the voters once a second, and acts on the result: reports, refusing
+//! clients, handing over the leadership.
 
 mod hashes;
 mod pages;
@@ -28,17 +28,19 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const HASH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The least time between two searches for the keys that differ.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
-/// Rounds without a result before that is logged. A few are normal while other members start.
+/// The number of consecutive inconclusive rounds after which a warning is logged. A few are normal
+/// while other members start.
 const UNCOMPARED_ROUNDS: u32 = 10;
 
-/// Returns when a member that has caught up was compared with the voters that are connected.
+/// Signals that the member has caught up, then waits until its data has been compared with the
+/// connected voters, for at most the request timeout.
 pub(super) async fn before_serving(member: &Member) {
     member.comparison.caught_up.notify_one();
     let limit = Duration::from_millis(member.request_timeout_ms);
     let _ = timeout(limit, member.comparison.may_open.notified()).await;
 }
 
-/// Runs for as long as the member does.
+/// Compares this member's data with the voters' once a second, until the member stops.
 pub(super) async fn monitor(member: Arc<Member>, config: Config) {
     let shared = &member.comparison;
     let interval =
@@ -52,12 +54,13 @@ pub(super) async fn monitor(member: Arc<Member>, config: Config) {
         uncompared_rounds: 0,
     };
     monitor.hashes.restart(!member.backend.is_sealed() || shared.owes_hash.load(Ordering::Relaxed));
-    // A member without a quorum serves local reads after the whole timeout, and is compared before that.
+    // A member without a quorum starts serving local reads after the request timeout, so run the
+    // first comparison after half that time.
     let mut pause = Duration::from_millis(member.request_timeout_ms / 2);
     loop {
         monitor.has_caught_up |= timeout(pause, shared.caught_up.notified()).await.is_ok();
         pause = ROUND_INTERVAL;
-        // The digest of a damaged member may be wrong, and it knows what to do.
+        // Skip a damaged member: its digest may be wrong, and the `damage` module handles it.
         if !member.backend.is_damaged() {
             monitor.round().await;
         }
@@ -92,10 +95,12 @@ impl Monitor<'_> {
         }
         let mut is_equal = self.take(Method::Digest, &round);
         self.name_keys(&round).await;
-        // It stops at the next write, and each of its restarts would make the voters read their databases.
+        // An observer over its quota stops at the next write, and each of its restarts would make
+        // the voters read their databases.
         let is_stopping = member.view.is_observer() && !member.quota.allows(1);
         if self.has_caught_up && !is_stopping && self.hashes.is_due(&round, lacks_digests) {
-            // Clients wait for HashKV only where nothing else has checked the data, or a repair would follow.
+            // Delay serving until HashKV finishes only if checksums are missing, and either the
+            // digests have not confirmed the data or a mismatch would trigger a repair.
             if is_sealed || is_equal && !self.repairs_itself {
                 self.allow_opening();
             }
@@ -117,7 +122,8 @@ impl Monitor<'_> {
         let (member, shared) = (self.member, &self.member.comparison);
         if let Some(copied) = round.copied.clone().filter(|_| round.clears_copy()) {
             let origin = Arc::clone(&shared.origin);
-            // A file that stays costs one more comparison after the next start.
+            // Ignore errors: a leftover marker file only costs one more comparison after the next
+            // start.
             tokio::task::spawn_blocking(move || drop(origin.clear(&copied)));
         }
         let mut judge = shared.judge();
@@ -128,7 +134,8 @@ impl Monitor<'_> {
             tokio::task::spawn_blocking(move || store_outvoted(&member));
         }
         let (difference, is_withheld) = (judge.difference(), judge.withheld().is_some());
-        // Among the first members of a cluster, the majority may be those that have started empty.
+        // Keep the data until the initial members have been compared: the majority may consist of
+        // members that have started empty.
         let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
         let has_majority = judge.verdict() == Verdict::Confirmed && !is_withheld;
         let is_outvoted = judge.is_outvoted();
@@ -152,7 +159,8 @@ impl Monitor<'_> {
                 None => log_info!(member.log, "no voter that answers has different data any more"),
             }
         }
-        // A leader would copy its data to the members that are behind.
+        // An outvoted leader must step down, or its snapshots would spread the wrong data to
+        // lagging members.
         if member.is_leader()
             && is_outvoted
             && let Some((to, _)) = round.opposition()
@@ -162,7 +170,8 @@ impl Monitor<'_> {
         round.verdict() == Verdict::Confirmed && !round.results().is_empty()
     }
 
-    /// Only the log has the names: the status page needs no login.
+    /// Finds and logs the keys that differ from another voter's. Key names go only to the log,
+    /// because the status page needs no authentication.
     async fn name_keys(&mut self, round: &Round) {
         let member = self.member;
         let other =
@@ -191,7 +200,8 @@ impl Monitor<'_> {
     }
 }
 
-/// After a restart the majority may be gone, and a recovery could choose this member.
+/// Persists whether this member differs from the majority. After a restart the majority may be
+/// gone, and a quorum recovery could otherwise choose this member's data.
 fn store_outvoted(member: &Member) {
     let shared = &member.comparison;
     if let Err(error) = shared.origin.store_outvoted(|| shared.judge().is_outvoted()) {
@@ -199,11 +209,13 @@ fn store_outvoted(member: &Member) {
     }
 }
 
-/// Asks the voters that are connected, so that a silent one delays nothing. Also returns whether one has no digest.
+/// Sends this member's digests to the connected voters only, so that an unreachable voter causes no
+/// delay. Also returns whether any voter does not support digests.
 async fn ask_voters(member: &Member) -> (Round, bool) {
     let (us, shared) = (member.identity.member, &member.comparison);
     let (voters, _) = member.members().voters_and_learners();
-    // In this order: the mark is set before a snapshot changes the digests.
+    // Read the digests first, because the `copied` marker is set before a snapshot changes the
+    // digests.
     let (digests, copied) = (question(&shared.digests), shared.origin.get());
     let connected = voters.iter().filter(|id| member.peers.transport.active_since(**id).is_some());
     let asked = connected.map(async |id| (*id, pages::ask_digests(member, *id, &digests).await));

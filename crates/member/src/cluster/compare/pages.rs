@@ -1,5 +1,4 @@
-//! Both sides of the requests with which members compare digests and find the keys that differ. Not here: when they are
-//! sent (`super`).
+//! Both sides of the requests with which members compare digests and find the keys that differ.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::Member;
 use crate::cluster::corruption::{get, read_store};
 use crate::cluster::routes::{DIGEST, DIGEST_KEYS};
 
-/// How long an answer waits for the entry that the question is about.
+/// How long a responder waits to apply the index or revision that a request names.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,9 +30,10 @@ struct Addressed<T> {
     question: T,
 }
 
-/// Why there is no answer.
+/// The reason why a member has not answered a comparison request.
 pub(super) enum Unanswered {
-    /// The member runs etcd, or a release with another digest or none.
+    /// The endpoint does not exist: the member runs etcd, or an etch release without this digest
+    /// version.
     NoPage,
     Failed,
 }
@@ -83,9 +83,11 @@ pub(super) async fn differing_keys(member: &Member, other: u64) -> Option<Vec<Ve
     read_store(&member.store, move |store, canceled| search.keys(store, canceled)).await
 }
 
-/// Whether a learner says that its data is not fit for a vote. One that cannot say so has no objection.
+/// Whether the learner must not be promoted because its data is unverified or differs. A learner
+/// that does not report its status has no objection.
 pub async fn objects_to_promotion(member: &Member, learner: u64) -> bool {
-    // This member may have applied entries without knowing a damaged key, and cannot be compared until that is gone.
+    // A sole voter that started with damage may have applied entries without seeing a damaged key.
+    // It cannot be compared with the learner until the damage is gone.
     if member.comparison.started_damaged
         && member.backend.is_damaged()
         && member.view.is_sole_voter()
@@ -99,7 +101,7 @@ pub async fn objects_to_promotion(member: &Member, learner: u64) -> bool {
     matches!(timeout(Duration::from_millis(member.election_ms), objection).await, Ok(Some(_)))
 }
 
-/// A status and the cause.
+/// The HTTP status and message of a refused request.
 type Refused = (StatusCode, &'static str);
 
 const DAMAGED: Refused = (StatusCode::SERVICE_UNAVAILABLE, "the database is damaged");
@@ -133,7 +135,8 @@ pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>,
         let index = question.first().map_or(0, |digest| digest.index);
         briefly_until(|| shared.digests.latest().index >= index).await;
         if member.backend.is_damaged() {
-            // Its hashes may be wrong. But a sole voter's revision is the cluster's, and a learner may have left it.
+            // A damaged member's hashes may be wrong. But a sole voter's revision is authoritative,
+            // so still report a learner whose revision differs.
             let has_left = |theirs: &Digest| {
                 shared.digests.at(theirs.index).is_some_and(|ours| ours.revision != theirs.revision)
             };

@@ -135,7 +135,8 @@ impl World {
         self.inbox.claim_inline_turn(&mut vec![Command::LogWritten(0)])
     }
 
-    /// Does something while the node's thread sleeps; says how many commands it woke up to.
+    /// Runs `what` while the node's thread sleeps. Returns the result, and the number of commands
+    /// that the thread gets when it wakes.
     fn while_idle<T>(&self, what: impl FnOnce() -> T) -> (T, usize) {
         let (inbox, clock) = (&self.inbox, self.clock);
         inbox.set_idle(self.idle_for(LONG_MS));
