@@ -1,4 +1,4 @@
-//! A temporary cluster within another program. Not here: one member (`server`).
+//! A temporary cluster within another program.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,9 +21,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Cluster {
     members: Vec<Slot>,
     client_urls: Vec<String>,
-    /// The ports stay ours while a member is down.
+    /// Keeps the ports reserved while a member is stopped.
     _ports: Vec<ReservedPort>,
-    /// Last, so that it is removed after the members have ended.
+    /// Declared last, so that the directory is removed after the members have stopped.
     dir: TempDir,
 }
 
@@ -36,12 +36,13 @@ impl Cluster {
     /// Starts `size` members, and blocks until all serve clients. They log errors only, to standard error.
     ///
     /// # Errors
-    /// A member has not started. Nothing is left.
+    /// Fails if a member cannot start or become ready. No threads or files are left behind.
     pub fn start(size: usize) -> Result<Self, StartError> {
         Self::with_flags(size, [""; 0])
     }
 
-    /// The same with further flags of the program `etch` for each member, such as `--log-level=info`.
+    /// Like [`Cluster::start`], but passes additional `etch` flags to each member, such as
+    /// `--log-level=info`.
     ///
     /// # Errors
     /// As for [`Cluster::start`], or a flag is wrong.
@@ -77,7 +78,7 @@ impl Cluster {
                 format!("--listen-peer-urls={}", peer_urls[n]),
                 format!("--initial-advertise-peer-urls={}", peer_urls[n]),
                 format!("--initial-cluster={}", all.join(",")),
-                // The directory's name is random, so no other cluster has these ids.
+                // The directory name is random, so this token gives unique cluster and member IDs.
                 format!("--initial-cluster-token={}", dir.path().display()),
                 "--log-level=error".to_owned(),
             ];
@@ -104,7 +105,8 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// A member; none after [`Cluster::stop_member`], or if there is no such number.
+    /// Returns member `number`, or `None` if it does not exist or was stopped by
+    /// [`Cluster::stop_member`].
     pub fn member(&self, number: usize) -> Option<&Server> {
         self.members.get(number)?.server.as_ref()
     }
@@ -112,22 +114,22 @@ impl Cluster {
     /// Stops a member as [`Server::stop`] does, if it runs. Its data and its ports are kept.
     ///
     /// # Errors
-    /// The member has failed.
+    /// Returns the member's fatal error, if it has failed.
     ///
     /// # Panics
-    /// If there is no such number.
+    /// Panics if `number` is out of range.
     pub fn stop_member(&mut self, number: usize) -> Result<End, Fatal> {
         self.members[number].server.take().map_or(Ok(End::Stopped), Server::stop)
     }
 
-    /// Starts a member again with its data and its ports, without waiting for a quorum. If it still runs, it first ends
-    /// as in a crash.
+    /// Starts a member again with its data and its ports, without waiting for a quorum. A member
+    /// that is still running is first halted, as in a crash.
     ///
     /// # Errors
     /// Those of [`Server::start`].
     ///
     /// # Panics
-    /// If there is no such number.
+    /// Panics if `number` is out of range.
     pub fn start_member(&mut self, number: usize) -> Result<(), StartError> {
         let slot = &mut self.members[number];
         slot.server = None;

@@ -1,4 +1,4 @@
-//! Checks the flags of the optional Cargo features. Not here: all other flags (`etch_config`).
+//! Checks the flags of the optional Cargo features.
 
 use etch_config::Config;
 

@@ -1,5 +1,4 @@
-//! Metrics that are computed at each scrape, from values that other parts own. Not here: the metric families
-//! (`etch_member::metrics`), counters.
+//! Metrics that are computed at each scrape, from values that other parts own.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +19,7 @@ use crate::shared::Shared;
 
 /// Registers the callback that reads the member and the network threads' connection counters at each scrape.
 pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
-    // Weak: the member holds the metrics.
+    // A weak reference avoids a cycle, since the member owns the metrics.
     let weak = Arc::downgrade(shared);
     shared.member.metrics.add_source(move |metrics| {
         if let Some(shared) = weak.upgrade() {
@@ -173,7 +172,8 @@ fn limits(metrics: &Metrics, shared: &Shared) {
     if let Some(is_invalid) = budgets.is_file_invalid() {
         to.reload_failed.set(["limits"], i64::from(is_invalid));
     }
-    // `/metrics` needs no login, and may need no certificate.
+    // Hide the names in the labels if clients must authenticate: `/metrics` needs no login, and may
+    // need no certificate.
     let counts = budgets.counts(shared.member.auth.is_enabled() || shared.needs_certificates);
     let series = |name: &String, n| ([name.clone()], i64::try_from(n).unwrap_or(i64::MAX));
     to.limits_refused.replace(counts.iter().map(|limit| series(&limit.name, limit.refused)));

@@ -63,7 +63,7 @@ impl Health {
         log_warn!(self.log, "grpc service status changed", "service" => "", "status" => status, "reason" => reason);
     }
 
-    /// `Check`.
+    /// Handles the `Check` RPC, which returns the current serving status.
     pub fn check(&self, request: &HealthCheckRequest) -> Result<Bytes, Status> {
         if request.service.is_empty() {
             Ok(encoded(self.status()))

@@ -1,6 +1,6 @@
-//! A server that keeps its ports while members start and stop within it. One thread runs its [`Role`] and serves the
-//! ports that no member serves. The server has a `Lifecycle` of its own, which stands for those of its members. Not here:
-//! the start and stop of one member (`run`).
+//! A server that keeps its ports bound while its member is stopped and replaced, as auto-join and
+//! replicas require. One thread runs the [`Role`] and serves any ports that the member does not.
+//! The server has its own `Lifecycle`, which spans the lifecycles of the successive members.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Weak};
@@ -25,34 +25,35 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Decides when members start and stop.
 pub trait Role: Sized {
-    /// The name of its thread.
+    /// The name of the thread that runs the role.
     const THREAD: &'static str;
 
-    /// An error ends the start of the server.
+    /// Creates the role. An error aborts the server's startup.
     fn new(host: Host, requests: Requests) -> Result<Self, String>;
 
-    /// The host that it was given.
+    /// Returns the host that was passed to [`Role::new`].
     fn host(&self) -> &Host;
 
-    /// Returns why the server cannot go on.
+    /// Runs the role until a fatal error occurs, and returns the error message.
     async fn run(&self) -> String;
 }
 
 /// Starts and stops the members of a server.
 pub struct Host {
-    /// The state that the ports show.
+    /// The process state that the status, health and metrics pages report.
     pub join: Arc<JoinState>,
     /// The lifecycle of the server.
     pub lifecycle: Arc<Lifecycle>,
     deployment: Deployment,
-    /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
+    /// Weak references, so that during shutdown the ports close as soon as the acceptors have
+    /// stopped.
     listeners: Vec<Weak<Listener>>,
     /// The threads of the member, until it is stopped.
     threads: RefCell<Option<Threads>>,
 }
 
 impl Host {
-    /// Starts the threads of the member that `recover` returns. That may block.
+    /// Runs `recover` on a blocking thread, and starts the threads of the member that it returns.
     pub async fn start(
         &self,
         config: Config,
@@ -67,7 +68,7 @@ impl Host {
             let member = Arc::clone(&stopped.member);
             join.add_source(&member.metrics);
             join.current().member = Some(Arc::clone(&member));
-            // `ports::waiting` answers the others meanwhile.
+            // During the check, `ports::waiting` answers the hash requests of other members.
             if !config.is_replica() {
                 early::check_hashes(&config, &member, &[])?;
             }
@@ -113,14 +114,15 @@ impl Host {
         let (threads, member) = (self.threads.take(), self.join.current().member.take());
         let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
         blocking(move || drop((threads, member))).await;
-        // A request for the hash may still read it, and so hold its lock.
+        // A peer's hash request may still be reading the database, which keeps the file locked.
         while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
             sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 }
 
-/// Follows a member until it is halted: hands the ports to it and back, and passes its readiness on to the server.
+/// Tracks a member until it halts: hands the ports over to the member, marks the server as ready
+/// when the member is ready, and finally takes the ports back.
 async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecycle>) {
     let progress = async {
         member.until(|progress| progress.is_open).await;
@@ -138,13 +140,14 @@ async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecy
     join.member_ports.send_replace(MemberPorts::None);
 }
 
-/// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
+/// Runs `work` on a blocking thread, so that the ports are served meanwhile. A panic in `work` is
+/// propagated to the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// Binds the ports and starts the thread; also returns the URLs of the gRPC ports.
+/// Binds the ports and starts the role's thread; also returns the URLs of the gRPC ports.
 pub fn start<R: Role>(
     config: &Config,
     log: &Logger,
@@ -156,7 +159,7 @@ pub fn start<R: Role>(
     let (join, requests) = JoinState::new(config, log)?;
     let threads = Threads(Lifecycle::new(&Arc::default(), log));
     let lifecycle = Arc::clone(&threads.0);
-    // The process is made on its thread, and the start waits for its errors.
+    // The role is constructed on its own thread. This channel reports whether that succeeded.
     let (started, has_started) = std::sync::mpsc::channel();
     on_event(Event::Stoppable(&lifecycle));
     threads.0.spawn(R::THREAD, move || {
@@ -170,7 +173,8 @@ pub fn start<R: Role>(
         let _ = started.send(made.as_ref().map(drop).map_err(String::clone));
         let (runtime, process) = made.ok()?;
         runtime.block_on(live(&process, listeners, &lifecycle, on_event));
-        // Dropped after the end is known, since both wait for threads that may wait for the disk.
+        // Return the role and the runtime, so that they are dropped after the thread's exit is
+        // reported. Dropping them joins threads that may be blocked on the disk.
         Some((process, runtime))
     })?;
     has_started.recv().map_err(|_| format!("the thread {} has ended", R::THREAD))??;
@@ -197,7 +201,8 @@ async fn live(
         () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
         () = lifecycle.until(Progress::is_ending) => {}
     }
-    // The last calls of a replica need its source.
+    // Keep a replica's role running during shutdown, since calls in progress need the connection to
+    // its source.
     let running = OptionFuture::from(join.config.is_replica().then_some(running));
     if !lifecycle.progress().is_halted {
         on_event(Event::Stopping);

@@ -1,6 +1,6 @@
-//! What a process with `--auto-join`, `--observer` or `--replica-of` shares with its ports: its state, its list, and the operator's
-//! requests. It outlives the members that the process starts. Not here: the decisions (`etch_membership`), carrying
-//! them out (`auto_join`), the pages (`ports`).
+//! The state that a process with `--auto-join`, `--observer` or `--replica-of` shares with its
+//! request handlers: the join status, the member list and the operator's requests. This state
+//! outlives the members that the process starts.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
@@ -24,7 +24,7 @@ use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::replica_state::Lag;
 
-/// The list file is read at most this often.
+/// The member list in `--auto-join-file` is read at most this often.
 const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ports that the member serves. The others are served by `ports::waiting`.
@@ -34,7 +34,7 @@ pub enum MemberPorts {
     None,
     /// The peer and metrics ports.
     Early,
-    /// The client ports too.
+    /// All ports, including the client ports.
     All,
 }
 
@@ -61,15 +61,16 @@ pub struct Init {
 
 /// The data of a new cluster.
 pub enum Data {
-    /// None. Unless `is_confirmed`, the archive must be empty too.
+    /// Start without data. Unless `is_confirmed` is set, the archive must be empty too.
     Empty {
-        /// `--empty`.
+        /// Whether the operator passed `--empty`.
         #[cfg_attr(not(feature = "archive"), expect(dead_code))]
         is_confirmed: bool,
     },
-    /// That of a snapshot.
+    /// Start from an uploaded snapshot.
     Snapshot(Upload),
-    /// That of a moment and a timeline of the archive, which is restored to the file first.
+    /// Start from a point in time in the archive, optionally on a given timeline. The data is first
+    /// restored to the upload file.
     #[cfg(feature = "archive")]
     Archive(etch_archive::Moment, Option<u32>, Upload),
 }
@@ -83,19 +84,19 @@ impl Drop for Upload {
     }
 }
 
-/// Takes the result of a [`Request`].
+/// The channel on which the result of a [`Request`] is sent.
 pub type Reply = oneshot::Sender<Result<(), CommandError>>;
 
 /// The queue of the operator's requests.
 pub type Requests = mpsc::Receiver<(Request, Reply)>;
 
-/// The state of the process.
+/// The state of an auto-join, observer or replica process, which outlives restarts of its member.
 pub struct JoinState {
     /// The configuration.
     pub config: Config,
     /// The log.
     pub log: Logger,
-    /// The current report.
+    /// The current join state and the reason for it.
     pub report: watch::Sender<Report>,
     /// The ports that the member serves.
     pub member_ports: watch::Sender<MemberPorts>,
@@ -111,20 +112,21 @@ pub struct JoinState {
     current: Mutex<Current>,
     /// How often the state has become `Damaged`.
     repairs: Arc<Counter>,
-    /// The databases that a replica has copied.
+    /// How many times this replica has copied the database of a source.
     pub copies: Counter,
     /// The lag of a replica.
     pub lag: Lag,
     /// The quota of a replica's last source; otherwise zero.
     pub source_quota: AtomicI64,
-    /// Whether the clients of that source need certificates.
+    /// Whether the replica's source requires client certificates.
     pub source_needs_certificates: AtomicBool,
 }
 
-/// The values that the machine and the ports set.
+/// The mutable part of [`JoinState`], which the auto-join or replica thread and the request
+/// handlers update.
 #[derive(Default)]
 pub struct Current {
-    /// See [`Status::instance`].
+    /// A random ID for this incarnation of the process. See [`Status::instance`].
     pub instance: u64,
     /// The member, from its recovery until it is stopped.
     pub member: Option<Arc<Member>>,
@@ -134,40 +136,41 @@ pub struct Current {
     pub probers: Probers,
     /// Why the last recovery has failed after its request was answered.
     pub failed_recovery: Option<String>,
-    /// See [`Status::restored`].
+    /// The point in time that was restored from the archive. See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
     /// Whether this process has founded its cluster from a snapshot file.
     #[cfg(feature = "archive")]
     pub is_from_snapshot: bool,
-    /// The last test of what a repair needs.
+    /// The result of the last dry run of self-repair.
     pub tested: Option<Tested>,
-    /// The ids of a replica and of those on which it depends.
+    /// The IDs of this replica and of its upstream sources, used to detect replication cycles.
     pub upstream: Vec<u64>,
     /// The name of a replica's source.
     pub source: String,
-    /// A replica has discarded data that must not be served. Those that followed it have the same.
+    /// Whether this replica has discarded data that must not be served. Its downstream replicas
+    /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,
     /// Since when the process is neither a voter nor an observer.
     waiting_since: Option<Instant>,
 }
 
-/// The result of `auto_join::repair_test`.
+/// The result of a dry run of self-repair (`auto_join::repair_test`).
 pub struct Tested {
-    /// When it was last found to be current.
+    /// When the result was last confirmed.
     pub at: Instant,
-    /// The users for which it holds.
+    /// The administrators at the time of the test. The result is stale once they change.
     pub admins: Admins,
     /// What would prevent a repair.
     pub obstacles: Vec<String>,
 }
 
-/// The part of the users that decides whether a member's credentials are accepted: the names and password hashes of
-/// those with the role root. None while authentication is off.
+/// The names and password hashes of the users with the root role, which determine whether a
+/// member's auto-join credentials are accepted. `None` while authentication is off.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Admins(pub Option<Vec<(String, Vec<u8>)>>);
 
 impl Admins {
-    /// As this member has them now.
+    /// Reads the current administrators from the member's auth store.
     pub fn of(member: &Member) -> Self {
         let view = member.auth.view();
         let admin = |name: &str| {
@@ -201,12 +204,13 @@ struct ListCache {
 }
 
 impl JoinState {
-    /// Reads the list. Also returns the queue of requests; while it is full, further ones wait in their connections.
+    /// Creates the state and reads the member list. Also returns the queue of operator requests.
+    /// While the queue is full, further requests wait.
     pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
         let list = if config.is_replica() { List::default() } else { config.member_list()? };
         let list = ListCache { list, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
-        // A crash may have left it.
+        // Remove an uploaded snapshot that a crash may have left behind.
         let _ = std::fs::remove_file(&upload_path);
         let (requests, queue) = mpsc::channel(1);
         let state = Self {
@@ -230,12 +234,13 @@ impl JoinState {
         Ok((Arc::new(state), queue))
     }
 
-    /// The values now. The caller must not keep the guard.
+    /// Locks the mutable state. The caller must release the guard promptly.
     pub fn current(&self) -> MutexGuard<'_, Current> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The list. A file that cannot be used leaves it as it was.
+    /// Returns the member list, rereading `--auto-join-file` if that is due. If the file is
+    /// unreadable or invalid, returns the last valid list.
     pub fn list(&self) -> List {
         let mut cache = self.list.lock().unwrap_or_else(PoisonError::into_inner);
         let path = &self.config.auto_join.file;
@@ -286,7 +291,7 @@ impl JoinState {
     /// The body of `/etch/status`.
     pub fn status(&self) -> Status {
         if self.config.is_replica() {
-            // Without a member, so that no decision of the members counts it.
+            // Report no member, so that membership decisions never count a replica.
             let Report { state, reason, .. } = self.report.borrow().clone();
             let checks = Some(Checks { replicas: self.replicas(), ..Checks::default() });
             return Status {
@@ -299,7 +304,8 @@ impl JoinState {
         }
         let list = self.list();
         let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
-        // The lock holds back a new instance, so that it is never shown with the state of the one before.
+        // Hold the lock while reading the report, so that a new instance ID is never paired with
+        // the previous instance's state.
         let mut current = self.current();
         let Report { state, mut reason, mut reason_kind, is_recovering, stored, .. } =
             self.report.borrow().clone();
@@ -328,7 +334,7 @@ impl JoinState {
         }
     }
 
-    /// This replica, and those that follow it.
+    /// Returns the status of this replica, followed by that of its downstream replicas.
     pub fn replicas(&self) -> Vec<Replica> {
         let Status { name, version, .. } = bare_status(&self.config);
         let (client_urls, lag_ms) = (
@@ -346,22 +352,22 @@ impl JoinState {
         [us].into_iter().chain(member.peers.links.replicas()).collect()
     }
 
-    /// The name of its check in `/readyz`.
+    /// The name of the `/readyz` check that reports the join or replica state.
     pub fn check_name(&self) -> &'static str {
         if self.config.is_replica() { "replica" } else { "auto_join" }
     }
 
-    /// Passes a request to the machine, and waits for its result.
+    /// Passes an operator request to the auto-join thread, and waits for its result.
     pub async fn ask(&self, request: Request) -> Result<(), CommandError> {
         let (reply, result) = oneshot::channel();
-        // If the machine is gone, so is the reply.
+        // If the auto-join thread has exited, `reply` is dropped and the wait below fails.
         let _ = self.requests.send((request, reply)).await;
         result.await.unwrap_or_else(|_| Err("the server stops".into()))
     }
 
-    /// Has `metrics` show the state.
+    /// Registers the callbacks that export the join state and the replica lag at each scrape.
     pub fn add_source(self: &Arc<Self>, metrics: &Metrics) {
-        // Weak: it holds the member, and that the metrics.
+        // A weak reference avoids a cycle: this state owns the member, which owns the metrics.
         let weak = Arc::downgrade(self);
         metrics.add_source(move |metrics| {
             let Some(join) = weak.upgrade().filter(|join| join.config.is_replica()) else { return };
@@ -390,7 +396,7 @@ pub fn bare_status(config: &Config) -> Status {
     }
 }
 
-/// A random number. It has 53 bits, which every JSON parser keeps.
+/// Returns a random number of 53 bits, which every JSON parser can represent exactly.
 pub fn random() -> u64 {
     let mut bytes = [0; 8];
     aws_lc_rs::rand::fill(&mut bytes).expect("the system has random numbers");

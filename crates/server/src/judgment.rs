@@ -1,5 +1,6 @@
-//! A running member's part in the judgment of health: its status page, and the surveys for the metric and the console.
-//! Not here: the rules (`etch_membership::health`), the test of a repair (`auto_join::repair_test`).
+//! Cluster health monitoring in a running member: builds `/etch/status`, and polls the status of
+//! all members (a survey) for the health metric and the console. `etch_membership::health`
+//! evaluates the results.
 
 use std::time::Duration;
 
@@ -13,11 +14,12 @@ use tokio::time::sleep;
 use crate::shared::Shared;
 use crate::vitals::READ_INTERVAL;
 
-/// The pause between two surveys while the cluster is not healthy, or its members change.
+/// The interval for polling the status of all members while the cluster is not healthy, or its
+/// members change.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
-/// Otherwise this many such pauses lie between them.
+/// A healthy cluster with unchanged members is polled once per this many [`SURVEY_INTERVAL`]s.
 const PAUSES_AT_REST: u32 = 5;
-/// An older judgment does not count.
+/// A healthy result expires after this time, and the cluster is then reported as unhealthy.
 const JUDGMENT_AGE_MAX_MS: u64 = 30_000;
 
 /// The body of `/etch/status`.
@@ -51,7 +53,8 @@ pub fn status(shared: &Shared) -> Status {
     Status { checks: Some(checks), ..status }
 }
 
-/// Asks all other members. This one's own peer URL may not be reachable from here.
+/// Fetches the status of all members. This member's status is read locally, since it may be unable
+/// to reach its own peer URL.
 pub async fn survey(shared: &Shared, config: &Config) -> Survey {
     let (member, ours) = (&shared.member, status(shared));
     let own: Vec<String> = match member.members().get(member.identity.member) {
@@ -82,15 +85,17 @@ pub fn is_healthy(shared: &Shared) -> bool {
     member.view.leader() != 0 && (is_recent || member.view.is_replica())
 }
 
-/// Keeps the evidence recent, for as long as it is polled.
+/// Periodically runs a linearizable read and evaluates the cluster's health. Never returns.
 pub async fn monitor(shared: &Shared, config: &Config) {
     shared.member.lifecycle.until(|progress| progress.is_published).await;
-    // Publishing has gone through the log.
+    // Publishing the member's attributes went through raft, so it counts as the first linearizable
+    // read.
     shared.monitored().read_ms = shared.member.clock.now_ms();
     tokio::join!(keep_reading(shared), keep_judging(shared, config));
 }
 
-/// A member whose node or disk hangs still answers with its last leader.
+/// Runs periodic linearizable reads to show that the member makes progress. Having a leader is no
+/// proof: a member whose node or disk hangs still reports its last leader.
 async fn keep_reading(shared: &Shared) {
     let member = &shared.member;
     let mut pause = READ_INTERVAL;

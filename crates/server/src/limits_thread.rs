@@ -1,5 +1,4 @@
-//! The thread `limits`: it measures the memory in use, and reloads the limits file when it changes. Not here: how both
-//! are used (`memory`, `usage::budgets`).
+//! The thread `limits`: it measures the memory in use, and reloads the limits file when it changes.
 
 use std::fs;
 use std::sync::Arc;
@@ -59,7 +58,7 @@ fn is_just_emptied(path: &str, now: SystemTime) -> bool {
     })
 }
 
-/// Warns if limits select a user while no request has one.
+/// Warns about per-user limits, which have no effect while authentication is off.
 fn warn_of_user_limits(shared: &Shared) {
     let count = shared.usage.budgets.count_with_user();
     if count > 0 {

@@ -1,5 +1,4 @@
-//! What the threads of a source, and of a replica, share about replication. Not here: the links (`ports::feed`,
-//! `replica`).
+//! Replication state that is shared between threads: a source's settings and a replica's lag.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,20 +9,21 @@ use etch_config::urls::Url;
 use etch_member::peers::frames::Welcome;
 use tokio::sync::Semaphore;
 
-/// The databases that a source sends at once.
+/// The maximum number of concurrent database transfers to replicas.
 const COPIES_MAX: usize = 2;
 
-/// A server as a source of replicas.
+/// The state that a server needs to feed replicas.
 pub struct Source {
-    /// Its description, without the size of its database.
+    /// The template of the `Welcome` frame for new replicas. The database size is filled in when
+    /// the frame is sent.
     pub welcome: Welcome,
-    /// A permit for each copy of the database.
+    /// Limits the concurrent database transfers to replicas.
     pub copies: Semaphore,
     client_urls: Vec<Url>,
 }
 
 impl Source {
-    /// That of a server in this cluster.
+    /// Creates the replication source state for a server in the cluster with ID `cluster`.
     pub fn new(config: &Config, cluster: u64) -> Self {
         let welcome = Welcome {
             cluster,
@@ -76,12 +76,12 @@ impl Lag {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the measurement, unless it runs.
+    /// Starts a lag measurement, unless one is already running.
     pub fn begin(&self) {
         self.lock().1.get_or_insert_with(Instant::now);
     }
 
-    /// Ends it with the duration of a read.
+    /// Ends the lag measurement. `took` is the duration of the linearizable read.
     pub fn end(&self, took: Duration) {
         *self.lock() = (took, None);
     }

@@ -1,5 +1,4 @@
-//! Starts and stops a server, in this order: bind, recover, publish, serve, drain. Not here: the member's own steps
-//! (`etch_member`), the handle that programs get (`server`).
+//! Starts and stops a server, in this order: bind, recover, publish, serve, drain.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,10 +34,11 @@ const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// How often a stop checks whether all clients are gone.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A moment at which a program that owns the process has work to do.
+/// A lifecycle event for the program that owns the process, which may install signal handlers or
+/// notify systemd.
 pub enum Event<'a> {
-    /// A graceful stop is possible from now on. It comes before the log says that clients are served, since a supervisor
-    /// may answer that line with a signal at once.
+    /// A graceful stop is possible from now on. This event precedes the line in which the log says
+    /// that clients are served, since a supervisor may answer that line with a signal at once.
     Stoppable(&'a Arc<Lifecycle>),
     /// A graceful stop begins.
     Stopping,
@@ -47,10 +47,11 @@ pub enum Event<'a> {
 /// The kind of cluster that a server belongs to.
 #[derive(Clone, Copy)]
 pub enum Deployment {
-    /// Any cluster that flags can describe.
+    /// A regular cluster, configured by flags.
     General,
-    /// One that this process has just made up. No running cluster can know its members' ids, and each member has one
-    /// network thread: a program's tests may run many such clusters, within one limit of open files.
+    /// A temporary cluster that this process has just created. No running cluster can know its
+    /// members' ids, and each member has one network thread: a program's tests may run many such
+    /// clusters, within one limit of open files.
     Temporary,
 }
 
@@ -83,8 +84,8 @@ pub fn start(
     Ok((serve(config, stopped, listeners, None, deployment, on_event)?, urls))
 }
 
-/// Starts all threads of a recovered member. When it stops it drops the listeners: those of which the caller keeps a
-/// clone stay bound, for the next member.
+/// Starts all threads of a recovered member. The member drops the listeners when it stops. A
+/// listener stays bound for the next member if the caller keeps a clone.
 pub fn serve(
     config: &Config,
     stopped: Stopped<'_>,
@@ -93,7 +94,8 @@ pub fn serve(
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<Threads, String> {
-    // Declared before all that keeps a thread running, so that after an error it is dropped last.
+    // Dropping `threads` joins the threads. Declare it first, so that on an error it is dropped
+    // after every value that keeps a thread running.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member, join)?);
     let member = &shared.member;
@@ -104,7 +106,7 @@ pub fn serve(
         Deployment::General => thread::available_parallelism().map_or(1, usize::from),
         Deployment::Temporary => 1,
     };
-    // One more, for the other members.
+    // One mailbox per client thread, plus one for the peer thread.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::start(&shared, &config.limits_file)?;
@@ -125,7 +127,7 @@ pub fn serve(
     Ok(threads)
 }
 
-/// Announces a server when it is ready, and stops it in order.
+/// Announces that the server is ready, and runs its graceful shutdown.
 struct Supervisor {
     shared: Arc<Shared>,
     running: Running,
@@ -176,7 +178,8 @@ impl Supervisor {
         let (shared, config) = (Arc::clone(&self.shared), config.clone());
         let run_tasks = async move || {
             if config.is_replica() {
-                // It surveys no members, and damage makes it replace its data.
+                // A replica needs neither monitor: it does not poll the members' health, and it
+                // replaces damaged data by itself.
                 return tasks.run().await;
             }
             tokio::select! {
@@ -189,7 +192,8 @@ impl Supervisor {
         Ok(NetThreads { clients, peers })
     }
 
-    /// Probes and other members are served at once; clients after a message on the channel that is returned.
+    /// Starts the accept threads. The peer and metrics ports open immediately. The client ports
+    /// open when a message is sent on the returned channel.
     fn spawn_acceptors(
         &mut self,
         all: Vec<Arc<Listener>>,
@@ -215,11 +219,13 @@ impl Supervisor {
         Ok(open_ports)
     }
 
-    /// Opens the client ports once the member is published, or earlier for local requests if it finds no quorum. False
-    /// if it ends before it is published.
+    /// Opens the client ports once the member has published its attributes through raft. Without a
+    /// quorum, the ports open earlier for requests that need only local state. Returns `false` if
+    /// the member stops before it is published.
     fn wait_until_published(&self, open_ports: Sender<()>) -> bool {
         let (member, is_isolated) = (&self.shared.member, &self.shared.is_isolated);
-        // Until then clients wait, as with etcd: the other members may be starting too.
+        // Until this timeout expires, clients wait, as with etcd: the other members may be starting
+        // too.
         let timeout = Duration::from_millis(member.request_timeout_ms);
         loop {
             let progress = member.lifecycle.wait(timeout, |p| p.is_published || p.is_ending());
@@ -301,10 +307,12 @@ impl Supervisor {
         shared.usage.budgets.stop();
         stop.send_replace(true);
         if let Some(join) = &shared.join {
-            // The client ports stay bound, so new connections would wait in their backlog.
+            // Hand the client ports back to `ports::waiting`. They stay bound, so new connections
+            // would otherwise hang in the backlog.
             join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
         }
-        // The running calls may need the other members.
+        // Keep the raft transport running until all clients are gone, since their calls may need
+        // other members.
         while shared.clients.load(Ordering::Relaxed) > 0 {
             thread::sleep(DRAIN_POLL_INTERVAL);
         }
@@ -321,8 +329,8 @@ impl Supervisor {
     }
 }
 
-/// Whether a member has served clients in an earlier run, has applied all that it knows to be committed, and can learn
-/// no more.
+/// Whether a member has served clients in an earlier run, has applied all that it knows to be
+/// committed, and has no leader.
 fn has_data_but_no_leader(member: &Member) -> bool {
     let us = member.identity.member;
     let has_served = member.members().get(us).is_some_and(|us| !us.client_urls.is_empty());
@@ -338,7 +346,7 @@ pub fn memory_shares(config: &Config) -> MemoryShares {
 /// The limits of a connection. A message may be somewhat larger than a request, so that a request that is too large
 /// gets etcd's error and not gRPC's.
 pub fn limits(config: &Config) -> Limits {
-    // gRPC tells lengths in 32 bits.
+    // gRPC encodes message lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
     // Less than the node's share for proposals, so that large puts wait in the client instead of being refused.
     let admitted = (memory_shares(config).0 / 16).clamp(4 << 20, 64 << 20);
@@ -349,7 +357,7 @@ pub fn limits(config: &Config) -> Limits {
         keepalive_min_time: config.grpc_keepalive_min_time,
         keepalive_interval: Some(config.grpc_keepalive_interval).filter(|t| !t.is_zero()),
         keepalive_timeout: config.grpc_keepalive_timeout,
-        // As long as a request may take, as in etcd.
+        // On shutdown, running calls get one request timeout to finish, as in etcd.
         drain_grace: Duration::from_millis(config.request_timeout_ms()),
         admitted_in_process: Permits::new(admitted),
         ..Limits::for_messages(largest + (512 << 10))

@@ -1,5 +1,4 @@
-//! The handle of a server within another program. Not here: the order of its start and stop (`run`), several members
-//! (`cluster`).
+//! The handle of a server within another program.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +34,11 @@ pub fn start(
     }
 }
 
-/// One member and its ports, on threads of its own.
+/// An embedded etch member, which runs on its own threads.
 ///
-/// Dropping it ends it at once, as a crash would, and waits until its threads have ended and its files and ports are
-/// closed. Acknowledged writes survive that. [`Server::stop`] is the graceful way.
+/// Dropping the server halts it immediately, as in a crash, and blocks until its threads have
+/// exited and its files and ports are closed. Acknowledged writes are not lost. Use
+/// [`Server::stop`] for a graceful shutdown.
 pub struct Server {
     threads: Threads,
     client_urls: Vec<String>,
@@ -50,7 +50,7 @@ pub struct Server {
 pub enum StartError {
     /// A flag is unknown or has a wrong value. Nothing was bound or stored.
     Flags(String),
-    /// A port, a file or the other members do not allow the start.
+    /// Startup failed because of a port, a file or the other members.
     Failed(String),
     /// The member has not reached a quorum within the timeout. It goes on trying.
     Timeout,
@@ -98,7 +98,8 @@ impl Builder {
     /// Passes each log line to `callback` instead of standard error. `--log-level` and `--log-format` apply, and targets
     /// that `--log-outputs` names get the lines too.
     ///
-    /// It runs on the thread that logs, so it must neither block nor call the server. A panic in it loses only the line.
+    /// The callback runs on the thread that logs, so it must neither block nor call the server. A
+    /// panic in it loses only the line.
     pub fn on_log(self, callback: impl Fn(Level, &str) + Send + Sync + 'static) -> Self {
         Self { on_log: Some(Box::new(callback)), ..self }
     }
@@ -106,8 +107,9 @@ impl Builder {
     /// Starts the member as [`Server::start`] does.
     ///
     /// # Errors
-    /// The same, but three causes are not [`StartError::Failed`]: [`StartError::AddressInUse`], [`StartError::Damaged`],
-    /// and [`StartError::Ended`] for data that records the member's removal.
+    /// As for [`Server::start`], except that three causes have their own variant instead of
+    /// [`StartError::Failed`]: [`StartError::AddressInUse`], [`StartError::Damaged`], and
+    /// [`StartError::Ended`] for data that records the member's removal.
     pub fn start(self) -> Result<Server, StartError> {
         self.start_as(Deployment::General, |cause| match cause {
             Cause::AddressInUse(why) => StartError::AddressInUse(why),
@@ -138,7 +140,7 @@ impl Builder {
 
 impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Flags may contain a password.
+        // Omit the flags, which may contain a password.
         f.debug_struct("Builder").finish_non_exhaustive()
     }
 }
@@ -146,9 +148,10 @@ impl fmt::Debug for Builder {
 impl Server {
     /// Starts a member with the flags of the program `etch`. Environment variables are not read.
     ///
-    /// It returns when the ports are bound and the data is recovered, without waiting for a quorum. Clients that connect
-    /// earlier than [`Server::wait_ready`] returns are served from then on. With `--auto-join` or `--observer` it
-    /// returns when the ports are bound, and such clients are refused as unavailable.
+    /// It returns when the ports are bound and the data is recovered, without waiting for a quorum.
+    /// Clients that connect early wait until the member is ready (see [`Server::wait_ready`]). With
+    /// `--auto-join` or `--observer` it returns when the ports are bound, and such clients are
+    /// refused as unavailable.
     ///
     /// # Errors
     /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
@@ -160,11 +163,13 @@ impl Server {
         deployment: Deployment,
         flags: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<Self, StartError> {
-        // Programs match on `Failed` for a busy port and for damaged data.
+        // Map every cause to `Failed`, since existing callers match on it for a busy port and for
+        // damaged data.
         Self::builder(flags).start_as(deployment, |cause| StartError::Failed(cause.to_string()))
     }
 
-    /// Prepares a start with the same flags, for a program that needs the log or the cause of a failed start.
+    /// Returns a builder that takes the same flags as [`Server::start`]. Use it to receive log
+    /// lines, or to distinguish the causes of a failed start.
     pub fn builder(flags: impl IntoIterator<Item = impl Into<String>>) -> Builder {
         Builder { flags: flags.into_iter().map(Into::into).collect(), on_log: None }
     }
@@ -204,7 +209,7 @@ impl Server {
     /// Blocks until the member has stopped, was removed from its cluster, or has failed.
     ///
     /// # Errors
-    /// The failure. The member answers no request after it.
+    /// Returns the fatal error if the member has failed. A failed member answers no more requests.
     pub fn wait(&self) -> Result<End, Fatal> {
         self.threads.0.wait_for_end()
     }

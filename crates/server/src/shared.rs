@@ -1,5 +1,4 @@
-//! The state that all network threads share for their clients' calls. Not here: the member itself (`etch_member`), the
-//! state of one thread (`calls`).
+//! The state that all network threads share for their clients' calls.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,15 +28,15 @@ use crate::vitals;
 pub struct RequestLimits {
     /// The space quota in bytes, as it is reported: less than 0 is none (`--quota-backend-bytes`).
     pub quota: i64,
-    /// Operations in a transaction (`--max-txn-ops`).
+    /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// Bytes of a request (`--max-request-bytes`).
+    /// The maximum request size in bytes (`--max-request-bytes`).
     pub max_request_bytes: usize,
     /// Time between two progress notifications on a quiet watch (`--watch-progress-notify-interval`).
     pub progress_interval_ms: u64,
-    /// A slower call is logged (`--warning-unary-request-duration`).
+    /// Calls that take longer than this are logged (`--warning-unary-request-duration`).
     pub slow_call: Duration,
-    /// A slower read is logged (`--warning-apply-duration`).
+    /// Reads that take longer than this are logged (`--warning-apply-duration`).
     pub slow_apply: Duration,
     /// Whether membership changes that would cost the quorum are refused (`--strict-reconfig-check`).
     pub strict_reconfig_check: bool,
@@ -62,30 +61,30 @@ impl RequestLimits {
 pub struct Snapshots {
     /// Reads and hashes the database.
     pub reading: BackgroundPool,
-    /// Copies the rest of it for a slow client.
+    /// Copies the unsent part of a snapshot to a temporary file for a slow client.
     pub copying: BackgroundPool,
-    /// The number of such copies.
+    /// The number of temporary snapshot copies in use.
     pub copies: Arc<AtomicUsize>,
 }
 
 /// The last results of `judgment::monitor`. Times are by the member's clock.
 #[derive(Clone, Default)]
 pub struct Monitored {
-    /// The last linearizable read.
+    /// When the last periodic linearizable read succeeded.
     pub read_ms: u64,
-    /// The last survey, if that has found the cluster healthy.
+    /// When the last poll of the members began, if it found the cluster healthy.
     pub healthy_ms: Option<u64>,
-    /// The peer URLs of the observers that have answered it.
+    /// The peer URLs of the observers that have answered the last health poll.
     pub observers: Vec<String>,
 }
 
-/// The server's state beside its member.
+/// The server state that all network threads share.
 pub struct Shared {
     /// The member.
     pub member: Arc<Member>,
     /// The state of the process, with `--auto-join`, `--observer` or `--replica-of`.
     pub join: Option<Arc<JoinState>>,
-    /// Without those flags, the fields of `/etch/status` that never change.
+    /// The constant fields of `/etch/status`, used if `join` is `None`.
     pub status: Status,
     /// The part of a response header that never changes.
     pub header: HeaderTemplate,
@@ -101,7 +100,7 @@ pub struct Shared {
     pub health: Health,
     /// Snapshot downloads.
     pub snapshots: Snapshots,
-    /// Its part as a source of replicas.
+    /// The state for feeding replicas.
     pub source: Source,
     /// The limits of requests.
     pub limits: RequestLimits,
@@ -118,7 +117,8 @@ pub struct Shared {
     pub clients: AtomicUsize,
     /// Whether the client ports were opened without a quorum, and the member is not published yet.
     pub is_isolated: AtomicBool,
-    /// Whether the member was removed, and the process stays.
+    /// Whether the member was removed from the cluster while the process keeps running, as with
+    /// `--auto-join`.
     pub is_removed: AtomicBool,
     /// The next lease id.
     pub lease_ids: AtomicU64,
@@ -160,17 +160,19 @@ impl Shared {
         })
     }
 
-    /// Whether the member was removed, and the process stays.
+    /// Whether the member was removed from the cluster while the process keeps running, as with
+    /// `--auto-join`.
     pub fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Acquire)
     }
 
-    /// Whether it has `--auto-join`, so that clients take it for a voter at all times.
+    /// Whether the member runs with `--auto-join`. Clients treat such a member as a voter even
+    /// while it is a learner.
     pub fn is_listed(&self) -> bool {
         self.join.as_ref().is_some_and(|join| join.config.auto_join.is_on)
     }
 
-    /// Whether it refuses ordinary calls, which another member may serve.
+    /// Whether this member refuses ordinary calls, which another member may serve.
     pub fn sends_clients_away(&self) -> bool {
         self.member.refusal.is_on()
             || self.is_isolated.load(Ordering::Acquire)
@@ -201,8 +203,8 @@ impl Shared {
         out.extend_from_slice(&reply.body);
     }
 
-    /// The progress interval for one stream: up to a tenth longer, so that the notices of many streams do
-    /// not fall together.
+    /// The progress interval for one stream: up to a tenth longer, so that the progress
+    /// notifications of many streams are not all sent at once.
     pub fn progress_interval_ms(&self, stream: u64) -> u64 {
         let interval = self.limits.progress_interval_ms;
         interval + interval / 10 * (stream % 16) / 16

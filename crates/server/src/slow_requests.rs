@@ -1,4 +1,4 @@
-//! The newest slow requests, for the console. Not here: their log lines (`calls::slow`).
+//! The newest slow requests, for the console.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -24,12 +24,12 @@ pub struct SlowRequest {
 pub struct Recent(Mutex<VecDeque<SlowRequest>>);
 
 impl Recent {
-    /// Newest first.
+    /// Returns the recorded slow requests, newest first.
     pub fn list(&self) -> Vec<SlowRequest> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// Drops the oldest if there are too many.
+    /// Records a slow request, and drops the oldest if the list is full.
     pub fn add(&self, request: SlowRequest) {
         let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         requests.push_front(request);

@@ -1,5 +1,5 @@
-//! `/etch/vitals` on the peer port: the figures of this member that the consoles of all members show. Like `/metrics`, it
-//! needs no login. Not here: their format, and judging them (`etch_membership::health`).
+//! `/etch/vitals` on the peer port: the figures of this member that the consoles of all members
+//! show. Like `/metrics`, it needs no login.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use etch_tls::Acceptor;
 
 use crate::memory::Memory;
 
-/// The path.
+/// The path of the vitals endpoint on the peer port.
 pub const VITALS_PATH: &str = "/etch/vitals";
 
 /// How often a member confirms with a linearizable read that it has caught up.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The parts that start after the member.
+/// The inputs of `/etch/vitals` from components that are set up after the member.
 pub struct Sources {
     started_ms: u64,
     /// The TLS acceptors of the ports.
@@ -34,7 +34,7 @@ impl Default for Sources {
 }
 
 impl Sources {
-    /// The figures of now. `read_ms` is the time of the last linearizable read.
+    /// Collects the member's current vitals. `read_ms` is the time of the last linearizable read.
     pub fn read(&self, member: &Member, memory: &Memory, quota: i64, read_ms: u64) -> Vitals {
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];

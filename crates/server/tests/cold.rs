@@ -13,7 +13,8 @@ use etch_server::Server;
 use rustix::fs::{Advice, fadvise, fstatfs};
 use tokio::time::timeout;
 
-/// The keys of each kind of read. Together they are far more than the kernel maps around a page fault.
+/// The number of keys for each kind of read. Their total size far exceeds what the kernel maps
+/// around one page fault.
 const KEYS: usize = 2000;
 const TMPFS: u64 = 0x0102_1994;
 
@@ -21,7 +22,7 @@ fn value(prefix: &str, number: usize) -> String {
     format!("{prefix}{number:04} ").repeat(500)
 }
 
-/// The body of an HTTP/1.0 response.
+/// Sends an HTTP/1.0 request and returns the whole response, including the headers.
 fn http(server: &Server, request: &str, body: &str) -> String {
     let address = server.client_urls()[0].trim_start_matches("http://");
     let mut socket = TcpStream::connect(address).unwrap();
@@ -47,7 +48,8 @@ async fn write(client: &Client, prefix: &str) {
     client.defragment(&client.endpoints()[0]).await.unwrap();
 }
 
-/// Reads all keys with a prefix, in the way that it names, and gives their values.
+/// Returns the values of all keys under `prefix`. The prefix also selects the kind of read, such as
+/// `txn` or `watch`.
 async fn read(client: &Client, prefix: &str, first_revision: i64) -> Vec<bytes::Bytes> {
     let mut kvs = Vec::new();
     let keys = (0..KEYS).map(|at| format!("{prefix}{at:04}"));

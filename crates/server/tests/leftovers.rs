@@ -25,7 +25,7 @@ fn resources() -> (Vec<String>, BTreeSet<String>) {
     (threads.filter_map(live).collect(), files.map(|file| file.display().to_string()).collect())
 }
 
-/// Has the members start each kind of thread that they have.
+/// Runs a workload that makes the members start every kind of thread.
 async fn work(cluster: &mut Cluster) {
     let client = cluster.member(0).unwrap().client().await.unwrap();
     let url = cluster.client_urls()[0].clone();
@@ -33,12 +33,12 @@ async fn work(cluster: &mut Cluster) {
     for number in 0..100 {
         client.put(format!("key{number}"), "value").await.unwrap();
     }
-    // It gets a snapshot.
+    // The restarted member is far enough behind to receive a snapshot.
     cluster.start_member(2).unwrap();
     cluster.member(2).unwrap().wait_ready(Duration::from_secs(60)).unwrap();
     client.defragment(&url).await.unwrap();
     client.hash_kv(&url, 0).await.unwrap();
-    // A crash of a member that has a client.
+    // Restarting a running member simulates a crash while a client is connected.
     cluster.start_member(0).unwrap();
     // A password hash cannot be interrupted, and is still running when the cluster is dropped.
     let client = cluster.member(1).unwrap().client().await.unwrap();
@@ -67,7 +67,7 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// A server with `--auto-join` is stopped while it waits, and dropped after it has founded a cluster.
 fn auto_join_leaves_nothing() {
-    // It keeps the port of its stopped member reserved.
+    // Borrow a port from a cluster, which keeps the ports of its stopped member reserved.
     let mut lender = Cluster::start(1).unwrap();
     lender.stop_member(0).unwrap();
     let (before, peer) = (resources(), &lender.client_urls()[0]);
@@ -91,7 +91,8 @@ fn auto_join_leaves_nothing() {
     assert_eq!(resources(), before);
 
     let server = Server::start(flags).unwrap();
-    // It is refused until the member has found itself empty, and if a probe times out.
+    // Retry, since `/etch/init` is refused until the member has found itself empty, and if a probe
+    // times out.
     until("it founds", || http("POST", peer, "/etch/init").starts_with("HTTP/1.1 200"));
     server.wait_ready(Duration::from_secs(60)).unwrap();
     assert!(http("POST", peer, "/etch/init").starts_with("HTTP/1.1 409"));
@@ -121,7 +122,8 @@ fn nothing_is_left() {
     assert_eq!(resources(), before);
     assert!(!dir.exists());
 
-    // These fail after the data is recovered, the second also after a thread was started.
+    // Both flags make startup fail after the data is recovered. The second fails after a thread has
+    // started.
     for flag in ["--auth-token=jwt,sign-method=RS256", "--limits-file=/nowhere"] {
         let failed = Cluster::with_flags(1, [&access_log, flag]);
         assert!(matches!(failed, Err(StartError::Failed(_) | StartError::Flags(_))), "{flag}");

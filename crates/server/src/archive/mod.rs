@@ -1,5 +1,5 @@
-//! The threads of continuous backup. They read the member's files and wait for the store, and nothing waits for them.
-//! Not here: what they do (`etch_archive`), their view of the member (`source`).
+//! The threads of continuous backup, which run the logic of `etch_archive`. They read the member's
+//! files and block on the object store. Client requests never wait for them.
 
 mod source;
 
@@ -24,19 +24,21 @@ use self::source::Source;
 use crate::shared::Shared;
 use crate::vitals::READ_INTERVAL;
 
-/// The time between two marks, which is the precision of a restore to a time.
+/// The interval at which the log position is recorded with a timestamp (a mark). This is the
+/// precision of a point-in-time restore.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
-/// The size of the entries at which a segment ends.
+/// An archive segment is closed once its entries reach this size.
 const SEGMENT_BYTES: usize = 8 << 20;
 /// How long a member that stops tries to upload its last entries.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long it then waits for the threads. One that hangs in a network file system is left behind.
+/// How long shutdown waits for the archive threads to exit. A thread that hangs, for example in a
+/// network file system, is detached.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a thread that has failed begins again.
 const RESTART_PAUSE: Duration = Duration::from_secs(30);
 
-/// The threads. Dropping this ends them.
+/// The handle of the archive threads. Dropping the handle stops the threads.
 pub struct Archiver {
     context: Arc<Context>,
     threads: Vec<Worker>,
@@ -86,7 +88,8 @@ impl Archiver {
         let mut archiver = Self { context, threads: Vec::new() };
         archiver.spawn("archive", upload)?;
         archiver.spawn("archive-base", maintain)?;
-        // Apart from the uploader, which may wait for the store.
+        // Timestamps are recorded on a separate thread, because the uploader may block on the
+        // object store.
         archiver.spawn("archive-marks", |context, source| {
             while !context.cancel.is_canceled() {
                 context.progress.mark(source);
@@ -106,7 +109,8 @@ impl Archiver {
             (Arc::clone(&self.context), mpsc::channel());
         let body = move || {
             let _running = sender;
-            // A panic may come from one object or answer, and the thread has no state that it cannot read again.
+            // Restart after a panic: a single bad object or response may have caused it, and the
+            // thread can reload all of its state.
             let run = || Source::new(&context).and_then(|source| work(&context, &source));
             while !context.cancel.is_canceled()
                 && let Err(why) = catch_unwind(AssertUnwindSafe(run))
@@ -123,7 +127,7 @@ impl Archiver {
         Ok(())
     }
 
-    /// Uploads the last entries, if the store takes them in time.
+    /// Waits up to [`FINISH_TIMEOUT`] for the remaining entries to be uploaded.
     pub fn finish(self) {
         self.context.is_finishing.store(true, Ordering::Release);
         let uploader = &self.threads[0];
@@ -147,7 +151,8 @@ impl Drop for Archiver {
 }
 
 impl Context {
-    /// Opens the archive once the member has published itself: that entry identifies its history. `None` if it stops first.
+    /// Opens the archive once the member has published its attributes, since that log entry
+    /// identifies the member's history. Returns `None` if the archiver stops first.
     fn open(&self) -> Result<Option<Archive>, String> {
         let is_published = |server: Arc<Shared>| server.member.lifecycle.progress().is_published;
         while !self.server.upgrade().is_some_and(is_published) {
@@ -160,7 +165,8 @@ impl Context {
     }
 }
 
-/// At the normal priority: its work is in proportion to the writes, and what it has not done is lost with the cluster.
+/// Runs the uploader. The thread keeps normal priority: its work is proportional to the write rate,
+/// and entries that are not yet uploaded would be lost with the cluster.
 fn upload(context: &Context, source: &Source<'_>) -> Result<(), String> {
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut uploader =
@@ -243,7 +249,8 @@ fn vitals(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> health:
     }
 }
 
-/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
+/// The age of the oldest write that may not be archived. A lagging member may not know of that
+/// write, so the time by which its periodic linearizable read is overdue also counts as lag.
 fn archive_lag_ms(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> u64 {
     let read_due_ms = read_ms + READ_INTERVAL.as_millis() as u64;
     now_ms.saturating_sub(progress.waiting_since_ms().unwrap_or(u64::MAX).min(read_due_ms))

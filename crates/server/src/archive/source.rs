@@ -1,4 +1,5 @@
-//! The running member as the archive sees it, and the archive's log lines and counters. Not here: the threads (`mod`).
+//! Implements `etch_archive::Member` for the running member, including the archive's logging and
+//! metrics.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -22,12 +23,13 @@ use crate::vitals::READ_INTERVAL;
 
 /// The least time between two log lines for failures of one operation.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The memory of a trial restore: its buffers, and its index for each key and for each stored revision.
+/// The estimated memory use of a trial restore: a fixed amount for buffers, plus index memory per
+/// key and per stored revision.
 const TRIAL_BYTES: u64 = 48 << 20;
 const TRIAL_BYTES_PER_KEY: u64 = 250;
 const TRIAL_BYTES_PER_REVISION: u64 = 40;
 
-/// The member, for one thread. It does not keep the member's files open.
+/// An archive thread's weak handle to the member, which does not keep the member's files open.
 pub(super) struct Source<'a> {
     context: &'a Context,
     clock: Clock,
@@ -47,7 +49,7 @@ impl<'a> Source<'a> {
         self.context.server.upgrade().map(|server| Arc::clone(&server.member))
     }
 
-    /// Waits for the node, unless the archiver stops first.
+    /// Blocks on a request to the node. Returns `false` if the request fails or the archiver stops.
     fn ask(&self, work: impl Future<Output = Result<(), etch_api::Error>>) -> bool {
         self.runtime
             .block_on(self.context.cancel.unless_canceled(work))
@@ -143,7 +145,8 @@ impl etch_archive::Member for Source<'_> {
         let revisions = store.revision().abs_diff(store.compact_revision().max(0));
         let index =
             store.current_keys() * TRIAL_BYTES_PER_KEY + revisions * TRIAL_BYTES_PER_REVISION;
-        // A manifest has no number of keys, so a larger base is taken to have that many more.
+        // The manifest has no key count, so scale the index estimate by the size of the base
+        // snapshot relative to this member's database.
         let needed = TRIAL_BYTES + index.saturating_mul(largest / own);
         if server.memory.limit() == 0 {
             server.memory.measure(0);

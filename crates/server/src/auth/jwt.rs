@@ -1,8 +1,8 @@
 //! Signed tokens (JWT): they contain the user and the auth revision of its permissions, signed by this
 //! member's key or by another server whose public key it has. Issued tokens are not stored.
 //!
-//! A token is `header.claims.signature`, each in unpadded URL-safe base64. The header names the algorithm,
-//! and only the configured one is accepted. Not here: cryptography (`aws-lc-rs`), key files (`keys`).
+//! A token is `header.claims.signature`, each in unpadded URL-safe base64. The header names the
+//! algorithm, and only the configured one is accepted.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -52,7 +52,7 @@ pub fn options(text: &str) -> Result<Vec<(&str, &str)>, String> {
 }
 
 impl Jwt {
-    /// Builds it from the options, and reads the key files.
+    /// Creates a signer and verifier from the `--auth-token` options, and reads the key files.
     pub fn open(options: &[(&str, &str)]) -> Result<Self, String> {
         let option = |name: &str| {
             options.iter().find(|(n, _)| *n == name).map(|(_, v)| *v).filter(|v| !v.is_empty())
@@ -76,7 +76,7 @@ impl Jwt {
         Self::new(method, private.as_deref(), public.as_deref(), ttl_seconds)
     }
 
-    /// Builds it from the algorithm's name and the contents of the key files.
+    /// Creates a signer and verifier from the algorithm's name and the contents of the key files.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,
@@ -292,7 +292,8 @@ mod tests {
             broken[at] = if broken[at] == b'A' { b'B' } else { b'A' };
             let broken = String::from_utf8(broken).unwrap();
             let verdict = signer.verify(&broken, 5.0);
-            // This includes the last character: its unused bits must be zero.
+            // A change to the last character must fail too, since its unused base64 bits must be
+            // zero.
             assert!(verdict.is_err(), "{at}");
         }
     }

@@ -1,4 +1,4 @@
-//! The keys for signed tokens, read from PEM files. Not here: the tokens (`jwt`).
+//! The keys for signed tokens, read from PEM files.
 
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::error::KeyRejected;
@@ -70,7 +70,7 @@ impl Algorithm {
         ALGORITHMS.iter().find(|row| row.name == name).map(Self)
     }
 
-    /// Its name.
+    /// Returns the algorithm's name, such as `RS256`.
     pub fn name(self) -> &'static str {
         self.0.name
     }

@@ -20,13 +20,13 @@ use self::password::Passwords;
 pub enum TokenKind {
     /// Random letters and a number, valid only in this cluster.
     Simple,
-    /// A user's name, signed.
+    /// A signed JWT that contains the user name.
     Jwt(Box<Jwt>),
     /// Tokens are neither issued nor accepted.
     None,
 }
 
-/// A member's means to authenticate clients.
+/// The member's authentication settings and state, for tokens, passwords and certificates.
 pub struct Guard {
     /// The type of tokens.
     pub tokens: TokenKind,
@@ -38,11 +38,11 @@ pub struct Guard {
 
 /// The alphabet of a simple token's prefix.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-/// The length of that prefix.
+/// The length of a simple token's random prefix.
 const PREFIX_LEN: usize = 16;
 
 impl Guard {
-    /// Builds it from the flags, and reads the key files.
+    /// Sets up authentication from the flags, and reads the key files.
     pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> Result<Self, String> {
         let options = jwt::options(&config.auth_token)?;
         let tokens = match config.auth_token.split(',').next().unwrap_or_default() {

@@ -148,7 +148,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrent_guesses_are_slowed_but_other_users_and_addresses_are_not() {
         let throttle = Throttle::default();
-        // A few fingerprints may be equal.
+        // Allow a range, because a few of the 16-bit password fingerprints may collide.
         assert!((75..=80).contains(&log_in(&throttle, |n| n.to_string()).await));
         assert!(throttle.begin("bob", None, "").now_or_never().is_some());
         assert!(throttle.begin("ann", Some([127, 0, 0, 2].into()), "").now_or_never().is_some());

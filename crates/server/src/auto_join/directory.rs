@@ -1,4 +1,5 @@
-//! The data directory of a process whose member does not run. Not here: the changes themselves (`etch_node`).
+//! Operations on the data directory while the member is stopped. `etch_node` implements the changes
+//! to the files.
 
 use std::sync::Arc;
 
@@ -34,12 +35,13 @@ impl Directory {
         self.recovery.is_empty(&*self.disk)
     }
 
-    /// It reads at least one segment of the WAL.
+    /// Inspects the member that is stored in the data directory. Reads at least one WAL segment.
     pub(super) async fn stored(self: Arc<Self>) -> Option<Stored> {
         blocking(move || self.recovery.inspect(&*self.disk)).await.map(Stored::from)
     }
 
-    /// Checks root's password against the data of a member that does not run, if that has authentication on.
+    /// Checks the root password against the stopped member's database. Always succeeds if
+    /// authentication is disabled in that database.
     pub(super) async fn check_root(
         self: Arc<Self>,
         password: Option<String>,
@@ -57,7 +59,8 @@ impl Directory {
         }
     }
 
-    /// Keeps the next start from using the data. If that fails, this process still does not use it.
+    /// Marks the data directory as damaged, so that the next start does not use it. Even if marking
+    /// fails, this process does not use the data again.
     pub(super) fn mark_damaged(&self, why: &str) {
         if let Err(error) = self.recovery.mark_damaged(&*self.disk, why) {
             log_error!(self.log, "cannot mark the data directory as damaged", "error" => error.to_string());
@@ -74,7 +77,8 @@ impl Directory {
         .await
     }
 
-    /// Writes a cluster whose only member has this name and URL.
+    /// Initializes the data directory for a new cluster whose only member has this name and peer
+    /// URL.
     pub(super) async fn found(
         self: Arc<Self>,
         (name, url): (&str, &str),
@@ -87,7 +91,8 @@ impl Directory {
             let hash = hash.map_err(|why| format!("cannot use root's password: {why}"))?;
             root_hash = Some(STANDARD.decode(hash).map_err(|why| why.to_string())?);
         }
-        // No earlier cluster of the same list has the ids that follow from this token.
+        // A random token gives cluster and member IDs that differ from those of any earlier cluster
+        // with the same member list.
         let token = format!("{:x}{:x}", random(), random());
         let us = Row::new(name, &[url.to_owned()], &token, None);
         blocking(move || {

@@ -1,5 +1,5 @@
-//! What `cluster init` needs of the archive: a snapshot of a moment, or the proof that there is no data to lose. Not
-//! here: founding from that snapshot (`directory`).
+//! Archive access for `cluster init`: restores a snapshot of a point in time, or checks that the
+//! archive is empty before an empty cluster is created.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::ports::archive_end::{CancelOnDrop, archived_moment};
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the data once its file is complete.
+/// Prepares the initial data of a new cluster, restoring the snapshot file from the archive if
+/// requested. Refuses an unconfirmed empty start if the archive contains data.
 pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, CommandError> {
     join.current().restored = None;
     join.current().is_from_snapshot = matches!(data, Data::Snapshot(_));
@@ -49,7 +50,8 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
     .await
 }
 
-/// The newest moment of the archive, if there is one that has the data of a cluster.
+/// Selects the archive's latest state as the initial data. Returns `None` if no archive is
+/// configured or the archive is empty.
 pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, CommandError> {
     let (reader, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
@@ -107,7 +109,8 @@ fn restore(
         }
         if reported.elapsed() >= REPORT_INTERVAL {
             reported = Instant::now();
-            // With the time, steps that count neither show as progress too.
+            // Include the elapsed time, so that the report changes even while neither counter
+            // advances.
             let seconds = began.elapsed().as_secs();
             report(join, &format!("{percent} % of the base, {entries} entries, after {seconds} s"));
         }
@@ -123,7 +126,7 @@ fn restore(
 }
 
 fn quota_warning(join: &JoinState, restored: &Path) -> Option<String> {
-    // A negative quota is none.
+    // A negative value disables the quota.
     let quota = u64::try_from(join.config.quota()).ok()?;
     let size = Some(restored.metadata().ok()?.len()).filter(|size| *size >= quota)?;
     log_warn!(join.log, "the restored database exceeds the quota", "size" => size, "quota" => quota);

@@ -1,5 +1,5 @@
-//! The server as the [`Machine`] of the decisions. Not here: calls to other members (`etch_member::auto_join`), the
-//! data directory (`directory`).
+//! Implements [`Machine`], through which the auto-join logic of `etch_membership` controls the
+//! server.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::join_state::{Init, JoinState, Reply, Request, Requests, random};
 use crate::ports::founder;
 use crate::run;
 
-/// The process.
+/// A server process that runs with `--auto-join` or `--observer`.
 pub struct Process {
     join: Arc<JoinState>,
     settings: Settings,
@@ -37,9 +37,9 @@ pub struct Process {
     calls: Calls,
     passwords: Passwords,
     requests: Mutex<Requests>,
-    /// Takes the result of the last command.
+    /// The channel for the result of the current operator command.
     reply: RefCell<Option<Reply>>,
-    /// The options of the last command, if that is `Init`.
+    /// The options of the current operator command, if the command is `Init`.
     init: RefCell<Option<Init>>,
     host: Host,
 }
@@ -158,7 +158,7 @@ impl Machine for Process {
         match (self.reply.take(), result) {
             (Some(reply), result) => drop(reply.send(result)),
             (None, Ok(())) => {}
-            // See `stop`.
+            // `stop` has already answered the recovery request, so log and record the failure.
             (None, Err(CommandError { why, .. })) => {
                 log_error!(self.join.log, "recovery has failed", "error" => why);
                 self.join.current().failed_recovery = Some(why.clone());
@@ -232,7 +232,8 @@ impl Machine for Process {
             if let Start::Joined(Added { cluster, us, others }) = start {
                 startup.adopt(cluster, us, others);
             }
-            // A cluster that was founded here has a random id, so no other can know this member.
+            // Skip the check for an already bootstrapped member: auto-join creates clusters with
+            // random IDs, so no other cluster can know this member.
             startup.recover(|_| Ok(()))
         });
         started.await.map(drop).map_err(|error| match error {
@@ -286,12 +287,13 @@ impl Machine for Process {
         let Some(member) = self.current() else { return };
         let (answer, answered) = answer_channel();
         member.inbox.push(inbox::Command::TransferLeader(to, answer));
-        // The next round sees who leads.
+        // The result is ignored, since the next round of auto-join checks who the leader is.
         let _ = timeout(Duration::from_millis(member.election_ms), answered).await;
     }
 
     async fn stop(&self) {
-        // A request to recover came over a connection that ends with the member, so it is answered once it is accepted.
+        // Answer a pending recovery request now, because its connection closes when the member
+        // stops.
         if let Some(reply) = self.reply.take() {
             self.join.current().failed_recovery = None;
             let _ = reply.send(Ok(()));

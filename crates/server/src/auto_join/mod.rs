@@ -1,5 +1,4 @@
-//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_membership`. Not here: starting and
-//! stopping its members (`host`).
+//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_membership`.
 
 mod directory;
 #[cfg(feature = "archive")]

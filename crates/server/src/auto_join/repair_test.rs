@@ -1,5 +1,6 @@
-//! Tests whether this process could replace its member now, since the first repair may be months away. Not here: the
-//! repair, and what the result means for the cluster's health (`etch_membership`).
+//! A periodic dry run of self-repair: checks that this process has the credentials and disk space
+//! to replace its member. Otherwise a misconfiguration could stay unnoticed until the first repair,
+//! months later.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,17 +14,19 @@ use super::room;
 use crate::host::blocking;
 use crate::join_state::{Admins, JoinState, Tested};
 
-/// How often the inputs are compared with those of the last test.
+/// How often to check whether the credentials or the voters have changed since the last dry run.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ROOM_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two logins with the same inputs. Each costs a voter a password hash and two entries.
+/// The interval between test logins while nothing changes. Each login costs a voter one password
+/// hash and two log entries.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(600);
 /// The longest pause after a failure whose cause may be on another machine.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// Calls without an answer that change no result: the voter may be busy, or restart.
+/// The number of consecutive unanswered calls that are tolerated before a failure is reported,
+/// since the voter may be busy or restarting.
 const UNANSWERED_MAX: u32 = 3;
 
-/// What decides whether the member calls succeed.
+/// The state that determines whether the membership RPCs of a repair succeed.
 #[derive(PartialEq)]
 struct Inputs {
     admins: Admins,
@@ -32,7 +35,7 @@ struct Inputs {
     via: Vec<Row>,
 }
 
-/// The test of the credentials.
+/// The state of the periodic test login with the auto-join credentials.
 #[derive(Default)]
 struct Login {
     calls: Option<Calls>,
@@ -73,7 +76,8 @@ impl Login {
                 "a repair needs a learner, and --max-learners is 0".into(),
             ));
         }
-        // A process whose disk was replaced has only the files, and not what this one has loaded from them.
+        // Check that the credential files still load: a process that restarts after a disk
+        // replacement has no cached credentials.
         let fresh = Calls::new(&join.config, &join.log).map_err(CallError::Denied)?;
         self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await?;
         reaches_itself(join).await.map_err(CallError::Other)
@@ -89,7 +93,7 @@ async fn reaches_itself(join: &JoinState) -> Result<(), String> {
     Answer::check_own(answers.first(), &urls.concat(), join.current().instance)
 }
 
-/// Runs for as long as it is polled.
+/// Repeats the dry run of a repair and publishes the results. Never returns.
 pub(super) async fn run(join: &Arc<JoinState>) {
     let (mut login, mut logged) = (Login::default(), Vec::new());
     let (mut room, mut room_due) = (Ok(()), Instant::now());
@@ -120,7 +124,8 @@ pub(super) async fn run(join: &Arc<JoinState>) {
     }
 }
 
-/// The inputs and the size of the database, if a member serves beside others.
+/// Returns the inputs of the dry run and the database size. Returns `None` unless the member is
+/// serving, has a leader and is connected to a voter that a repair would call.
 async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
     let member = join.current().member.clone()?;
     let is_published = member.lifecycle.progress().is_published;
@@ -128,7 +133,8 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
         return None;
     }
     let (admins, via, database_bytes) = (Admins::of(&member), via(&member)?, member.sizes().0);
-    // A member stops only when its last handle is gone.
+    // Drop the handle before blocking, since the member cannot finish stopping while a handle
+    // exists.
     drop(member);
     let flags = &join.config.auto_join;
     let paths = [
@@ -144,7 +150,8 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
     Some((Inputs { admins, files, via }, database_bytes))
 }
 
-/// The voters that a repair would call: the leader, which promotes; or those that could follow this one as leader.
+/// Returns the connected voters that a repair would call: the leader, which promotes learners, or
+/// all other voters if this member is the leader.
 fn via(member: &Member) -> Option<Vec<Row>> {
     let (us, leader) = (member.identity.member, member.view.leader());
     let is_called = |row: &&Row| row.id != us && !row.is_learner && [us, row.id].contains(&leader);

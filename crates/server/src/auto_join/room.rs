@@ -1,5 +1,5 @@
-//! Whether the data directory can take a new member. It is tested before the membership changes, since that cannot be
-//! undone. Not here: setting the old data aside (`etch_node`).
+//! Checks that the data directory is writable and has space for a new member. The check runs before
+//! the membership change, which cannot be undone.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use etch_config::Config;
 use etch_gotext::os_error_text;
 
-/// A new log has one segment, and prepares the next.
+/// The disk space of a new WAL: the first segment and the preallocated next segment.
 const LOG_BYTES: u64 = 2 * 64_000_000;
 
-/// Checks that the present data can be renamed, and that a log and a database of this size can be written beside it.
-/// It blocks.
+/// Checks that the present data can be renamed, and that a WAL and a database of this size can be
+/// written beside it. Performs blocking I/O.
 pub(crate) fn check(config: &Config, database_bytes: u64) -> Result<(), String> {
     let member = Path::new(&config.data_dir).join("member");
     if config.wal_dir.is_empty() || Path::new(&config.wal_dir).starts_with(&member) {
@@ -38,13 +38,13 @@ fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
     }
     write_in(parent).map_err(failed)?;
     let stats = rustix::fs::statvfs(parent).map_err(|e| failed(e.into()))?;
-    // The present data will replace the copy from the last repair.
+    // The current data will replace the `.old` copy from the last repair, which frees that space.
     let freed = if dir.exists() { size_on_disk(&old(dir)) } else { 0 };
-    // Some file systems have no size.
+    // Skip the check on file systems that report a size of zero.
     if stats.f_blocks > 0
         && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes.saturating_sub(freed)
     {
-        // Rounded, since each new text is logged.
+        // Round the size, because the message is logged again whenever its text changes.
         let (parent, megabytes) = (parent.display(), bytes.div_ceil(100_000_000) * 100);
         return Err(format!(
             "{parent} has no room for a new copy of the data: it needs up to {megabytes} MB of free space"
@@ -55,10 +55,10 @@ fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
 
 fn write_in(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // etcd tests its directory with the same name.
+    // etcd uses the same file name to test that a directory is writable.
     let path = dir.join(".touch");
     let mut file = File::create(&path)?;
-    // Two checks may run at once.
+    // Ignore errors, since a concurrent check may already have removed the file.
     let _ = fs::remove_file(&path);
     file.write_all(b"\n")
 }
@@ -70,7 +70,8 @@ fn is_mount_point(dir: &Path, parent: &Path) -> bool {
     let Ok(mounts) = fs::read_to_string("/proc/self/mounts") else {
         return parent.metadata().is_ok_and(|parent| parent.dev() != own.dev());
     };
-    // A bind mount has the device of its parent, and a subvolume that can be renamed has not.
+    // Prefer the mount table to device numbers: a bind mount can share its parent's device, while a
+    // subvolume has its own device but can be renamed.
     let path = parent.join(dir.file_name().unwrap_or_default());
     let path = path.to_string_lossy().replace(' ', "\\040");
     mounts.lines().any(|line| line.split(' ').nth(1) == Some(&path))

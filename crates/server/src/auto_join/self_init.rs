@@ -1,5 +1,5 @@
-//! `--auto-join-init`: gives the command `cluster init` whenever this is the founder and has found no cluster. Not here:
-//! the checks that all listed members are empty (`etch_membership`).
+//! `--auto-join-init`: runs `cluster init` automatically if this process is first in the member
+//! list and finds no existing cluster. `etch_membership` checks that all listed members are empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::join_state::{Data, Init, JoinState, Request};
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(8);
 
-/// Runs for as long as it is polled.
+/// Tries to create the cluster whenever this process is empty and is first in the member list.
+/// Never returns.
 pub(super) async fn run(join: &Arc<JoinState>) {
     let (mut pause, mut logged) = (RETRY_MIN, None);
     loop {

@@ -1,5 +1,5 @@
-//! Applies the budgets to a unary call: it runs, waits or is refused. Not here: the decision (`budgets`), streams
-//! (`stream`).
+//! Admission control for unary calls: runs, delays or refuses a call according to the budgets in
+//! the limits file.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -15,7 +15,8 @@ use crate::usage::CallUsage;
 use crate::usage::budgets::{self, Admission, Delay};
 
 impl Net {
-    /// Decides whether a call may take its first step. If it returns a delay, the call goes to [`Net::delay`] instead.
+    /// Checks a call against the budgets before it starts. If a delay is returned, the caller must
+    /// pass the call to [`Net::delay`].
     #[inline]
     pub fn admit(
         &self,
@@ -85,7 +86,7 @@ impl Net {
             // The wait says nothing about the member's speed: it must not count for timeouts, latency metrics or the
             // warning about slow requests.
             call.began_ms = net.member.clock.now_ms();
-            // The connection's timer may not have fired yet.
+            // Check the deadline directly, since the connection's timer may not have fired yet.
             let is_late = info.deadline().is_some_and(|deadline| deadline <= Instant::now());
             let has_ended = is_late || call.reply.lost().is_some();
             let paid = match waited.filter(|_| !has_ended) {

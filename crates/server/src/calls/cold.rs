@@ -1,6 +1,6 @@
-//! Cold reads: those whose values are not in the page cache. A page fault on a network thread would hold up all its
-//! connections, so a read first runs there with `Paging::Refuse`, and continues on a blocking thread if it has to wait.
-//! Not here: the reads (`reads`, `lazy`, `services::range_stream`).
+//! Cold reads: those whose values are not in the page cache. A page fault on a network thread would
+//! hold up all its connections, so a read first runs there with `Paging::Refuse`, and continues on
+//! a blocking thread if it has to wait.
 
 use std::sync::Arc;
 
@@ -10,11 +10,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Net;
 
-/// The cold reads of one network thread that run at once. That keeps an SSD busy; more would only queue in front of the
-/// WAL's syncs.
+/// The maximum number of concurrent disk reads per network thread. This is enough to keep an SSD
+/// busy; more reads would only delay WAL syncs.
 const RUNNING_MAX: usize = 8;
 
-/// The permits for cold reads. Each read that waits for one belongs to a call, so the number of calls bounds them.
+/// Limits concurrent reads that miss the page cache. Each waiter belongs to a call, so the number
+/// of calls bounds the queue.
 pub struct ColdReads(Semaphore);
 
 impl Default for ColdReads {
@@ -29,7 +30,7 @@ pub struct ColdRead<'n> {
 }
 
 impl Net {
-    /// Waits for a permit, in the order of arrival.
+    /// Waits for a permit to read from the disk, in the order of arrival.
     pub async fn cold_read(&self) -> ColdRead<'_> {
         self.member.metrics.server.cold_reads.add(1);
         ColdRead { _permit: self.cold_reads.0.acquire().await.expect("never closed") }

@@ -1,6 +1,6 @@
-//! Large range and watch responses, encoded while they are sent, as flow control allows. Each pins a root of the
-//! B+tree, whose pages cannot be reused meanwhile. If the client stops reading, the response releases its root, and
-//! later its permits for large ranges too. Not here: the contents (`etch_state`).
+//! Large range and watch responses, encoded while they are sent, as flow control allows. Each pins
+//! a root of the B+tree, whose pages cannot be reused meanwhile. If the client stops reading, the
+//! response releases its root, and later its permits for large ranges too.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -24,19 +24,21 @@ use crate::usage::budgets::Permit;
 /// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
 /// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.
 const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
-/// The same during a defragmentation, which can free nothing while an old root is read. Larger responses fail then.
+/// Replaces [`COPY_BYTES_MAX`] during a defragmentation, which cannot free pages while an old
+/// B+tree root is pinned. Responses that exceed this limit fail.
 const DEFRAG_COPY_BYTES_MAX: (u64, u64) = (1 << 30, 8);
-/// A rest that is too large to copy keeps its root, until the file has grown by this many bytes and by this multiple of
-/// the response. A client that reads a byte now and then must not fill the disk.
+/// A response whose remainder is too large to copy keeps its B+tree root pinned until the database
+/// file has grown by this many bytes and by this multiple of the response. A client that reads a
+/// byte now and then must not fill the disk.
 const GROWTH_MAX: (u64, u64) = (256 << 20, 2);
 
 /// A response whose client reads nothing for this long releases its permits, since others need them.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// After this time it also gives up a root that it needs. Behind large socket buffers, a slow client seems to read
-/// nothing for a minute.
+/// A response whose client reads nothing for this long fails if it still needs an old B+tree root.
+/// Large socket buffers can make a slow client appear idle for a minute.
 const ROOT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The piece of a response that one cold read takes from the disk.
+/// The number of response bytes to read from the disk at once after a page cache miss.
 const COLD_PIECE_BYTES: usize = 256 << 10;
 
 /// The source of a large response.
@@ -81,8 +83,8 @@ impl Body {
         }
     }
 
-    /// The error for a response that has to release the only root with its rest. That of events ends all watchers of
-    /// the stream; its code makes clients recreate them.
+    /// Returns the error for a response whose unsent data was compacted. For events, the error ends
+    /// all watchers of the stream, with a code that makes clients recreate them.
     fn compacted_error(&self) -> Status {
         const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
         match self {
@@ -97,25 +99,26 @@ struct Sending {
     /// Encoded bytes that come before the rest of the body: at first the header, or the whole message.
     ready: Bytes,
     total: usize,
-    /// `None` once it is fully read or has failed, and during a cold read or a copy.
+    /// The part that is not encoded yet. `None` after the last byte or a failure, and while a
+    /// blocking thread reads or copies the body.
     body: Option<Body>,
-    /// During a cold read or a copy: the task that waits for it.
+    /// The task to wake when a blocking thread has finished reading or copying the body.
     waiting: Option<Waker>,
     /// The bytes that were not handed to the connection yet.
     unsent: usize,
-    /// Whether the rest has been copied to memory, or is being copied.
+    /// Whether the unsent part of the response has been copied to memory, or is being copied.
     copied: bool,
-    /// The size of the file when the root could first not be exchanged for the newest.
+    /// The database file size when the response first had to keep an old B+tree root pinned.
     pinned_at_size: Option<u64>,
-    /// Is told how the response has ended.
+    /// A callback that receives the response's final status code.
     on_end: Option<Box<dyn FnOnce(Code)>>,
     buffer: BytesMut,
     failed: Option<Status>,
     /// Permits held against the client's limit of large ranges.
     permits: Vec<Permit>,
-    /// Memory reserved for its conversion to JSON.
+    /// Memory reserved for converting the response to JSON.
     reservation: Option<Rc<Reservation>>,
-    /// The number of [`ROOT_AGE`] intervals since the client last read from it.
+    /// The number of [`ROOT_AGE`] intervals since the client last read from the response.
     idle_ticks: u32,
 }
 
@@ -164,7 +167,7 @@ impl Sending {
         (len > 0).then_some(Ok(piece))
     }
 
-    /// Reports the result, unless there was one before.
+    /// Passes `code` to the `on_end` callback, unless the callback has already run.
     fn end(&mut self, code: Code) {
         if let Some(on_end) = self.on_end.take() {
             on_end(code);
@@ -176,8 +179,8 @@ impl Sending {
         (self.failed, self.body, self.copied) = (Some(status), None, false);
     }
 
-    /// Encodes the next piece from the page cache. If not a byte of it is there, it gives the body away for
-    /// a cold read.
+    /// Encodes the next piece from the page cache. If none of its data is cached, returns the body,
+    /// which the caller must read on a blocking thread.
     fn prepare(&mut self, max: usize) -> Option<Body> {
         let (true, Some(body)) = (self.ready.is_empty(), &mut self.body) else {
             return None;
@@ -212,7 +215,7 @@ impl Sending {
     fn release_if_idle(&mut self) {
         self.idle_ticks += u32::from(self.waiting.is_none());
         if self.idle_ticks > 1 && self.body.is_none() && self.ready.is_empty() {
-            // The conversion is done, and its memory has been measured.
+            // The conversion to JSON is done, and the measured memory use now includes its result.
             self.reservation = None;
         }
         if self.idle_time() > STALL_TIMEOUT {
@@ -220,8 +223,9 @@ impl Sending {
         }
     }
 
-    /// Moves to the newest root. If that lacks the rest, and it has at most `copy_max` bytes, it is copied: a range is
-    /// given away for that. Events are copied here, since JSON streams do not wait until they are ready.
+    /// Switches the response to the newest B+tree root. If the unsent data was compacted and is at
+    /// most `copy_max` bytes, it is copied to memory instead. A range body is returned for the
+    /// caller to copy. Events are copied here, since JSON streams do not wait for readiness.
     fn release_root(&mut self, store: &Store, copy_max: usize, is_urgent: bool) -> Option<Body> {
         let body = self.body.as_mut()?;
         if self.copied || body.renew(store) {
@@ -267,7 +271,7 @@ impl Drop for Sending {
 /// A large response: its header, then the keys and values. It holds its permits while it is being sent.
 pub struct LazyAnswer {
     sending: Rc<RefCell<Sending>>,
-    /// For cold reads.
+    /// The network thread's state, used to start disk reads after a page cache miss.
     net: Weak<Net>,
 }
 
@@ -385,7 +389,8 @@ impl LargeAnswers {
         LazyAnswer { sending, net: Weak::new() }
     }
 
-    /// Makes every response release the root that it reads from. Call it once every [`ROOT_AGE`].
+    /// Makes every response release the B+tree root that it reads from. Call it once every
+    /// [`ROOT_AGE`].
     pub fn release_roots(&self, store: &Store, is_defragmenting: bool) {
         let (bytes, share) = if is_defragmenting { DEFRAG_COPY_BYTES_MAX } else { COPY_BYTES_MAX };
         let copies = match self.memory_limit.get() {

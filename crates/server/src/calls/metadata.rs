@@ -1,5 +1,5 @@
-//! The parts of a call's metadata that the server needs, parsed once for all calls of a connection with the same
-//! headers. Not here: the user of a token (`claim`).
+//! The parts of a call's metadata that the server needs, parsed once for all calls of a connection
+//! with the same headers.
 
 use etch_rpc::CallInfo;
 use http::{HeaderMap, HeaderValue};

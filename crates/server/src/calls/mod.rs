@@ -1,5 +1,5 @@
-//! The calls that run on one network thread. Their commands go to the node in batches, and the results come back in
-//! batches through a mailbox. Not here: what calls do (`services`), connections and the thread itself (`ports`).
+//! The calls that run on one network thread. Their commands go to the node in batches, and the
+//! results come back in batches through a mailbox.
 
 mod admit;
 pub mod catch_up;
@@ -71,17 +71,17 @@ impl Flow {
     }
 }
 
-/// A small range response, as far as its values are in the page cache.
+/// The result of encoding a small range response from the page cache alone.
 pub enum Encoded {
-    /// All of it.
+    /// The complete response.
     Whole(Payload),
-    /// Its beginning.
+    /// The start of the response. The remaining values must be read from the disk.
     Part(BytesMut),
 }
 
 /// The state of one network thread, shared by its tasks through `Rc`.
 pub struct Net {
-    /// For tasks that continue a call.
+    /// A weak reference to this value, for spawning tasks that continue a call.
     me: Weak<Net>,
     /// The member.
     pub member: Arc<Member>,
@@ -138,7 +138,7 @@ const LEADERLESS_ELECTIONS_MAX: u32 = 3;
 /// New streams wait this many election timeouts for the next leader. etch notices at once that a leader's process has
 /// ended, etcd only after about this time: until then its other members accept the watches of that leader's clients.
 const LEADER_WAIT_ELECTIONS: u32 = 2;
-/// How often such a stream polls for a leader.
+/// How often a new stream that waits for a leader checks for one.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of permits in [`Net::extra_renewals`].
@@ -192,7 +192,7 @@ impl Net {
         self.me.upgrade()
     }
 
-    /// The member as the requests of this thread see it.
+    /// Returns the interface through which this thread checks requests and serves reads.
     pub fn frontend(&self) -> Frontend<'_> {
         let member = &*self.member;
         Frontend {
@@ -208,7 +208,8 @@ impl Net {
         }
     }
 
-    /// Turns the retryable status for damage into a final one, if there is no other voter that a client could try.
+    /// Changes the retryable status for damaged data to `DataLoss` if this member is the only
+    /// voter, since the client has no other member to try.
     pub fn settle(&self, status: Status) -> Status {
         let is_final = self.member.view.is_sole_voter() && status.is_damage;
         if is_final { Status { code: Code::DataLoss, ..status } } else { status }
@@ -222,7 +223,8 @@ impl Net {
         }
     }
 
-    /// The task that ends the waits of [`Net::refusing`], so that the streams of different threads share no lock.
+    /// The task that wakes this thread's callers of [`Net::refusing`], so that the streams of
+    /// different threads share no lock.
     pub async fn refusal_task(&self) {
         loop {
             self.member.refusal.becomes(true).await;
@@ -248,7 +250,8 @@ impl Net {
         if !self.outbox.borrow().is_empty() || !self.reads.borrow().is_empty() {
             self.flush_due.notify_one();
         }
-        // Before the responses are written, so that a client that has one finds its call counted.
+        // Update the metrics before the responses are written, so that a client that has received a
+        // response finds its call counted.
         self.flush_version_counts();
     }
 
@@ -317,7 +320,8 @@ impl Net {
         self.renewals.run(async |ids| leader::renew_batch(&self.member, ids).await).await;
     }
 
-    /// The task that keeps large responses from pinning a root of the B+tree for long, and tells its mapping the time.
+    /// The task that keeps large responses from pinning a root of the B+tree for long, and passes
+    /// the current time to the database's memory map.
     pub async fn release_roots_task(&self) {
         loop {
             tokio::time::sleep(ROOT_AGE).await;
@@ -360,8 +364,9 @@ impl Net {
         self.streams.borrow().values().for_each(|stream| stream.notify_one());
     }
 
-    /// Drops the calls that still wait when the thread ends. Each holds its connection, and that holds this value, so the
-    /// member's memory and files would never be freed.
+    /// Drops the pending calls when the thread ends. Each call references its connection, which
+    /// references this `Net`. Without this step, the cycle would leak the member's memory and
+    /// files.
     pub fn drop_calls(&self) {
         drop((self.reads.take(), self.waiting.take()));
         self.searches.clear();
@@ -372,7 +377,7 @@ impl Net {
         self.is_stopping.get()
     }
 
-    /// The doorbell through which the hub signals this thread's watch streams.
+    /// Returns the notifier through which the watch hub wakes this thread's watch streams.
     pub fn doorbell(&self) -> &Arc<Doorbell> {
         &self.doorbell
     }

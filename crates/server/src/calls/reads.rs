@@ -1,6 +1,5 @@
-//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection,
-//! except for large transactions and cold reads. Not here: the checks before them and writes (`etch_node::requests`),
-//! what requests do (`etch_state`).
+//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of
+//! their connection, except for large transactions and cold reads.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -47,10 +46,10 @@ struct Times {
 /// What logs and metrics record of a range response.
 #[derive(Clone, Copy)]
 struct Summary {
-    /// The keys that match, and those that are in the response.
+    /// The number of matching keys. `kvs` is the number of keys in the response.
     count: i64,
     kvs: usize,
-    /// Its length without the header.
+    /// The encoded length of the response without its header.
     len: usize,
     revision: i64,
 }
@@ -150,7 +149,7 @@ pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
     after_step(net, call, request, times, searched)
 }
 
-/// Runs a step that waits for the disk.
+/// Runs a step of a range scan on a blocking thread, because the step reads from the disk.
 async fn resume_cold(net: Rc<Net>, Searching { call, request, times, search }: Searching) {
     let cold = net.cold_read().await;
     let Some(call) = unless_lost(&net, call) else { return };

@@ -1,5 +1,5 @@
-//! Reserves memory for requests that need much of it. Permissions are checked first: the estimate, its duration and a
-//! refusal all depend on the keys. Not here: the estimate (`etch_state::txn`), and how much is free (`memory`).
+//! Reserves memory for requests that need much of it. Permissions are checked first: the estimate,
+//! its duration and a refusal all depend on the keys.
 
 use std::rc::Rc;
 
@@ -19,7 +19,8 @@ use crate::memory::Need;
 
 /// A response above this size counts as a large range, whose concurrency the limits file can restrict.
 pub const LARGE_RESPONSE_BYTES: u64 = 1 << 20;
-/// So does a request that finds more keys than this, since the key lists take memory too.
+/// A request that matches more keys than this counts as a large range, since key lists take memory
+/// too.
 const LARGE_RANGE_KEYS: u64 = 10_000;
 /// No memory is reserved for the changes of a delete of at most this many keys.
 const UNRESERVED_DELETE_KEYS_MAX: u64 = 100;
@@ -30,11 +31,11 @@ const STREAM_WINDOW_BYTES: u64 = 1 << 20;
 /// How a response is produced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// In pieces, while it is sent.
+    /// Encoded in pieces while the response is sent.
     Streamed,
-    /// As a whole, and then copied behind its header.
+    /// Encoded completely, and then copied behind the response header.
     Whole,
-    /// As a whole, and then converted to JSON, which is a third longer.
+    /// Encoded completely, and then converted to JSON, which is a third longer.
     Json,
 }
 
@@ -78,7 +79,8 @@ fn has_large_response(estimate: &Estimate) -> bool {
         || estimate.response + estimate.sorted > LARGE_RESPONSE_BYTES
 }
 
-/// Whether a range's memory must be estimated. Far from the limit, one page of a paginated list over gRPC is exempt.
+/// Whether a range's memory must be estimated. Far from the memory limit, one page of a paginated
+/// list over gRPC is exempt.
 #[inline]
 pub fn range_needs_estimate(net: &Net, call: &Call, request: &RangeRequest) -> bool {
     let memory = &net.shared.memory;
@@ -170,13 +172,15 @@ fn is_full(net: &Net, lease: i64) -> bool {
         && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.shared.memory.free())
 }
 
-/// Whether a put is permitted and attaches a key to a full lease.
+/// Whether a put is permitted and attaches a key to a lease that is too large to revoke with the
+/// free memory.
 fn put_overfills(net: &Net, call: &Call, put: &PutRequest) -> bool {
     let check = |view: &View, who: Who<'_>| view.check_put(who, &net.member.lessor, put);
     is_full(net, put.lease) && net.frontend().require(&call.claim, check).is_ok()
 }
 
-/// The same for a transaction.
+/// Whether a transaction is permitted and may attach a key to a lease that is too large to revoke
+/// with the free memory.
 fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
     fn attaches(net: &Net, request: &TxnRequest) -> bool {
         request.success.iter().chain(&request.failure).any(|op| match &op.request {

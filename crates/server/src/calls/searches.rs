@@ -1,5 +1,6 @@
-//! Runs long work on a network thread in short steps, such as the index scan of a long range. Searches are scheduled
-//! round-robin, and between two steps the thread does all other work that is ready. Not here: what a step does.
+//! Runs long work on a network thread in short steps, such as the index scan of a long range.
+//! Searches are scheduled round-robin, and between two steps the thread does all other work that is
+//! ready.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,7 +21,7 @@ impl<T> Default for Searches<T> {
 }
 
 impl<T> Searches<T> {
-    /// Drops all that wait.
+    /// Drops all queued searches.
     pub fn clear(&self) {
         drop(self.waiting.take());
     }

@@ -1,5 +1,4 @@
-//! Log lines for slow requests, with etcd's texts and fields, for which operators search. Not here: the text of
-//! requests (`text`), and the time that writes take in the node (`etch_member::threads`).
+//! Log lines for slow requests, with etcd's texts and fields, for which operators search.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,13 +20,13 @@ use super::{Net, text};
 use crate::shared::Shared;
 use crate::slow_requests::SlowRequest;
 
-/// The characters of a request that are kept for the console.
+/// The maximum number of characters of a slow request that are kept for the console.
 const MAX_CONTENT: usize = 200;
 
 /// The parts of a response that the log line needs.
 #[derive(Clone, Copy)]
 pub enum Answer<'a> {
-    /// The message.
+    /// The encoded response message.
     Message(&'a Payload),
     /// A range, which may be encoded lazily: the number of matching keys, and its length.
     Range(i64, usize),

@@ -1,6 +1,6 @@
-//! A streaming call from start to end: it is counted in the metrics, and reported to the access log, the budgets and
-//! the traffic counts. Watcher creations and lease renewals are reported as requests of their own. Not here: unary
-//! calls (`unary`).
+//! A streaming call from start to end: it is counted in the metrics, and reported to the access
+//! log, the budgets and the traffic counts. Watcher creations and lease renewals are reported as
+//! requests of their own.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -33,7 +33,8 @@ struct StreamUsage {
     subject: Subject,
     received: usize,
     sent: usize,
-    /// Kept until the answer has been charged.
+    /// The call's rate limit admission after a delay, kept until the response has been charged to
+    /// the budgets.
     paid: Option<Paid>,
 }
 
@@ -127,7 +128,7 @@ impl StreamCall {
     ) -> Result<Vec<Permit>, Status> {
         let (budgets, cached) = (&self.net.shared.usage.budgets, &self.net.budgets);
         let request = self.request_info(claim, subject, received);
-        // No stream writes.
+        // Streams never write keys, so the stored size does not matter.
         budgets.admit(cached, &request, None, |_| 0)?;
         takes.map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
     }

@@ -1,5 +1,5 @@
-//! Requests as text for etcd's log lines: protobuf's text format on one line, with the length of a value instead of the
-//! value. Not here: when they are logged.
+//! Requests as text for etcd's log lines: protobuf's text format on one line, with the length of a
+//! value instead of the value.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! The running unary calls of a network thread. Each is a [`Call`] from its request to [`Net::end`], which handles the
-//! result of every call. Not here: what methods do (`services`), streams.
+//! The running unary calls of a network thread. Each is a [`Call`] from its request to
+//! [`Net::end`], which handles the result of every call.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -27,7 +27,8 @@ use crate::usage::budgets::{Permit, PermitKind};
 use crate::usage::traffic::LARGE;
 use crate::usage::{CallUsage, Ended, RequestInfo, Who};
 
-/// After this long a client may have given up. Faster calls skip that check, which takes a lock.
+/// Only calls that took at least this long are checked for cancellation, because the check takes a
+/// lock.
 const CANCEL_CHECK_AFTER_MS: u64 = 100;
 
 /// A unary call that is not answered yet.
@@ -40,11 +41,13 @@ pub struct Call {
     pub claim: Claim,
     /// Usage data, if the call is sampled or the access log or budgets are enabled.
     pub usage: Option<Box<CallUsage>>,
-    /// The number of requests that it represents in the traffic counts; 0 if it is not sampled.
+    /// The number of requests that this call represents in the traffic counts; 0 if it is not
+    /// sampled.
     pub sample_weight: u32,
-    /// The operation that the metrics count it as, and whether it succeeded. `None` until it has passed its checks.
+    /// The operation that the metrics count the call as, and whether it succeeded. `None` until the
+    /// call has passed its checks.
     pub counts_as: Option<(Op, bool)>,
-    /// Memory reserved for its response, if that may be large.
+    /// Memory reserved for a potentially large response.
     pub reservation: Option<Rc<Reservation>>,
     /// Sends the response. It also keeps the original request.
     pub reply: Responder,
@@ -55,7 +58,8 @@ impl Call {
     pub fn watch_end(&mut self) -> Arc<CallEnded> {
         let ended = Arc::new(CallEnded::default());
         let waker = Waker::from(Arc::clone(&ended));
-        // Tokio would also use the waker to make a busy task yield.
+        // Opt out of cooperative scheduling: tokio would use the waker to make a busy task yield,
+        // which would mark the call as ended.
         let cancelled = tokio::task::unconstrained(self.reply.cancelled());
         if pin!(cancelled).poll(&mut Context::from_waker(&waker)).is_ready() {
             waker.wake();
@@ -71,7 +75,7 @@ impl Call {
 
 /// A waiter for a result from the node.
 pub enum Waiting {
-    /// A call that the result answers.
+    /// A call that waits for the result of its proposal.
     Call(Call),
     /// A batch of linearizable reads, and when their read index was requested.
     Reads(Instant, Vec<(Call, CallInfo, Read)>),
@@ -85,7 +89,8 @@ pub enum Answer {
     Whole(Bytes),
     /// A whole range response, and the number of matching keys.
     Range(Payload, i64),
-    /// The same for one that is read while it is sent, and so can still fail.
+    /// A range response that is read while it is sent, and so can still fail, and the number of
+    /// matching keys.
     LargeRange(LazyAnswer, i64),
 }
 
@@ -235,7 +240,8 @@ impl Net {
         self.shared.usage.budgets.permits(&self.budgets, PermitKind::LargeRanges, &request)
     }
 
-    /// Takes the permits for a large response, and keeps them with the call until that is sent.
+    /// Takes the permits for a large response, and keeps them with the call until the response is
+    /// sent.
     pub fn hold_permits(&self, call: &Call) -> Result<(), Status> {
         let permits = self.large_range_permits(call)?;
         if let Some(usage) = &call.usage {
@@ -348,8 +354,8 @@ impl Net {
         took_ms
     }
 
-    /// The same for a large range, whose result is known only when it has been sent. As in etcd, the duration does not
-    /// include the sending.
+    /// Counts a large range in the metrics once the response has been sent, since only then is the
+    /// result known. As in etcd, the duration does not include the sending.
     fn count_when_sent(&self, call: &mut Call, answer: &LazyAnswer, now: Instant) -> u64 {
         if let Some(lost) = call.reply.lost() {
             call.counts_as = Some((Op::Range, false));
@@ -368,7 +374,7 @@ impl Net {
         took_ms
     }
 
-    /// Logs a call that took long, and every one at debug level.
+    /// Logs a call if it was slow. At debug level, logs every call.
     fn log_if_slow<'a>(
         &self,
         call: &Call,
@@ -388,7 +394,7 @@ impl Net {
     }
 }
 
-/// A call's request as the budgets see it.
+/// Returns the request details that the budgets are checked against.
 pub fn request_info<'a>(call: &'a Call, usage: &'a CallUsage, asked: &'a Asked) -> RequestInfo<'a> {
     RequestInfo {
         method: call.method,

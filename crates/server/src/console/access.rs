@@ -42,7 +42,7 @@ pub fn check_call(method: &Method, path: &str, has_users: bool) -> Result<(), St
 
 /// The host names that the console accepts.
 pub struct Hosts {
-    /// `None` accepts any.
+    /// The allowed host names. `None` allows any name.
     names: Option<BTreeSet<String>>,
 }
 
@@ -74,11 +74,11 @@ impl Hosts {
 /// The result of checking a request's host and origin.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It comes from the console's own page, or from no page.
+    /// The request comes from the console's own page, or has no `Origin` header.
     Granted,
-    /// Its host name is not ours; the text says what to do.
+    /// The request's host name is not allowed. The string tells the user what to do.
     WrongHost(String),
-    /// It comes from another site's page.
+    /// The request comes from another site's page.
     WrongOrigin,
 }
 

@@ -1,6 +1,6 @@
-//! The routes that only the console has, each with a response in JSON: the session, the state of this member and its
-//! cluster, users and roles, the largest prefixes and busiest clients. While auth is on, all but the first need a user.
-//! Not here: the routes about keys (`browse`), calls of the API.
+//! The routes that only the console has, each with a response in JSON: the session, the state of
+//! this member and its cluster, users and roles, the largest prefixes and busiest clients. While
+//! auth is on, all routes except the session need an authenticated user.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -97,14 +97,16 @@ struct Session {
     member: String,
     /// Whether auth is on: then a user has to log in, and may change what their roles allow.
     has_users: bool,
-    /// Whether it has `--auto-join` or `--observer`, and so needs credentials once auth is on.
+    /// Whether the member runs with `--auto-join` or `--observer`, and so needs credentials once
+    /// auth is on.
     joins_itself: bool,
     /// The user who is logged in.
     user: Option<String>,
     is_admin: bool,
-    /// A login needs a leader.
+    /// Whether the member has a leader, without which logins fail.
     has_leader: bool,
-    /// The members that this one is not connected to. Any client may ask, so they go by their ids, as in `/metrics`.
+    /// The members that this member is not connected to. This route needs no login, so it shows
+    /// only IDs, as `/metrics` does.
     unreached: Vec<String>,
 }
 
@@ -142,13 +144,13 @@ struct Problem {
 #[derive(Serialize)]
 struct Cluster {
     healthy: bool,
-    /// With the warnings, the worst first.
+    /// Problems and warnings, most severe first.
     problems: Vec<Problem>,
     notes: Vec<Problem>,
     members: Vec<Line>,
     replicas: Vec<Replica>,
     events: Vec<Event>,
-    /// Only for administrators, since they name keys.
+    /// Recent slow requests. Shown only to administrators, since they contain key names.
     slow: Option<Vec<SlowRequest>>,
 }
 
@@ -207,7 +209,7 @@ struct Overview {
     connections: usize,
     size: u64,
     in_use: u64,
-    /// None is no limit.
+    /// The backend quota in bytes, or `None` if it is disabled.
     quota: Option<u64>,
     members: Vec<Row>,
     alarms: Vec<Alarm>,
@@ -220,7 +222,7 @@ struct Row {
     id: String,
     name: String,
     is_learner: bool,
-    /// Whether this member is connected to it.
+    /// Whether the local member is connected to this row's member.
     is_reached: bool,
     client_urls: Vec<String>,
     peer_urls: Vec<String>,
@@ -289,7 +291,7 @@ struct Role {
     permissions: Vec<Grant>,
 }
 
-/// Keys are in base64, as in the JSON API.
+/// A role's permission on a key range. Keys are in base64, as in the JSON API.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Grant {

@@ -1,6 +1,6 @@
-//! The console's routes about keys: their versions, sizes and names, and values as text. They are POST, so that no key is
-//! in a URL; bytes are in base64, as in the JSON API. Each needs the permission to read what it tells. Not here:
-//! decoding (`etch_values`).
+//! The console's routes about keys: their versions, sizes and names, and values as text. They are
+//! POST, so that no key is in a URL; bytes are in base64, as in the JSON API. The caller needs read
+//! permission for the keys in the response.
 
 use std::sync::Arc;
 
@@ -19,15 +19,15 @@ use serde_json::{Value, json};
 
 use crate::calls::{Net, internal};
 
-/// The routes.
+/// The paths of the routes for browsing keys.
 pub const PATHS: [&str; 4] = ["/api/versions", "/api/search", "/api/sizes", "/api/show"];
-/// The versions of one response.
+/// The maximum number of key versions in one response.
 const VERSIONS: usize = 50;
-/// The keys of one response.
+/// The maximum number of keys in one response.
 const KEYS: usize = 200;
-/// The keys that one search request looks at.
+/// The maximum number of keys that one search request scans.
 const SEARCH_BUDGET: usize = 100_000;
-/// The changes that one search request for deleted keys reads.
+/// Limits how much history one search for deleted keys reads.
 const HISTORY_BUDGET: Budget =
     Budget { events: SEARCH_BUDGET, bytes: 16 << 20, visited: SEARCH_BUDGET };
 
@@ -46,16 +46,18 @@ impl<'de> Deserialize<'de> for Base64 {
 #[serde(default, deny_unknown_fields)]
 struct Request {
     key: Base64,
-    /// Of versions: the newest revision that is wanted.
+    /// For `/api/versions`: the newest revision to return.
     until: Option<i64>,
-    /// Of a search, in which `key` is a prefix, or the start of a range with `end`.
+    /// For `/api/search`: the substring to find in key names. The search covers the prefix `key`,
+    /// or the range from `key` to `end`.
     part: Base64,
     end: Option<Base64>,
     deleted: bool,
     after: Option<Base64>,
-    /// Of sizes: each key, and whether it is a prefix.
+    /// For `/api/sizes`: each key, and whether it is a prefix.
     names: Vec<(Base64, bool)>,
-    /// To show, or to compare with `before`. None is a key that does not exist.
+    /// For `/api/show`: the value to display or to compare with `before`. `None` means that the key
+    /// does not exist.
     value: Option<Base64>,
     before: Option<Base64>,
     compare: bool,
@@ -70,7 +72,7 @@ pub async fn answer(
     body: PlainBody,
 ) -> Result<Value, Status> {
     let invalid = |why: String| Status::new(Code::InvalidArgument, why);
-    // Two values in base64.
+    // The body must have room for two values of the maximum size in base64.
     let limit = net.shared.limits.max_request_bytes.saturating_mul(3).max(4 << 20);
     let body = Limited::new(body, limit).collect().await.map_err(|why| invalid(why.to_string()))?;
     let request: Request =
@@ -130,7 +132,8 @@ pub async fn answer(
     answer.map_err(|error| internal(&error))
 }
 
-/// The keys whose last change is a deletion, oldest first. `after` and `next` are the revision at which to go on.
+/// Finds the keys whose last change is a deletion, oldest first. The request's `after` and the
+/// response's `next` are pagination cursors that encode a revision.
 fn find_deleted(store: &Store, range: &KeyRange, request: &Request) -> Result<Value, ReadError> {
     let first = Revision::new(store.compact_revision() + 1, 0);
     let from = request.after.as_ref().and_then(|after| Revision::decode(&after.0));
@@ -152,7 +155,7 @@ fn find_deleted(store: &Store, range: &KeyRange, request: &Request) -> Result<Va
     Ok(json!({ "keys": keys, "next": next.map(|next| STANDARD.encode(next.encode())) }))
 }
 
-/// It reads nothing: the page has the values already.
+/// Decodes or compares the values that the browser sent in the request, without reading the store.
 fn show(request: &Request) -> Value {
     let key = &request.key.0;
     let view = View { shows_secrets: request.reveal, shows_managed_fields: false };

@@ -1,5 +1,5 @@
-//! The state of all members, from their peer ports. They are asked only while a page asks. Not here: what is wrong with
-//! it (`etch_membership::health`), what has happened (`events`).
+//! Polls the peer ports of all members for the status that the console shows. Polling happens on
+//! demand.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,20 +21,21 @@ use crate::judgment;
 use crate::shared::Shared;
 use crate::vitals::VITALS_PATH;
 
-/// All pages share one round of requests for this long.
+/// How long the polled status of the members is cached for all open console pages.
 const MAX_AGE: Duration = Duration::from_secs(2);
-/// An older round is no base for a rate.
+/// Rates are not computed between polls that are further apart than this.
 const MAX_RATE_INTERVAL_MS: u64 = 60_000;
-/// Higher than the alert's, which looks at five minutes and not at a few seconds.
+/// The WAL sync latency above which a disk is reported as slow. It is higher than the alert's
+/// threshold, because the alert covers five minutes and a poll only a few seconds.
 const MAX_SYNC_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member, or a listed machine that is to become one.
+/// A row of the console's member table: a member, or a listed machine that has not joined yet.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Line {
     pub name: String,
-    /// In hexadecimal.
+    /// The member ID in hexadecimal.
     pub id: Option<String>,
     pub client_urls: Vec<String>,
     pub peer_url: String,
@@ -42,19 +43,20 @@ pub struct Line {
     pub role: &'static str,
     pub is_voter: bool,
     pub is_self: bool,
-    /// `etch` or `etcd`; none if it does not answer.
+    /// `etch` or `etcd`; `None` if the member does not answer.
     pub program: Option<&'static str>,
     pub version: Option<String>,
-    /// What it waits for, or why it does not answer.
+    /// What the member waits for, or why it does not answer.
     pub reason: Option<String>,
-    /// The entries that the most advanced member has applied, and this one not as far as is known.
+    /// How many applied entries this member is behind the most advanced member, by its last known
+    /// index.
     pub lag: Option<u64>,
     pub size: Option<u64>,
-    /// Requests a second since the round before.
+    /// Requests per second since the previous poll.
     pub load: Option<f64>,
-    /// The 99th percentile of the log's syncs, in the last round that had any.
+    /// The 99th percentile of WAL sync latency, in the last poll interval that had syncs.
     pub sync_ms: Option<f64>,
-    /// Whether that was this round.
+    /// Whether `sync_ms` was measured in the latest poll interval.
     #[serde(skip)]
     pub has_synced: bool,
     pub vitals: Option<Vitals>,
@@ -63,16 +65,16 @@ pub struct Line {
     applied: Option<u64>,
 }
 
-/// The result of asking all members.
+/// The result of polling the status of all members once.
 #[derive(Clone)]
 pub struct Round {
-    /// Sorted by name.
+    /// One row per member, sorted by name.
     pub lines: Vec<Line>,
     pub replicas: Vec<Replica>,
     pub judgment: Judgment,
 }
 
-/// The last round.
+/// Caches the most recently polled status of all members.
 pub struct Cluster {
     config: Config,
     last: Mutex<Option<(Instant, Round)>>,
@@ -83,7 +85,8 @@ impl Cluster {
         Self { config: config.clone(), last: Mutex::default() }
     }
 
-    /// A recent round. A member that hangs makes this take two seconds.
+    /// Returns the status of all members, polling them unless the cache is fresh. An unresponsive
+    /// member delays the result by two seconds.
     pub async fn round(&self, shared: &Shared) -> Round {
         let mut last = self.last.lock().await;
         let before = match &*last {
@@ -108,7 +111,7 @@ impl Cluster {
         let rows: Vec<Row> = member.members().iter().cloned().collect();
         let urls: Vec<String> = rows.iter().flat_map(|row| row.peer_urls.clone()).collect();
 
-        // Of a member's URLs, the first that answers.
+        // For each member, choose the first peer URL that responded.
         let mut wanted: BTreeMap<&String, Option<&Row>> = BTreeMap::new();
         let is_silent = |url: &&String| matches!(survey.answers.get(*url), Some(Answer::Silent(_)));
         for row in &rows {
@@ -126,7 +129,8 @@ impl Cluster {
             }
         }
         let newest = lines.iter().filter_map(|line| line.applied).max().unwrap_or(0);
-        // One that is silent falls behind while the others are asked.
+        // An unresponsive member falls further behind during the poll, so compare it with the
+        // current applied index.
         let now = member.view.applied().max(newest);
         for line in &mut lines {
             let newest = if line.program.is_some() { newest } else { now };
@@ -193,7 +197,7 @@ async fn page<T: DeserializeOwned>(member: &Member, url: &str, path: &str) -> Op
 }
 
 impl Line {
-    /// Adds what follows from the round before.
+    /// Computes the request rate and the sync latency from the difference to the previous poll.
     fn compare(&mut self, old: &Line, member: &Member) {
         if self.program.is_none() {
             self.applied = old.applied;

@@ -1,5 +1,6 @@
-//! The events that this member has seen since its start: elections, changes of members, lost connections, restarts and
-//! alarms. Its state is polled, so what lasts less than the interval may be missing. Not here: the log.
+//! The events that this member has seen since its start: elections, changes of members, lost
+//! connections, restarts and alarms. Its state is polled, so what lasts less than the interval may
+//! be missing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,7 @@ use crate::shared::Shared;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_EVENTS: usize = 100;
 
-/// Something that has happened.
+/// An entry in the console's list of cluster events.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
     /// Milliseconds since 1970.
@@ -33,7 +34,7 @@ pub struct Events(Mutex<Inner>);
 #[derive(Default)]
 struct Inner {
     events: VecDeque<Event>,
-    /// The last start that is known, by peer URL.
+    /// The last known start time of each member, by peer URL.
     starts: BTreeMap<String, u64>,
 }
 
@@ -50,12 +51,12 @@ impl Events {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Newest first.
+    /// Returns the recorded events, newest first.
     pub fn list(&self) -> Vec<Event> {
         self.lock().events.iter().cloned().collect()
     }
 
-    /// Adds the starts that are new.
+    /// Records an event for each member that has started or restarted since the last call.
     pub fn note_starts(&self, lines: &[Line]) {
         let mut inner = self.lock();
         inner.starts.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
@@ -86,7 +87,8 @@ impl Events {
                 before = now;
             }
         };
-        // Only a member itself knows whether it has restarted.
+        // Poll the members after each new connection, since only a member itself knows whether it
+        // has restarted.
         let ask = async {
             loop {
                 connected.notified().await;
@@ -110,7 +112,7 @@ fn alarms(member: &Member) -> Vec<(&'static str, String)> {
     alarms.iter().map(|alarm| (kind(alarm.alarm), name(member, alarm.member_id))).collect()
 }
 
-/// The polled state.
+/// A snapshot of the cluster state. Events are the differences between consecutive snapshots.
 struct View {
     /// Whether this member has published its name. Until then it applies changes from before it joined.
     has_joined: bool,

@@ -1,4 +1,4 @@
-//! The static files of the page, embedded in the program. Not here: their headers, except for the type (`super`).
+//! The static files of the page, embedded in the program.
 
 use bytes::Bytes;
 use http::header::CONTENT_ENCODING;

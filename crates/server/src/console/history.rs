@@ -1,5 +1,5 @@
-//! A short history of this member's size, rates and latencies, so that plots have something to show when the page is
-//! opened: one sample every ten seconds for an hour, some 40 KiB. Not here: counting (`etch_member::metrics`).
+//! A short history of this member's size, rates and latencies, so that plots have something to show
+//! when the page is opened: one sample every ten seconds for an hour, some 40 KiB.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ const MAX_SAMPLES: usize = 360;
 const QUANTILE: f64 = 0.99;
 /// Types of requests that are counted as reads.
 const READS: [Op; 2] = [Op::Range, Op::ReadonlyTxn];
-/// Those that are counted as writes.
+/// Types of requests that are counted as writes.
 const WRITES: [Op; 3] = [Op::Put, Op::DeleteRange, Op::Txn];
 
 /// The newest samples.
@@ -70,7 +70,7 @@ plotted! {
     writes: f64,
     failures: f64,
     events: f64,
-    /// None where there was no request.
+    /// The 99th percentile of read latency, or `None` if the interval had no reads.
     read_ms: Option<f64>,
     write_ms: Option<f64>,
     sync_ms: Option<f64>,

@@ -1,7 +1,7 @@
-//! The console: a web page on ports of its own (`--listen-console-urls`), and the requests that it sends. It uses the
-//! calls of the JSON API under `/v3/` that `access` allows, and a few routes that only the console has (`api`). Every
-//! answer forbids the browser to load from other hosts or to send data there. Not here: the page itself, which is in
-//! `crates/server/console`.
+//! The console: a web page on ports of its own (`--listen-console-urls`), and the requests that it
+//! sends. It uses the calls of the JSON API under `/v3/` that `access` allows, and a few routes
+//! that only the console has (`api`). Every answer forbids the browser to load from other hosts or
+//! to send data there.
 
 mod access;
 mod api;

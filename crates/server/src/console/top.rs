@@ -1,5 +1,4 @@
-//! The console's lists of the largest key prefixes, and of the busiest prefixes, users and clients. Not here: counting
-//! (`etch_state::mvcc`, `usage::traffic`), and rates, which the page calculates from two answers.
+//! The console's lists of the largest key prefixes, and of the busiest prefixes, users and clients.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -15,14 +14,14 @@ use crate::calls::Net;
 use crate::services::usage::{self, ms_since};
 use crate::usage::traffic::{Load, Names, address_text};
 
-/// Rows of a table.
+/// The number of rows in the table of the largest prefixes.
 const ROWS: u32 = 10;
 
 /// A prefix and the space that its keys use.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Largest {
-    /// In base64.
+    /// The key prefix in base64.
     prefix: String,
     /// Whether the row counts only the keys directly below the prefix.
     is_rest: bool,
@@ -54,7 +53,7 @@ pub async fn largest(net: &Rc<Net>, claim: &Claim) -> Result<Vec<Largest>, Statu
 #[serde(rename_all = "camelCase")]
 pub struct Busiest {
     counted_ms: u64,
-    /// Their names are in base64.
+    /// The busiest key prefixes, with names in base64.
     prefixes: Vec<Row>,
     users: Vec<Row>,
     clients: Vec<Row>,
@@ -64,7 +63,8 @@ pub struct Busiest {
 #[serde(rename_all = "camelCase")]
 struct Row {
     name: String,
-    /// For how long it has been counted. It falls if the name's counts have restarted from zero.
+    /// How long this row has been counted. The value drops when the row's counters restart from
+    /// zero.
     counted_ms: u64,
     reads: u64,
     writes: u64,

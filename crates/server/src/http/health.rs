@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz` with their checks and etcd's texts. Not here: other pages.
+//! `/health`, `/livez` and `/readyz` with their checks and etcd's texts.
 
 use bytes::Bytes;
 use etch_host::logging::push_json_string;
@@ -213,7 +213,8 @@ impl<M: Member> Site<M> {
             Check::DataCorruption if self.member.alarms().contains(&Alarm::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            // A damaged member that no other can replace has to stay behind its load balancer.
+            // Fail only if the member refuses clients. A damaged member whose clients no other
+            // member can take over must stay in its load balancer's pool.
             Check::DataCorruption if self.member.refuses_clients() => {
                 Err(format!("damaged: {}", self.member.damage().unwrap_or_default()))
             }
@@ -221,9 +222,11 @@ impl<M: Member> Site<M> {
                 Err("not supported for learner".to_owned())
             }
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            // A replica keeps its leader during a quick change of its source.
+            // A replica still reports a leader while it briefly switches to another source, and so
+            // stays ready.
             Check::Replica if self.member.leader() != 0 => Ok(()),
-            // A balancer must learn it now, not after the timeout of a read.
+            // Fail immediately on a replica without a leader, so that a load balancer need not wait
+            // for the read timeout.
             Check::LinearizableRead
                 if self.member.leader() == 0
                     && self.join.as_ref().is_some_and(|join| join.config.is_replica()) =>

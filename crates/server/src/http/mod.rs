@@ -1,5 +1,5 @@
-//! HTTP: the pages of the client, metrics and peer ports (`pages`, `health`), and the HTTP/1.1 server
-//! (`serve`). HTTP/2 requests that are not gRPC get the same pages. Not here: gRPC, sockets.
+//! HTTP: the pages of the client, metrics and peer ports (`pages`, `health`), and the HTTP/1.1
+//! server (`serve`). HTTP/2 requests that are not gRPC get the same pages.
 
 mod health;
 mod pages;

@@ -1,5 +1,5 @@
-//! The pages of the client, metrics and peer ports: which requests are accepted, the paths, versions, metrics and
-//! members. Not here: the checks of health (`health`).
+//! The pages of the client, metrics and peer ports: which requests are accepted, the paths,
+//! versions, metrics and members.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -31,7 +31,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// Its name in queries and answers.
+    /// The alarm's name in the queries and responses of `/health`.
     pub fn name(self) -> &'static str {
         match self {
             Alarm::NoSpace => "NOSPACE",
@@ -43,15 +43,15 @@ impl Alarm {
 /// A member, as `/members` shows it.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct MemberInfo {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
     /// The URLs for other members.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// Whether it is a learner.
+    /// Whether the member is a learner.
     #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     pub is_learner: bool,
-    /// Its name; none before its first start.
+    /// The member's name, which is empty until its first start.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The URLs for clients.
@@ -69,11 +69,11 @@ pub trait Member {
     fn is_observer(&self) -> bool {
         false
     }
-    /// The damage that it has found in its database.
+    /// Describes the corruption that the member has found in its database, if any.
     fn damage(&self) -> Option<String> {
         None
     }
-    /// Whether it sends its clients to other members because of that.
+    /// Whether the member refuses clients because its data is damaged.
     fn refuses_clients(&self) -> bool {
         false
     }
@@ -124,7 +124,7 @@ pub struct Secured {
 }
 
 impl Secured {
-    /// As extensions of a request.
+    /// Wraps this value in HTTP request extensions.
     pub fn into_extensions(self) -> http::Extensions {
         let mut extensions = http::Extensions::new();
         extensions.insert(self);
@@ -133,7 +133,7 @@ impl Secured {
 }
 
 impl Settings {
-    /// Builds them from the configuration.
+    /// Builds the page settings from the configuration.
     pub fn new(config: &Config) -> Settings {
         const READ_TIMEOUT: Duration = Duration::from_secs(5);
         let election = Duration::from_millis(config.election_timeout);
@@ -169,7 +169,7 @@ impl Settings {
 pub enum Pages {
     /// None: the port serves only gRPC.
     None,
-    /// All of them: client ports, and those of `--listen-client-http-urls`.
+    /// All pages: client ports, and those of `--listen-client-http-urls`.
     Client,
     /// Metrics and health alone: `--listen-metrics-urls`.
     Metrics,
@@ -185,7 +185,8 @@ pub struct Site<M> {
     pub(super) metrics: Arc<Metrics>,
     pub(super) log: Logger,
     pub(super) settings: Settings,
-    /// The source of the check `auto_join`, which exists only with one.
+    /// The process state behind the `auto_join` or `replica` readiness check. Neither check exists
+    /// if this is `None`.
     pub join: Option<Arc<JoinState>>,
 }
 
@@ -380,7 +381,7 @@ impl<M: Member> Site<M> {
     }
 }
 
-/// `/metrics`.
+/// Renders `/metrics`, with gzip if the client accepts it.
 pub fn metrics_page(metrics: &Metrics, request: &Parts) -> Response<Bytes> {
     let network = &metrics.network;
     network.scrapes_under_way.add(1);

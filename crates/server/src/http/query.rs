@@ -1,4 +1,4 @@
-//! Paths and queries as Go's `net/http` and `net/url` read them. Not here: the pages.
+//! Paths and queries as Go's `net/http` and `net/url` read them.
 
 use std::borrow::Cow;
 

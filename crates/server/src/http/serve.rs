@@ -1,5 +1,5 @@
-//! The HTTP/1.1 server of one connection, with limits on the time and size of headers and the size of bodies.
-//! Not here: the responses.
+//! The HTTP/1.1 server of one connection, with limits on the time and size of headers and the size
+//! of bodies.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -30,13 +30,13 @@ pub fn whole(body: Bytes) -> PlainBody {
 pub struct Http1Limits {
     /// The timeout for the headers of a request, from their first byte on.
     pub header_time: Duration,
-    /// Bytes of the headers of a request.
+    /// The maximum total size of a request's headers in bytes.
     pub header_bytes: usize,
-    /// The number of headers of a request.
+    /// The maximum number of headers in a request.
     pub headers: usize,
     /// The timeout for the body of a request.
     pub body_time: Duration,
-    /// Bytes of the body of a request.
+    /// The maximum size of a request body in bytes.
     pub body_bytes: usize,
     /// Bytes that are read or written at a time (at least 8 KiB, and `header_bytes`).
     pub buffer_bytes: usize,

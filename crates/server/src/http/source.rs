@@ -1,4 +1,4 @@
-//! The member as the source of the pages' contents. Not here: the pages (`pages`, `health`).
+//! The member as the source of the pages' contents.
 
 use std::sync::Arc;
 

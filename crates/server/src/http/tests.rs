@@ -22,7 +22,7 @@ struct Fake {
     learner: bool,
     alarms: Vec<Alarm>,
     serializable: Result<(), String>,
-    /// None is a read that never ends.
+    /// The result of a linearizable read. With `None`, the read never completes.
     linearizable: Option<Result<(), String>>,
     version: Option<&'static str>,
 }

@@ -1,4 +1,4 @@
-//! Reads the memory limit of this process from its cgroup, version 1 or 2. Not here: how it is used.
+//! Reads the memory limit of this process from its cgroup, version 1 or 2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -102,7 +102,7 @@ impl Cgroup {
     }
 }
 
-/// A number; none for `max`.
+/// Parses a number from a cgroup file. Returns `None` for `max`.
 fn number(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }

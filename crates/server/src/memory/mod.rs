@@ -1,8 +1,8 @@
-//! The memory limit (`--memory-limit`): measures how much memory the server uses, and delays or refuses requests near
-//! the limit, so that the kernel does not kill the process. This affects only requests that need a large part of the
-//! free memory, so a member still serves all others if its keys alone take nearly all memory. Memory that is reserved
-//! for a request counts before it is measured, since many can come at once. Not here: the cgroup (`cgroup`), and how
-//! much a request needs (`calls::reserve`).
+//! The memory limit (`--memory-limit`): measures how much memory the server uses, and delays or
+//! refuses requests near the limit, so that the kernel does not kill the process. This affects only
+//! requests that need a large part of the free memory, so a member still serves all others if its
+//! keys alone take nearly all memory. Memory that is reserved for a request counts before it is
+//! measured, since many can come at once.
 
 mod cgroup;
 
@@ -57,7 +57,7 @@ pub struct Memory {
     /// The cgroup's memory that is not the process's own: mainly the kernel's socket buffers.
     overhead: AtomicU64,
     cgroup: Option<Cgroup>,
-    /// Kept open: it is read fifty times a second.
+    /// `/proc/self/statm`, kept open because it is read up to fifty times a second.
     statm: Option<File>,
 }
 
@@ -74,9 +74,9 @@ struct Reserved {
 /// The memory that a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Too little to count.
+    /// The request needs too little memory for a reservation.
     Nothing,
-    /// This number of bytes.
+    /// The request must reserve this many bytes.
     Bytes(u64),
     /// Bytes for a small delete, which is how a member gets below its limit again. If they are not free, such requests
     /// run one at a time.
@@ -94,7 +94,7 @@ impl From<u64> for Need {
 pub struct Reservation {
     reserved: Arc<Reserved>,
     bytes: u64,
-    /// Whether it was granted although the memory was not free.
+    /// Whether the reservation was granted although the memory was not free.
     overdraws: bool,
 }
 
@@ -108,7 +108,8 @@ impl Drop for Reservation {
 }
 
 impl Memory {
-    /// A limit in bytes; 0 means that of the cgroup, if it has one.
+    /// Creates a tracker with a memory limit of `limit` bytes. 0 selects the cgroup's limit, if
+    /// there is one.
     pub fn new(limit: u64) -> Self {
         Self::within(limit, if limit == 0 { Cgroup::of_this_process() } else { None })
     }

@@ -1,5 +1,4 @@
-//! Accepts connections and gives each to a network thread. Not here: connection limits (`shares`), protocols
-//! (`connection`).
+//! Accepts connections and gives each to a network thread.
 
 mod shares;
 
@@ -22,7 +21,7 @@ use super::port::{Port, PortKind, Socket};
 /// A bound socket and its settings.
 pub struct Listener {
     socket: Bound,
-    /// The settings for its connections.
+    /// The settings for this listener's connections.
     pub port: Arc<Port>,
 }
 
@@ -55,13 +54,13 @@ impl Listener {
         }
     }
 
-    /// Its URL for clients: without TLS, if it accepts that.
+    /// Returns the listener's URL, with a plaintext scheme if the port accepts plaintext.
     pub fn url(&self) -> String {
         let scheme = if matches!(self.socket, Bound::Unix(_)) { "unix" } else { "http" };
         format!("{scheme}{}://{}", if self.port.plain { "" } else { "s" }, self.address())
     }
 
-    /// Its address or socket path, for display.
+    /// The listener's address or socket path, for display.
     pub fn address(&self) -> String {
         match &self.socket {
             Bound::Tcp(socket) => {
@@ -76,18 +75,18 @@ impl Listener {
 pub struct Accepted {
     /// The socket, non-blocking.
     pub socket: Socket,
-    /// The settings of its port.
+    /// The settings of the port that accepted the connection.
     pub port: Arc<Port>,
-    /// Its permit from the port's share of file descriptors.
+    /// The connection's permit from the port's share of file descriptors.
     pub slot: Arc<Slot>,
 }
 
 /// The channel to one network thread, and its connection count.
 #[derive(Clone)]
 pub struct NetThreadHandle {
-    /// Sends it accepted connections.
+    /// Sends accepted connections to the thread.
     pub sender: mpsc::UnboundedSender<Accepted>,
-    /// Its open connections, including those still in the channel.
+    /// The number of the thread's open connections, including those still in the channel.
     pub connections: Arc<AtomicUsize>,
 }
 
@@ -150,7 +149,7 @@ struct Acceptor {
     threads: Arc<NetThreads>,
     shares: Arc<Shares>,
     log: Logger,
-    /// When it last warned that its share is full.
+    /// When the last warning about the port's connection limit was logged.
     warned: Option<Instant>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads the end of the archive for the plan of `cluster recover`. Not here: the page (`operator`).
+//! Finds the archive's latest restorable point in time, for the plan of `cluster recover`.
 
 use std::sync::Arc;
 use std::thread::Builder;
@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::join_state::JoinState;
 
-/// A recovery must not wait long for a store that is down.
+/// The timeout for reading the archive, so that an unavailable object store does not hold up a
+/// recovery.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Ends the requests to the archive when the future that waits for them is dropped.
@@ -24,7 +25,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// A mark of a timeline, for the operator.
+/// Converts a timestamped position in the archive to the form that is shown to the operator.
 pub fn archived_moment(
     timeline: u32,
     Mark { index, revision, time_ms, .. }: Mark,
@@ -37,7 +38,7 @@ pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
     let (flags, cancel) = (join.config.archive.store.clone(), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     let read = async {
-        // One at a time, since the page needs no login.
+        // Allow only one archive read at a time, since this endpoint needs no login.
         let reader = Arc::clone(&join.archive_reader).lock_owned().await;
         let (sender, end) = oneshot::channel();
         let work = move || {
@@ -49,7 +50,8 @@ pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
                     }));
             drop(reader);
         };
-        // It is never joined: it may hang in a network file system, and a recovery stops the member.
+        // The thread is never joined: it may hang in a network file system, which must not keep a
+        // recovery from stopping the member.
         Builder::new().name("archive-end".into()).spawn(work).map_err(|why| why.to_string())?;
         end.await.map_err(|why| why.to_string())?
     };
@@ -64,7 +66,7 @@ fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error
     }
     let Some(newest) = timelines.iter().next_back() else { return Ok(None) };
     let (number, range) = (newest.number, archive.range(newest)?);
-    // The survivor may have a disk from before a restore.
+    // The surviving member's data may predate a restore, and so have another cluster ID.
     if newest.cluster != cluster {
         return Err(Error::Refused(format!(
             "its newest timeline, {number}, is of a restored or another cluster"

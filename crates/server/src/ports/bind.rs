@@ -1,4 +1,4 @@
-//! Binds each listen address once, with the services of its URLs. Not here: accepting (`accept`), TLS files (`secure`).
+//! Binds each listen address once, with the services of its URLs.
 
 use std::io;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! One connection: detects its protocol and chooses the handler. Not here: accepting (`accept`), gRPC methods
-//! (`services`), pages (`http`).
+//! One connection: detects its protocol and chooses the handler.
 
 use std::io;
 use std::rc::Rc;
@@ -50,7 +49,8 @@ impl Connections {
 pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
     let shared = &thread.net.shared;
     let protocol = async |established, kind: PortKind, slot| {
-        // The calls of a removed member would only wait for their timeouts.
+        // Close client connections at once when a removed member stops, since their calls could
+        // only time out.
         let removed = async {
             stopped(stop.clone()).await;
             kind.has_api() && shared.is_removed()
@@ -85,7 +85,7 @@ impl Opener {
         protocol: impl AsyncFnOnce(Established, PortKind, Arc<Slot>),
     ) {
         let Accepted { socket, port, slot } = accepted;
-        // A failed connection affects only its client.
+        // Ignore errors: a failed connection affects only its client.
         let Ok((mut stream, peer)) = open(socket) else { return };
         if port.kind.has_api()
             && let Stream::Tcp(socket) = &mut stream
@@ -236,7 +236,7 @@ async fn serve_protocol(
             etch_host::system::limit_unsent(socket);
         }
         let io = Deadline::new(io, None, write);
-        // A failed connection affects only its client.
+        // Ignore errors: a failed connection affects only its client.
         either(serve_port(io, &apis.site, pages, first, stopped(stop)), dismissal.happened()).await;
     }
 }
@@ -249,7 +249,8 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
     let busy = slot.busy();
     match respond.await {
         Ok(response) => Ok(response.map(|body| {
-            // Unlike `map_frame`, this keeps the body's length.
+            // `map_err` only serves to move the guard into the body. Unlike `map_frame`, it
+            // preserves the body's size hint.
             Box::pin(body.map_err(move |error| {
                 let _held = &busy;
                 error

@@ -1,6 +1,5 @@
-//! Answers on the peer ports during the checks of a start, before the member's threads run; and the initial corruption
-//! check, which needs that. Not here: the check of a member that begins a cluster alone (`founder`), the comparison of
-//! hashes (`etch_member::cluster::corruption`).
+//! Serves the peer ports during startup checks, before the member's threads run. Also runs the
+//! initial corruption check, in which members must answer each other's hash requests.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +28,8 @@ use super::peer;
 use super::port::{Port, PortKind, Socket};
 use crate::http::{Http1Limits, error, serve_http1};
 
-/// How much longer a connection that was accepted in time may take for its request.
+/// How long an accepted connection may still take to finish its request after the startup check has
+/// ended.
 const REQUEST_GRACE: Duration = Duration::from_secs(1);
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
@@ -48,7 +48,8 @@ pub fn check_hashes(
     if member.members().len() <= 1 || !config.feature_gates.enabled("InitialCorruptCheck") {
         return Ok(());
     }
-    // It has no hash, and knows already that it is the damaged one.
+    // A member with a damaged database cannot compute a hash, and needs no comparison to know of
+    // the damage.
     if member.backend.is_damaged() {
         return Ok(());
     }
@@ -88,13 +89,14 @@ pub(super) fn serve_during<T, F: Future<Output = Option<Response<Bytes>>>>(
                     connections.push(reader.read(socket, Arc::clone(&listener.port)));
                 }
             }
-            // Only now, so that all connections that arrived in time are accepted.
+            // Exit only after the accept pass above, so that every connection that arrived before
+            // the task finished is served.
             if let Some(result) = done {
                 break result;
             }
             tokio::select! {
                 result = &mut task => done = Some(result),
-                // The other side repeats a request that has failed.
+                // Ignore connection errors, since the peer retries.
                 Some(_) = connections.next() => {}
                 () = tokio::time::sleep(ACCEPT_POLL_INTERVAL) => {}
             }

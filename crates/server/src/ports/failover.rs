@@ -1,6 +1,5 @@
-//! Makes clients leave a member that does not serve, although its port stays open for the health pages. Most clients
-//! stay where they get an answer, even an error, so their connections must end. Not here: which calls are refused
-//! (`services`, `waiting`).
+//! Makes clients leave a member that does not serve, although its port stays open for the health
+//! pages. Most clients stay where they get an answer, even an error, so their connections must end.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,21 +15,22 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Each GOAWAY can cost two TLS handshakes, and a member without a quorum has all clients retrying.
+/// The rate limit for GOAWAY frames. Each GOAWAY can cost two TLS handshakes, and a member without
+/// a quorum has all clients retrying.
 const GOAWAYS_PER_SECOND_MAX: u32 = 100;
-/// How long a client that was sent away is expected back.
+/// How long a client's address is remembered after a GOAWAY, so that its reconnect can be refused.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may take for bytes that it sends without waiting for the server.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The gRPC clients that were sent away.
+/// Tracks the gRPC clients that were recently sent a GOAWAY to move them to another member.
 #[derive(Default)]
 pub(super) struct Failover(Mutex<Recent>);
 
 #[derive(Default)]
 struct Recent {
     addresses: BTreeMap<IpAddr, Instant>,
-    /// The start of the current second, and its GOAWAYs.
+    /// The start of the one-second window in which `goaways` is counted.
     second: Option<Instant>,
     goaways: u32,
 }
@@ -45,7 +45,8 @@ impl Failover {
         recent
     }
 
-    /// Completes when an HTTP/2 connection is to get a GOAWAY. Behind a balancer, its next one leads elsewhere.
+    /// Completes when an HTTP/2 connection is to get a GOAWAY. A load balancer can then route the
+    /// client's next connection to another member.
     pub(super) fn goaway(
         self: &Arc<Self>,
         peer: &Peer,
@@ -64,9 +65,10 @@ impl Failover {
         }
     }
 
-    /// Whether to close a new HTTP/2 connection unanswered. After a GOAWAY gRPC dials the same address again, and only
-    /// if that fails does it back off and take the next. Clients of the health pages do not wait for the server's
-    /// settings, which tells them apart.
+    /// Whether to close a new HTTP/2 connection unanswered. After a GOAWAY gRPC dials the same
+    /// address again, and only if that fails does it back off and try the next endpoint. Clients of
+    /// the health pages do not wait for the server's settings, which distinguishes them from gRPC
+    /// clients.
     pub(super) async fn refuses(
         &self,
         peer: &Peer,
@@ -93,13 +95,14 @@ impl Dismissal {
         self.changed.notify_one();
     }
 
-    /// Completes at the next such call.
+    /// Completes when a call on this connection is refused because only another member can serve
+    /// it.
     pub(super) async fn happened(&self) {
         self.changed.notified().await;
     }
 
-    /// Never completes after such a call, so that an HTTP/1 connection closes without a response. Patroni 3.0 changes
-    /// members at nothing else.
+    /// Never completes if a call on this connection was refused, so that an HTTP/1 connection
+    /// closes without a response. Nothing else makes Patroni 3.0 switch to another member.
     pub(super) async fn withhold_response(&self) {
         if self.is_set.get() {
             pending::<()>().await;
@@ -107,7 +110,8 @@ impl Dismissal {
     }
 }
 
-/// Answers if the connection is a probe of the TCP gateway. Otherwise it reads nothing.
+/// Answers a health probe of the TCP gateway and returns `true`. On any other connection, consumes
+/// no bytes and returns `false`.
 pub(super) async fn answers_probe(socket: &mut TcpStream, is_serving: bool) -> bool {
     let mut first = [0; probe::REQUEST.len()];
     let _ = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await;

@@ -1,5 +1,5 @@
-//! A source's end of the link to a replica: who may open one, the copy of the database, and passing the nodes' messages.
-//! Not here: which entries are sent (`etch_node::replica`), the other end (`replica`).
+//! The source's side of a replication link: authenticates the replica, sends it a copy of the
+//! database, and relays messages between the two nodes.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -28,12 +28,14 @@ use crate::http::error;
 use crate::join_state::JoinState;
 use crate::services::auth::check_password;
 
-/// The replicas of one source. More of them form a tree.
+/// The maximum number of replicas that follow one source directly. Further replicas must follow
+/// another replica.
 const FEEDS_MAX: usize = 128;
 /// How long a source that ends a link waits for the replica's last proposals.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The response to `GET`: whether this process can be a source now.
+/// Answers a replica's `GET` probe, which asks whether this process can currently serve as its
+/// source.
 pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Response<Bytes> {
     let obstacle = member.map_or_else(|| Some("it has no data to give".into()), obstacle);
     let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
@@ -73,7 +75,7 @@ fn obstacle(member: &Member) -> Option<String> {
 
 fn check_data(member: &Member) -> Result<(), End> {
     if member.refusal.has(Cause::Difference) {
-        // The replica has the same data.
+        // This member's data differs from the cluster's, so the replica's copy differs too.
         return Err(End::Differs);
     }
     match member.backend.is_damaged() || member.view.is_stalled() {
@@ -82,15 +84,16 @@ fn check_data(member: &Member) -> Result<(), End> {
     }
 }
 
-/// The reason why a replica may have all data, and may write as any user.
+/// How a replica was authorized. A replica can read all data and write as any user.
 enum Trust {
-    /// It has a member's certificate, with which it could take part in raft.
+    /// The replica has a verified peer certificate, with which it could take part in raft.
     Certificate,
-    /// A client in its place could do the same: with the password of this hash, or while authentication is off.
+    /// The replica has the rights of a root client: it knows the root password with this hash, or
+    /// authentication is off (`None`).
     Client(Option<Vec<u8>>),
 }
 
-/// None while authentication is off.
+/// Returns the hash of the root password, or `None` while authentication is off.
 fn root_hash(member: &Member) -> Option<Vec<u8>> {
     let view = member.auth.view();
     let hash = || view.user(ROOT).map(|root| root.password_hash().to_vec()).unwrap_or_default();
@@ -98,7 +101,7 @@ fn root_hash(member: &Member) -> Option<Vec<u8>> {
 }
 
 impl Trust {
-    /// The error is the answer for the replica.
+    /// Authenticates a replica. On failure, returns the frame to send to the replica.
     async fn of(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Self, Frame> {
         const CERTIFICATE: &str =
             "a certificate that the source verifies (--peer-client-cert-auth)";
@@ -129,7 +132,9 @@ impl Trust {
         }
     }
 
-    /// Entries are sent after they are applied, so none that follows a change of root's password passes this.
+    /// Checks that the replica is still authorized and that this member's data is intact. Entries
+    /// are sent only after they are applied, so the replica gets no entry that follows a change of
+    /// the root password.
     fn check(&self, member: &Member) -> Result<(), End> {
         match self {
             Self::Client(hash) if root_hash(member).is_some_and(|now| Some(now) != *hash) => {
@@ -144,7 +149,7 @@ fn end(why: End) -> Frame {
     Frame::Node(Message::End(why))
 }
 
-/// The response to `POST`. A task serves the link.
+/// Answers a replica's `POST`, and spawns the task that serves the replication link.
 pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<PlainBody> {
     let (net, peer, (to, response)) = (Rc::clone(net), Rc::clone(peer), duplex::outgoing());
     tokio::task::spawn_local(async move {
@@ -181,7 +186,8 @@ async fn admit(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<T
 async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End {
     let (member, shared) = (&net.member, &net.shared);
     let (link, outbox) = member.peers.links.open(&member.inbox, None);
-    // A stop keeps the transport running for the replica's last proposals, as for a client's.
+    // Count the replica as a client, so that shutdown keeps the raft transport running for its last
+    // proposals.
     let _client = Counted::new(&shared.clients);
     let mut receiving = std::pin::pin!(receive(member, trust, &link, from));
     let why = tokio::select! {
@@ -194,14 +200,15 @@ async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End
         let _ = frames::send(&to, [end(why.clone())]).await;
         let _ = receiving.await;
         drop(to);
-        // It follows those proposals to the leader.
+        // The read index request travels behind the replica's last proposals, so this waits until
+        // they have reached the leader.
         member.linearize().await
     };
     let _ = timeout(CLOSE_TIMEOUT, closing).await;
     why
 }
 
-/// Counts as a client while it exists.
+/// A guard that increments the count of client connections until it is dropped.
 struct Counted<'a>(&'a AtomicUsize);
 
 impl<'a> Counted<'a> {
@@ -226,11 +233,13 @@ async fn receive(
     loop {
         match frames::receive(from).await? {
             Frame::Node(Message::Partial) => {}
-            // The next heartbeat ends the link, and tells the replica why.
+            // Drop the proposal if the link is no longer trusted. The next heartbeat closes the
+            // link and tells the replica why.
             Frame::Node(Message::Propose(..)) if trust.check(member).is_err() => {}
             Frame::Node(message) => link.deliver(message),
             Frame::Report(mut replicas) => {
-                // On a slow link the replica has yet to hear of the entries that it lacks. Each revision is one of them.
+                // On a slow link, the replica underestimates its lag because it does not know of
+                // the newest entries. Each missing revision is at least one missing entry.
                 let first = replicas.first().filter(|first| first.revision > 0);
                 let unheard = first.map_or(0, |first| {
                     let behind =
@@ -279,7 +288,7 @@ async fn send(
             return Err("the settings of its source have changed".into());
         }
         if batch.pop_if(|message| matches!(message, Message::Copy)).is_some() {
-            // The peer port's write timeout ends a copy that the replica does not take.
+            // If the replica stops reading, the peer port's write timeout aborts the transfer.
             tokio::select! {
                 sent = send_database(net, trust, to) => sent?,
                 Some(Message::End(why)) = outbox.recv() => return Err(why),
@@ -305,7 +314,7 @@ async fn send_database(net: &Net, trust: &Trust, to: &Sender) -> Result<(), End>
             piece.map_err(|why| End::Failed(format!("it cannot read its database: {why}")))?;
         trust.check(member)?;
         member.metrics.replica.sent_bytes.add(frames::send(to, [Frame::Piece(piece)]).await?);
-        // Raft's messages share this thread.
+        // Yield between pieces, since this thread also handles raft messages.
         tokio::task::yield_now().await;
     }
     frames::send(to, [Frame::Piece(Bytes::new())]).await.map(drop)

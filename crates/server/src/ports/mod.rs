@@ -1,5 +1,4 @@
-//! The listening ports and their connections, from the socket to the handler of a request. Not here: calls (`calls`),
-//! the methods (`services`), the pages (`http`).
+//! The listening ports and their connections, from the socket to the handler of a request.
 
 pub mod accept;
 #[cfg(feature = "archive")]

@@ -1,5 +1,5 @@
-//! The pages of `etchctl cluster` on the peer port: status, init and recover, and the vitals. They need no quorum. Not here: the checks
-//! before a cluster is founded or recovered (`etch_membership`).
+//! The pages of `etchctl cluster` on the peer port: status, init and recover, and the vitals. They
+//! need no quorum.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -31,15 +31,15 @@ use crate::vitals::VITALS_PATH;
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A status and the cause.
+/// The HTTP status and the error for a refused operator command.
 type Refusal = (StatusCode, CommandError);
 
-/// The process whose port has the request.
+/// The state of the process that received an operator request.
 #[derive(Clone, Copy)]
 pub(super) enum Process<'a> {
-    /// Its member runs.
+    /// The process has a running member.
     Running(&'a Rc<Net>),
-    /// It has no member that runs.
+    /// The process has no running member.
     Waiting(&'a JoinState),
 }
 
@@ -48,7 +48,7 @@ pub(super) fn has_page(path: &str) -> bool {
     matches!(path, STATUS_PATH | VITALS_PATH | ARCHIVE_PATH | INIT_PATH | RECOVER_PATH)
 }
 
-/// Answers a request for one of the pages.
+/// Answers a request for one of the `etchctl cluster` endpoints.
 pub(super) async fn respond(
     process: Process<'_>,
     peer: &Peer,
@@ -165,7 +165,7 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     founded.map_err(|why| (StatusCode::CONFLICT, why))
 }
 
-/// Writes the body to the upload's file. An empty body makes none.
+/// Writes the body to the upload's file. Returns `None` and creates no file if the body is empty.
 async fn receive(upload: Upload, mut body: PlainBody) -> io::Result<Option<Upload>> {
     let mut file: Option<File> = None;
     while let Some(frame) = tokio::time::timeout(UPLOAD_TIMEOUT, body.frame()).await? {

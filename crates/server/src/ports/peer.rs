@@ -1,5 +1,5 @@
-//! Answers requests of other members on the peer port that are not raft messages: leases, promotions, hashes. Not here:
-//! sending such requests (`etch_member::cluster`), and pages that clients can read as well (`http`).
+//! Answers requests of other members on the peer port that are not raft messages: leases,
+//! promotions, hashes.
 
 use std::rc::Rc;
 
@@ -194,7 +194,8 @@ pub(super) async fn hash(member: &Member, head: &Parts, body: &Bytes) -> Respons
     if theirs.is_some_and(|theirs| theirs != ours.as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
-    // A leader that finds another hash raises the alarm CORRUPT for the whole cluster. It skips a member that fails.
+    // Observers return an error instead of a hash. A mismatch would make the leader raise the
+    // CORRUPT alarm for the whole cluster, whereas the leader skips a member that returns an error.
     if member.view.is_observer() {
         return error(StatusCode::SERVICE_UNAVAILABLE, "an observer compares its hash by itself");
     }

@@ -1,4 +1,4 @@
-//! The kinds of ports, and the settings of one. Not here: binding (`bind`), connections (`connection`).
+//! The kinds of ports, and the settings of one.
 
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -26,22 +26,23 @@ pub enum PortKind {
 }
 
 impl PortKind {
-    /// Whether it serves gRPC.
+    /// Whether the port serves gRPC.
     pub fn has_grpc(self) -> bool {
         matches!(self, PortKind::Everything | PortKind::Grpc)
     }
 
-    /// Whether applications call the API on it.
+    /// Whether the port serves the client API, over gRPC or JSON.
     pub fn has_api(self) -> bool {
         self.has_grpc() || self == PortKind::Pages
     }
 
-    /// Whether a member serves it before it is published: probes and other members cannot wait for that.
+    /// Whether the port opens before the member has published its attributes through raft. Health
+    /// probes and other members cannot wait that long.
     pub fn opens_early(self) -> bool {
         matches!(self, PortKind::Metrics | PortKind::Peer)
     }
 
-    /// The HTTP pages that it serves.
+    /// The HTTP pages that the port serves.
     pub fn pages(self) -> Pages {
         match self {
             PortKind::Everything | PortKind::Pages => Pages::Client,
@@ -82,17 +83,17 @@ impl PortKind {
 /// The settings of a listening socket.
 #[derive(Debug)]
 pub struct Port {
-    /// Its services.
+    /// The services that the port offers.
     pub kind: PortKind,
-    /// Whether it accepts plaintext.
+    /// Whether the port accepts plaintext.
     pub plain: bool,
-    /// The TLS acceptor, if it accepts TLS.
+    /// The TLS acceptor, if the port accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
     /// `skip-client-san-verification` of the peer or client TLS settings, whichever apply.
     pub skip_san: bool,
 }
 
-/// A socket of either kind.
+/// A TCP or Unix socket.
 pub enum Socket {
     /// TCP.
     Tcp(TcpStream),

@@ -1,4 +1,4 @@
-//! Rate-limited log lines for rejected connections, with address and reason. Not here: the reasons.
+//! Rate-limited log lines for rejected connections, with address and reason.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// A limiter that has counted nothing.
+    /// Creates a rate limiter that writes to `log`.
     pub fn new(log: &Logger) -> Self {
         let (second, lines, left_out) = Default::default();
         Self { log: log.clone(), clock: Clock::start(), second, lines, left_out }

@@ -1,6 +1,6 @@
-//! Routes the requests of a connection: gRPC to the services, and HTTP to the JSON API, the console, the requests
-//! between members, or the pages. The two meet here because the JSON API makes gRPC calls, and gRPC connections carry
-//! HTTP requests. Not here: converting calls (`etch_transcode`).
+//! Routes the requests of a connection: gRPC to the services, and HTTP to the JSON API, the
+//! console, the requests between members, or the pages. The two meet here because the JSON API
+//! makes gRPC calls, and gRPC connections carry HTTP requests.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -75,7 +75,8 @@ pub struct NetHandler {
     pub secured: Option<Secured>,
     /// Turns true when the server stops.
     pub stop: watch::Receiver<bool>,
-    /// None for the console, which has no other member to go to.
+    /// Signals that the client should move to another member. `None` on ports without the client
+    /// API, such as the console's.
     pub(super) dismissal: Option<Rc<Dismissal>>,
 }
 

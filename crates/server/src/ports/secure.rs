@@ -1,5 +1,4 @@
-//! TLS for clients and peers from the flags, with etcd's log lines. Not here: TLS itself (`etch_tls`),
-//! listening (`bind`).
+//! TLS for clients and peers from the flags, with etcd's log lines.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! One type for the bytes of a connection over any transport, so that HTTP/2 is compiled only once. Not here: the
-//! protocol.
+//! One type for the bytes of a connection over any transport, so that HTTP/2 is compiled only once.
 
 use std::io;
 use std::pin::Pin;

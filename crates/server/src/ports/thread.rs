@@ -1,5 +1,4 @@
-//! A network thread: a current-thread runtime, the mailbox, and the connections that it is given. Not here: protocols
-//! (`connection`).
+//! A network thread: a current-thread runtime, the mailbox, and the connections that it is given.
 
 use std::io;
 use std::rc::Rc;
@@ -49,9 +48,9 @@ pub struct NetThread {
     pub mailbox: Arc<Mailbox>,
     /// Receives accepted connections.
     pub accepted: mpsc::UnboundedReceiver<Accepted>,
-    /// The counters of its connections.
+    /// The counters of the thread's connections.
     pub stats: Arc<Stats>,
-    /// The number of its open connections.
+    /// The number of the thread's open connections.
     pub connections: Arc<AtomicUsize>,
     /// The limits of each connection.
     pub limits: Limits,

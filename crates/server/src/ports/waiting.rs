@@ -1,5 +1,5 @@
-//! Serves the ports of a process with `--auto-join` or `--observer` while its member does not: probes, metrics, and the
-//! reason why it waits. Not here: the pages of `etchctl cluster` (`operator`), the start without these flags (`early`).
+//! Serves the ports of a process with `--auto-join` or `--observer` while its member does not:
+//! probes, metrics, and the reason why it waits.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -67,8 +67,9 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
     );
 }
 
-/// Serves these ports whenever the member has less than `ports`. When it takes them, the connections are closed after
-/// their requests, so that the clients reconnect to it.
+/// Serves `listeners` whenever the member does not yet serve `ports`. When the member takes over,
+/// each connection is closed after its current requests, so that the clients reconnect to the
+/// member.
 async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: MemberPorts) {
     let mut member_ports = waiting.join.member_ports.subscribe();
     let mut connections = JoinSet::new();
@@ -118,14 +119,15 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             dismissal.withhold_response().await;
             response
         };
-        // A failed connection affects only its client.
+        // Ignore errors: a failed connection affects only its client.
         either(serve_streaming(io, &Http1Limits::default(), stopped, answer), dismissal.happened())
             .await;
     };
     waiting.opener.serve(accepted, false, stop.clone(), protocol).await;
 }
 
-/// The request handler of one connection.
+/// The request handler of one connection while no member serves the port. It answers probes and
+/// refuses API calls.
 struct Refuser {
     waiting: Rc<Waiting>,
     kind: PortKind,
@@ -149,7 +151,7 @@ impl Refuser {
             Pages::Metrics => self.probe_page(&head),
             Pages::None | Pages::Console => None,
         };
-        // Never 403 or 410: at those an etcd believes that it was removed, and stops.
+        // Never answer 403 or 410: an etcd peer would conclude that it was removed, and stop.
         let unavailable = || error(StatusCode::SERVICE_UNAVAILABLE, &self.why());
         finish(&head, response.unwrap_or_else(unavailable)).map(whole)
     }
@@ -182,7 +184,7 @@ impl Refuser {
     }
 
     fn client_page(&self, head: &Parts) -> Option<Response<Bytes>> {
-        // Clients of the JSON API begin with the version.
+        // Treat `/version` as an API call, since clients of the JSON API request it first.
         if !head.uri.path().starts_with("/v3") && head.uri.path() != "/version" {
             return self.probe_page(head);
         }
@@ -217,7 +219,8 @@ impl Handler for Refuser {
 
     fn unary(&self, method: u16, _: CallInfo, _: Bytes, reply: Responder) {
         reply.err(match Method::from_number(method) {
-            // It is asked of one endpoint, so its client does not look for another member.
+            // `Status` targets one specific endpoint, so report the reason instead of sending the
+            // client to another member.
             Method::Status => Status::new(Code::Unavailable, self.why()),
             _ => {
                 self.dismissal.set();

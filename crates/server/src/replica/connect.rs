@@ -1,4 +1,5 @@
-//! Opens the link to a source. Not here: the order of the sources (`etch_node::replica::Sources`).
+//! Connects a replica to one of its sources, in the order that `etch_node::replica::Sources`
+//! chooses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,15 +19,16 @@ use tokio::time::{sleep, timeout};
 use super::Replica;
 use crate::replica_state::{is_local, unguarded_urls};
 
-/// The head start of a source before the next one is asked too.
+/// The delay between starting concurrent connection attempts to successive sources.
 const STAGGER: Duration = Duration::from_millis(100);
-/// The timeout for a source's first answer, and for its second, which needs a read index and may check a password.
+/// The timeouts for probing a source and for its `Welcome` frame. The `Welcome` takes longer, since
+/// the source needs a read index and may check a password.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A link that a source has accepted.
 pub(super) struct Connection {
-    /// The source's number.
+    /// The index of the source in the replica's list of source URLs.
     pub source: usize,
     pub welcome: Welcome,
     pub to: Sender,
@@ -36,15 +38,17 @@ pub(super) struct Connection {
 /// Why no source was found.
 #[derive(Default)]
 pub(super) struct NoSource {
-    /// Sorted, so that the same causes give the same text.
+    /// The error of each connection attempt, sorted so that the same errors produce the same
+    /// message.
     causes: BTreeSet<String>,
     /// The sources that have refused the replica's credentials.
     pub refusers: BTreeSet<usize>,
     /// A source is in a cluster that has replaced the replica's.
     pub is_replaced: bool,
-    /// The sources that have discarded their own data as wrong, or as not theirs to serve.
+    /// The sources that have discarded their data because it was wrong, or because they lost the
+    /// permission to serve it.
     pub withdrawn: BTreeSet<usize>,
-    /// The replicas that were asked, and those that they wait for.
+    /// The IDs of the probed replicas and of their upstream sources, used to detect cycles.
     upstream: BTreeSet<u64>,
 }
 
@@ -54,7 +58,7 @@ impl NoSource {
     }
 
     fn add(&mut self, url: &str, other: Self) {
-        // The errors of a connection begin with its URL.
+        // Connection errors already contain the URL, so do not repeat it.
         let with_url = |why: String| if why.contains(url) { why } else { format!("{url}: {why}") };
         self.causes.extend(other.causes.into_iter().map(with_url));
         self.refusers.extend(other.refusers);
@@ -87,7 +91,8 @@ impl Replica {
         Err(none)
     }
 
-    /// A source for a copy. All are asked first, so that one in another cluster is noticed.
+    /// Finds a source to copy the database from. Probes all sources first, to notice if one belongs
+    /// to another cluster.
     pub(super) async fn find_original(&self) -> Result<Connection, NoSource> {
         futures_util::future::join_all((0..self.urls.len()).map(|source| self.probe(source))).await;
         let found = self.find_source().await?;
@@ -105,7 +110,9 @@ impl Replica {
         }
     }
 
-    /// A replica must not open a cluster that certificates protect. A local port may be meant for a program beside it.
+    /// For a source that requires client certificates: fails if this replica would serve the data
+    /// without them. Loopback and Unix ports only cause a warning, since they may be meant for a
+    /// local program.
     fn check_guarded(&self, source: usize) -> Result<(), NoSource> {
         let join = &self.host.join;
         for url in unguarded_urls(&join.config) {
@@ -124,7 +131,8 @@ impl Replica {
     async fn connect(&self, source: usize) -> Result<Connection, NoSource> {
         let (url, config) = (&self.urls[source], &self.host.join.config);
         self.probe(source).await?;
-        // The source is asked without an unreadable password: it may need none, or must be heard to refuse.
+        // If the password file is unreadable, connect without a password. The source may need none,
+        // and otherwise the replica must see its refusal.
         let read = config.join_password();
         let password = read.clone().unwrap_or_default();
         let opening = async {
@@ -152,7 +160,8 @@ impl Replica {
             .map_err(|_| NoSource::of("it has not reached a quorum in time"))?
     }
 
-    /// Asks without an open body, which other servers would read to its end before they answer.
+    /// Checks that the URL is a usable source. The request has no streaming body, since servers
+    /// other than etch would wait for its end before answering.
     async fn probe(&self, source: usize) -> Result<(), NoSource> {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(PATH);

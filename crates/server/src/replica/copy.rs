@@ -1,4 +1,4 @@
-//! Gets a copy of a source's database, and starts a node on it. Not here: following (`follow`).
+//! Gets a copy of a source's database, and starts a node on it.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
@@ -22,7 +22,8 @@ use crate::host::blocking;
 use crate::run;
 
 impl Replica {
-    /// `has_begun` is set when the source has sent a part of its database.
+    /// Downloads the source's database and starts a node on the copy. `has_begun` is set when the
+    /// source has sent a part of its database.
     pub(super) async fn copy(
         &self,
         connection: &mut Connection,
@@ -47,12 +48,13 @@ impl Replica {
         }
     }
 
-    /// The settings of the node. Those that decide the result of an entry are the cluster's.
+    /// Builds the configuration of the replica's node. Settings that affect how entries are applied
+    /// are taken from the source.
     fn configure(&self, source: &Welcome) -> Config {
         let mut config = self.host.join.config.clone();
         config.data_dir = self.directory.path().to_string_lossy().into_owned();
         config.wal_dir.clear();
-        // Nothing is read after a restart.
+        // A replica discards its data on restart, so it needs neither fsync nor old WAL files.
         (config.unsafe_no_fsync, config.max_wals) = (true, 1);
         (config.heartbeat_interval, config.election_timeout) =
             (source.heartbeat_ms, source.election_ms);
@@ -85,7 +87,8 @@ impl Replica {
         }
     }
 
-    /// The reports also keep the link open while the database is loaded. Its reader notices its end.
+    /// Periodically sends the replica's status to the source, which also keeps the link alive while
+    /// the database loads. Send errors are ignored, since the receiving side detects a closed link.
     pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
         self.host.join.current().source = source.to_owned();
         loop {

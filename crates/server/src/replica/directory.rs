@@ -1,5 +1,5 @@
-//! The files of a replica. They lie in a directory of their own, so that no member's are ever deleted, and no member
-//! starts on them. Not here: opening them (`etch_node`).
+//! The data directory of a replica. It is a separate subdirectory, so that a replica never deletes
+//! a member's files, and a member never starts on a replica's files.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -46,12 +46,12 @@ impl Directory {
         Ok(Self { path, _lock: lock })
     }
 
-    /// The data directory for the member's code.
+    /// Returns the path that the replica's node uses as its data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Deletes the data. It blocks.
+    /// Deletes the replica's data. Performs blocking I/O.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_dir_all(self.path.join("member")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -59,9 +59,9 @@ impl Directory {
         }
     }
 
-    /// Creates the file for a copy.
+    /// Creates the file into which the source's database is downloaded.
     pub fn create_database(&self) -> io::Result<File> {
-        // The whole directory may have been deleted.
+        // Recreate the lock file, in case the whole directory was deleted.
         create(&self.path, LOCK)?;
         create(&self.path.join("member/snap"), "db")
     }
@@ -74,7 +74,7 @@ fn create(dir: &Path, name: &str) -> io::Result<File> {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // The next start deletes what is left.
+        // Ignore errors, since the next start deletes any remaining files.
         let _ = self.clear();
     }
 }

@@ -1,5 +1,4 @@
-//! Connects a replica's node to one source after another, for as long as its data is of use. Not here: when it leaves a
-//! source (`etch_node::replica`).
+//! Connects a replica's node to one source after another, for as long as its data is of use.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -19,13 +18,14 @@ use tokio::time::{sleep, timeout};
 use super::connect::Connection;
 use super::{Backoff, Replica};
 
-/// How often the node is checked for damage, and for its first comparison.
+/// How often the node is checked for damage, and for the first comparison of its data with the
+/// source's.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the last proposals may take to reach a source that has ended the link.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Returns why the data must be replaced.
+    /// Follows the cluster until the replica's data must be replaced, and returns the reason.
     pub(super) async fn serve(&self, member: &Member, first: Connection) -> String {
         tokio::select! {
             why = self.follow_sources(member, first) => why,
@@ -46,7 +46,8 @@ impl Replica {
         }
     }
 
-    /// The lag is the time that a linearizable read takes. These reads also reveal a source that does not apply.
+    /// Measures the replica's lag as the duration of periodic linearizable reads. These reads also
+    /// reveal a source that has stopped applying entries.
     async fn measure_lag(&self, member: &Member) -> Infallible {
         let join = &self.host.join;
         loop {
@@ -64,7 +65,9 @@ impl Replica {
     async fn follow_sources(&self, member: &Member, mut connection: Connection) -> String {
         let (mut backoff, copied) = (Backoff::default(), connection.welcome.clone());
         loop {
-            // The node would decide on a learner unlike the cluster, or keep leaving a source that is healthy.
+            // Start over if the source's settings no longer fit. With another learner limit, the
+            // node would apply membership changes differently from the cluster. With much slower
+            // heartbeats, it would keep timing out on a healthy source.
             let now = &connection.welcome;
             if now.max_learners != copied.max_learners || now.heartbeat_ms > copied.election_ms / 2
             {
@@ -87,8 +90,9 @@ impl Replica {
                 match self.find_source().await {
                     Ok(found) => break found,
                     Err(none) if none.is_replaced => return self.withdraw(End::OtherHistory),
-                    // It would go on serving with the users and permissions that it has last seen. Another source alone may
-                    // just have wrong settings.
+                    // Discard the data if the last source or a majority of sources refuse the
+                    // replica, which would otherwise keep serving with stale users and permissions.
+                    // A refusal by one other source may only be a misconfiguration.
                     Err(none)
                         if none.refusers.contains(&source)
                             || none.refusers.len() > self.urls.len() / 2 =>
@@ -159,7 +163,8 @@ impl Replica {
     }
 }
 
-/// Returns when the node ends the link. That must not wait behind proposals for a source that does not read.
+/// Moves the node's messages to the send queue until the node closes the link. The separate queue
+/// keeps the close from waiting behind proposals when the source has stopped reading.
 async fn pass_on(mut outbox: Outbox, queue: &mpsc::UnboundedSender<Message>) -> End {
     loop {
         match outbox.recv().await {
@@ -170,7 +175,8 @@ async fn pass_on(mut outbox: Outbox, queue: &mpsc::UnboundedSender<Message>) -> 
     }
 }
 
-/// The reader of the link notices its end, and may learn the reason.
+/// Sends queued messages to the source. Errors are ignored: the receiving side detects a closed
+/// link, and may also learn the reason.
 async fn send(mut queued: Outbox, to: &Sender) -> Infallible {
     let mut batch = Vec::new();
     loop {

@@ -1,6 +1,5 @@
-//! A server with `--replica-of`. It copies a source's database, serves clients from that copy while it can follow the
-//! cluster, and otherwise throws it away and begins again. Not here: the node's part (`etch_node::replica`), the source's
-//! end of a link (`ports::feed`).
+//! A server with `--replica-of`. It copies a source's database, serves clients from that copy while
+//! it can follow the cluster, and otherwise throws it away and begins again.
 
 mod connect;
 mod copy;
@@ -24,14 +23,16 @@ pub use self::directory::check_unused;
 use crate::host::{Host, Role, blocking};
 use crate::join_state::{Requests, random};
 
-/// The pause after refused credentials or a refused copy. Each attempt costs a source lines in its log, and a hash.
+/// The pause after refused credentials or a refused copy. Each attempt makes the source write log
+/// lines and hash a password.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
 
-/// The process.
+/// A server process that runs with `--replica-of`.
 pub struct Replica {
-    /// Dropped before the directory, which its member uses.
+    /// Declared before `directory`, so that the member stops before its files are deleted.
     host: Host,
-    /// The id in response headers. It is random, and no member table has it.
+    /// The member ID in response headers. It is random, and does not appear in the cluster's member
+    /// list.
     id: u64,
     urls: Vec<String>,
     sources: RefCell<Sources>,
@@ -100,7 +101,8 @@ impl Role for Replica {
 }
 
 impl Replica {
-    /// The life of one copy. Returns the pause before the next.
+    /// Copies the source's database and serves from the copy until it must be discarded. Returns
+    /// how long to wait before copying again.
     async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
         let (join, source, mut has_begun) = (&self.host.join, connection.source, false);
 
@@ -117,7 +119,8 @@ impl Replica {
                 log_warn!(join.log, "discarding the replica's data", "reason" => why);
                 self.report(State::Joining, why, false);
                 join.lag.begin();
-                // Without a source no running call can finish, and the data may be wrong.
+                // Halt instead of stopping gracefully: running calls cannot finish without a
+                // source, and the data may be wrong.
                 member.lifecycle.halt();
                 drop(member);
                 self.host.stop().await;

@@ -1,5 +1,5 @@
-//! `etcdserverpb.Auth`: users, roles and logins. Changes go through the log. Passwords are hashed or compared
-//! before that, so the log never contains one. Not here: the rules for changes (`etch_state::auth`).
+//! `etcdserverpb.Auth`: users, roles and logins. Changes go through the log. Passwords are hashed
+//! or compared before that, so the log never contains one.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -44,7 +44,8 @@ pub async fn call(
     message: &Bytes,
 ) -> Result<Reply, Status> {
     let (kind, body, subject) = prepare(net, method, claim, message).await?;
-    // Hashing a password takes long, and apply does not check how old an administrator's token is.
+    // Check the token again: hashing a password is slow, and apply does not check whether an
+    // administrator's token is stale.
     let mut current = claim.clone();
     claim::update(net, info, &mut current);
     let outcome = net.member.propose_as(&current, kind, body).await;
@@ -215,7 +216,7 @@ async fn change_password(
 /// `Authenticate`. Retries if the auth revision changes between the password check and applying the entry.
 pub async fn authenticate(net: &Rc<Net>, info: &CallInfo, message: Bytes) -> Result<Reply, Status> {
     let request: pb::AuthenticateRequest = decode(&message)?;
-    // The message may be large, and many logins wait concurrently.
+    // Free the message early: it may be large, and many logins wait concurrently.
     drop(message);
     let from = info.peer().remote.map(|address| address.ip());
     net.member.linearize().await?;

@@ -1,5 +1,4 @@
-//! `etcdserverpb.Cluster`: the member table, read and changed. Not here: the table (`etch_state::members`) and
-//! raft's configuration (`etch_node`).
+//! `etcdserverpb.Cluster`: the member table, read and changed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,7 +34,8 @@ fn to_proto(member: &Member) -> pb::Member {
     }
 }
 
-/// Many clients take their endpoints from this list. A replica puts in its own, so that they stay off the voters.
+/// Returns the member list. Many clients take their endpoints from it, so a replica substitutes its
+/// own client URLs to keep its clients off the voters.
 fn members(net: &Net) -> Vec<pb::Member> {
     let mut members: Vec<_> = net.member.members().iter().map(to_proto).collect();
     if let Some(join) = net.shared.join.as_ref().filter(|_| net.member.view.is_replica()) {
@@ -60,7 +60,7 @@ fn encoded(response: &impl Message) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// `MemberList`.
+/// Handles the `MemberList` RPC.
 pub async fn list(
     net: &Rc<Net>,
     claim: &Claim,
@@ -77,7 +77,7 @@ pub async fn list(
     Ok(encoded(&pb::MemberListResponse { header: header(net), members: members(net) }))
 }
 
-/// `MemberAdd`.
+/// Handles the `MemberAdd` RPC.
 pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = decode(message)?;
     let parsed = parse_urls(&net.member.members(), &request.peer_ur_ls);
@@ -104,7 +104,8 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     Ok(encoded(&response))
 }
 
-/// Runs a check of a change with this member's table and connections. A replica has those of the member that feeds it.
+/// Checks a membership change against this member's member table and peer connections. A replica
+/// uses the connections of the member that feeds it.
 fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
     let member = &net.member;
     let root = member.view.source_heartbeat();
@@ -124,7 +125,7 @@ fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
     })
 }
 
-/// `MemberRemove`.
+/// Handles the `MemberRemove` RPC.
 pub async fn remove(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberRemoveRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
@@ -146,7 +147,7 @@ fn refused(net: &Net, what: &str, member: u64, error: Error) -> Status {
     error.into()
 }
 
-/// `MemberUpdate`.
+/// Handles the `MemberUpdate` RPC.
 pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberUpdateRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
@@ -157,7 +158,8 @@ pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
     Ok(encoded(&pb::MemberUpdateResponse { header: header(net), members: members(net) }))
 }
 
-/// etcd accepts invalid peer URLs, and its members panic when they try to use one.
+/// Validates the new peer URLs if other members will dial them. etcd accepts invalid peer URLs, and
+/// its members then panic when they use one.
 fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Error> {
     let table = net.member.members();
     let talked_to = table.len() > 1 && table.get(request.id).is_some();
@@ -172,8 +174,9 @@ fn parse_urls(table: &Members, given: &[String]) -> Result<Vec<String>, Error> {
     checked.and_then(|()| urls::parse_peer_urls(given)).map_err(|_| Error::MemberBadUrls)
 }
 
-/// Whether this is a URL of the `--auto-join` list, and all members answer that they run etch. Then etcd need not be able
-/// to parse it: a member that has removed its old self must be able to return.
+/// Whether `given` is a URL from the `--auto-join` list and all members report that they run etch.
+/// Such a URL is accepted even if etcd could not parse it, so that a member that has removed its
+/// old ID can rejoin.
 async fn is_listed_among_etchs(net: &Net, given: &[String]) -> bool {
     let (Some(join), [url]) = (&net.shared.join, given) else { return false };
     if !join.list().has_url(url) {

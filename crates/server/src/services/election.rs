@@ -1,5 +1,5 @@
-//! `v3electionpb.Election`: the candidate with the oldest key leads, and the key's value is its proclamation. Not here:
-//! waiting in the queue (`lock_queue`), which locks share.
+//! `v3electionpb.Election`: the candidate with the oldest key leads, and the key's value is its
+//! proclamation.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::usage::budgets::PermitKind;
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
-/// For a candidate whose key is gone. etcd's own service would report it as elected.
+/// The error for a candidate whose key is gone. etcd's own service would report it as elected.
 const EXPIRED: &str = "election: session is expired";
 
 fn refused(why: &'static str) -> Status {

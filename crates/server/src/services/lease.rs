@@ -117,7 +117,8 @@ pub async fn renew_batch_as_leader(net: &Net, ids: &[i64]) -> Result<Vec<i64>, E
             }
         }
     };
-    // Within tokio's budget only 128 renewals would advance in each pass over all of them.
+    // Opt out of tokio's cooperative budget, which would let only 128 renewals advance each time
+    // the set is polled.
     unconstrained(try_join_all(ids.iter().map(&renew))).await
 }
 
@@ -247,7 +248,8 @@ fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
         let begun = request.map(|(message, permit)| (answer(message), permit));
         async move {
             let (answer, permit) = begun?;
-            // Within tokio's budget only 128 renewals would advance in each pass over all of them.
+            // Opt out of tokio's cooperative budget, which would let only 128 renewals advance each
+            // time the set is polled.
             Ok((unconstrained(answer).await?, permit))
         }
     });
@@ -265,7 +267,7 @@ async fn answer(
     call.received(received);
     let began = call.begin_request();
     let request: pb::LeaseKeepAliveRequest = decode_streamed(&message)?;
-    // The message may be large, and many renewals wait concurrently.
+    // Free the message early: it may be large, and many renewals wait concurrently.
     drop(message);
     let claim = call.claim();
     let renewed = renew(net, &claim, request.id, forwards).await;

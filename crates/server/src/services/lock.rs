@@ -1,5 +1,4 @@
-//! `v3lockpb.Lock`: the caller with the oldest key holds the lock. Not here: waiting in the queue
-//! (`lock_queue`), which elections share.
+//! `v3lockpb.Lock`: the caller with the oldest key holds the lock.
 
 use bytes::Bytes;
 use etch_api::decode::decode;

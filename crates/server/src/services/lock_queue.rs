@@ -1,5 +1,5 @@
-//! The queue that locks and elections share: runs the requests of `etch_api::lock_queue` on the store with the client's
-//! permissions, and waits until the client is first. Not here: the services (`lock`, `election`).
+//! The queue that locks and elections share: runs the requests of `etch_api::lock_queue` on the
+//! store with the client's permissions, and waits until the client is first.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -37,9 +37,9 @@ pub fn plain(error: Status) -> Status {
 
 /// The error of a call that waits in the queue or observes it.
 pub enum Failure {
-    /// A limit refused it. The status reaches the client unchanged.
+    /// A rule of the limits file refused the call. The status reaches the client unchanged.
     Limit(Status),
-    /// Anything else.
+    /// Any other error. [`plain`] converts its code for the client.
     Other(Status),
 }
 
@@ -68,7 +68,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The caller of a call.
+    /// Captures the identity and metadata of a call's client.
     pub fn new(net: &Rc<Net>, claim: &Claim, info: &CallInfo) -> Self {
         Self { net: Rc::clone(net), info: info.clone(), first: claim.clone() }
     }
@@ -219,10 +219,12 @@ impl QueuedKey {
         let _watcher = self.watcher(prefix).map_err(Failure::Limit)?;
         loop {
             let caller = &self.caller;
-            // This member has applied the own key, and so all its predecessors, and no new one can appear. A stale read
-            // shows one too many at worst, whose deletion the watch then brings. So this saves a read index.
+            // A local read is enough, and saves a read index. This member has applied the caller's
+            // key and therefore all older keys in the queue. At worst, a stale read shows an
+            // already deleted predecessor, and the watch then reports the deletion.
             let before = caller.local_range(&lock_queue::before(prefix, self.created))?;
-            // Read the own key after its predecessors: only in this order does its presence prove that it is first.
+            // Read the caller's key after its predecessors: only in this order does its presence
+            // prove that it is first.
             let mine = caller.range(&lock_queue::whole(&self.key)).await?;
             if !lock_queue::still_stands(&mine, self.created) {
                 return Ok((false, mine.header));
@@ -268,8 +270,8 @@ impl Drop for QueuedKey {
         let caller = self.caller.clone();
         let leave = lock_queue::leave(&self.key, self.created);
         tokio::task::spawn_local(async move {
-            // Even with a revoked token, or the key would block the queue. If this fails, the key expires with its
-            // lease.
+            // Delete the key even if the token was revoked, or the key would block the queue. If
+            // this fails, the key expires with its lease.
             let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
         });
     }

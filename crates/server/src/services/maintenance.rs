@@ -1,5 +1,4 @@
-//! `etcdserverpb.Maintenance`. Not here: snapshots (`snapshot`), hashing and the file itself (`etch_state`,
-//! `etch_disk`).
+//! `etcdserverpb.Maintenance`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -60,7 +59,7 @@ fn check_alarm_type(net: &Net, request: &pb::AlarmRequest) -> Result<(), Status>
     Ok(())
 }
 
-/// `Status`.
+/// Handles the `Status` RPC.
 pub fn member_status(net: &Net) -> Reply {
     let member = &net.member;
     let damage = member.integrity().damage.as_ref().map(|why| format!("{DAMAGED}: {why}"));
@@ -119,7 +118,7 @@ pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     // Commit pending deletes first, so that their pages are free.
     net.member.commit_everything().await?;
     let member = Arc::clone(&net.member);
-    // Counted within the job, which goes on if the call is canceled.
+    // Update the metrics inside the job, which keeps running if the call is canceled.
     let job = move || {
         let (began, disk) = (Instant::now(), &member.metrics.disk);
         disk.defrag_inflight.add(1);
@@ -151,7 +150,7 @@ pub async fn hash(net: &Rc<Net>) -> Result<Reply, Status> {
     Ok(Reply { revision, body })
 }
 
-/// `HashKV`.
+/// Handles the `HashKV` RPC.
 pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::HashKvRequest = decode(message)?;
     let store = Arc::clone(&net.member.store);
@@ -183,7 +182,7 @@ pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status
     Ok(Bytes::new())
 }
 
-/// `Downgrade`.
+/// Handles the `Downgrade` RPC.
 pub async fn downgrade(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::DowngradeRequest = decode(message)?;
     let action = DowngradeAction::try_from(request.action)

@@ -1,5 +1,5 @@
-//! The gRPC services, one file for each. Here: dispatching a request to its method, and converting the result to a
-//! response. Not here: connections (`ports`), and what requests do (`etch_state`).
+//! The gRPC services, one file for each. Here: dispatching a request to its method, and converting
+//! the result to a response.
 
 pub mod auth;
 pub mod cluster;
@@ -40,7 +40,7 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
         return Err(Status::NOT_PROCESSED);
     }
     if net.member.refusal.is_on() && !outlasts_damage(net, method) {
-        // Under the alarm no other member would do better.
+        // While the CORRUPT alarm is active, retrying on another member would not help.
         let has_alarm = net.member.alarms().is_up(pb::AlarmType::Corrupt);
         return Err(if has_alarm { Error::Corrupt.into() } else { Status::NOT_PROCESSED });
     }
@@ -48,7 +48,8 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
         return Err(Status::NOT_PROCESSED);
     }
     match net.frontend().admit(method, message) {
-        // Clients list this member as a voter, and Go's ends a watch for good at the error for learners.
+        // Return a retryable error: clients treat an auto-join member as a voter, and the Go client
+        // ends a watch permanently on the error for learners.
         Err(Error::NotSupportedForLearner) if net.shared.is_listed() => {
             return Err(Status::NOT_PROCESSED);
         }
@@ -64,12 +65,14 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
     Ok(())
 }
 
-/// Whether a member that sends its clients away still serves this method: it is about that very member.
+/// Whether a damaged member that refuses clients still serves `method`. These methods concern this
+/// specific member, so no other member could answer them.
 fn outlasts_damage(net: &Net, method: Method) -> bool {
     match method {
         Method::Status | Method::Top | Method::MoveLeader => true,
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
-        // If all members refuse for a difference, the operator needs these to find and remove the wrong one.
+        // If all members refuse clients because their data differs, the operator needs these
+        // methods to find and remove the faulty member.
         Method::Alarm
         | Method::Hash
         | Method::HashKv

@@ -1,5 +1,4 @@
-//! `etcdserverpb.KV.RangeStream`. Not here: the unary methods of that service (`calls`), the chunks' contents
-//! (`etch_state`).
+//! `etcdserverpb.KV.RangeStream`.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -85,7 +84,8 @@ async fn stream_chunks(
     Ok(net.frontend().check_unchanged(&claim)?)
 }
 
-/// Sends a chunk. While the client stalls, the stream releases what compactions and other requests wait for.
+/// Sends a chunk. While the client stalls, the stream releases its hold on compactions and its
+/// permits for large ranges.
 async fn send(
     sender: &StreamSender,
     message: Payload,

@@ -1,6 +1,7 @@
-//! `etcdserverpb.Maintenance.Snapshot`: sends the file at one root, piece by piece, then its SHA-256. A background pool
-//! reads and hashes it, since a network thread's other connections would have to wait for the disk. If the client reads
-//! so slowly that the database file would grow, the rest is copied first. Not here: the file (`etch_disk::backend`).
+//! `etcdserverpb.Maintenance.Snapshot`: sends a consistent view of the database file, piece by
+//! piece, then its SHA-256. A background pool reads and hashes it, since a network thread's other
+//! connections would have to wait for the disk. If the client reads so slowly that the database
+//! file would grow, the rest is copied first.
 
 use std::io;
 use std::rc::Rc;
@@ -26,17 +27,18 @@ use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal};
 use crate::join_state::random;
 
-/// Bytes in one message.
+/// The number of snapshot bytes in one response message.
 const BLOB_BYTES: usize = 32 << 10;
 /// Messages read per background job. This bounds the memory held for a client that does not read; spawning the job's
 /// thread takes a tenth of its time.
 const BLOBS_PER_JOB: usize = 8;
 /// How often a download checks whether it pins so much of the file that its rest should be copied.
 const PINNED_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The limit of concurrent copies. Each takes up to the size of the database.
+/// The limit of concurrent temporary copies for slow downloads. Each takes up to the size of the
+/// database.
 const COPIES_MAX: usize = 2;
 
-/// `Snapshot`.
+/// Handles the `Snapshot` RPC.
 pub async fn snapshot(
     net: Rc<Net>,
     call: &StreamCall,
@@ -55,7 +57,7 @@ pub async fn snapshot(
 /// The state of a snapshot download.
 struct Reader {
     file: DatabaseReader,
-    /// The permit for the copy, once the rest is read from one.
+    /// Held once the rest of a slow download is read from a temporary copy.
     copy: Option<CopyPermit>,
     sum: Sha256,
     version: String,
@@ -96,7 +98,7 @@ async fn send(
         net.member.members().storage_version().map_or_else(String::new, |v| v.to_string());
     let file = if Metadata::of(&call.info).skips_damaged {
         let (file, losses) = salvaged(net).await?;
-        // etcd's message has no other field for a text.
+        // Report the skipped keys in `version`, the only text field of etcd's `SnapshotResponse`.
         sender.send(piece(file.size(), Bytes::new(), &format!("{version}\n{losses}"))).await?;
         file
     } else {
@@ -146,7 +148,7 @@ async fn salvaged(net: &Net) -> Result<(DatabaseReader, Losses), Status> {
         if !has_room(&member.snap_dir, member.sizes().1) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        // A start deletes files that begin with `tmp`.
+        // Startup deletes files whose names begin with `tmp`, so a crash leaves no garbage.
         let path = member.snap_dir.join(format!("tmp.salvage.{:x}", random()));
         let copy = Bolt::open(Arc::new(RealDisk::without_flush()), &path, Options::default())?;
         std::fs::remove_file(&path)?;

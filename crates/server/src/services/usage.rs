@@ -1,5 +1,5 @@
-//! `etchpb.Ledger`: the space that keys take by prefix, and the requests by prefix, user and client. Not here: the sums
-//! of space, which the index keeps (`etch_state::mvcc`), and the counts of requests (`usage::traffic`).
+//! `etchpb.Ledger`: the space that keys take by prefix, and the requests by prefix, user and
+//! client.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::usage::traffic::{Load, Names, Traffic, address_text};
 /// The maximum number of groups in a response.
 const GROUPS_MAX: u32 = 1000;
 
-/// `Usage`.
+/// Handles the `Usage` RPC, which reports the space that keys take by prefix.
 pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::UsageRequest = decode(message)?;
     let levels = levels(&request, &own_levels(&net.shared.usage.traffic));

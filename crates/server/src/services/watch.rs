@@ -1,5 +1,5 @@
-//! `etcdserverpb.Watch`: one stream with many watchers. The stream's task handles requests, sends what the
-//! stream's state has ready, and sleeps until there is more. Not here: watchers (`etch_state::watch`).
+//! `etcdserverpb.Watch`: one stream with many watchers. The stream's task handles requests, sends
+//! what the stream's state has ready, and sleeps until there is more.
 
 use std::collections::HashMap;
 use std::io;
@@ -68,7 +68,7 @@ pub(super) fn stream_config(net: &Net, token: u64) -> StreamConfig {
     }
 }
 
-/// `Watch`.
+/// Handles a `Watch` stream.
 pub async fn watch(
     net: Rc<Net>,
     call: &StreamCall,
@@ -86,7 +86,8 @@ pub async fn watch(
     let config = stream_config(&net, registration.token);
     let now = net.member.clock.now_ms();
     let (hub, token) = (&net.member.hub, registration.token);
-    // Boxed, since each future that it moves through would have room for a copy.
+    // Box the state, since every future that it is moved through would otherwise reserve space for
+    // it.
     let mut state = Box::new(StreamState::new(hub, net.doorbell(), token, now, config));
     state.defer_beyond(EAGER_BYTES_MAX);
     match run(&net, call, &registration, state, &mut messages, &sender).await {
@@ -281,7 +282,8 @@ fn handle(
         Some(RequestUnion::CreateRequest(create)) => {
             let is_probe =
                 create.filters == NO_EVENTS && call.info.metadata(auth_notice::METADATA).is_some();
-            // The proxy asks for the revision with an empty range, which is free like a progress request.
+            // The gRPC proxy watches an empty range to learn the revision. Like a progress request,
+            // this is not charged to any budget.
             let is_free =
                 is_probe && KeyRange::new(create.key.clone(), create.range_end.clone()).is_empty();
             let kind = if is_probe { PermitKind::Guards } else { PermitKind::Watchers };

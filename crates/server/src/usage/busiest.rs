@@ -1,6 +1,6 @@
-//! Counts for the busiest names, in bounded memory: a set-associative table. A new name evicts the one in its set with
-//! the least recent load, and must then exceed that load to stay (the *space-saving* algorithm). The count of a name is
-//! exact from its insertion on. Not here: what is counted, and the sums of several threads (`sums`).
+//! Counts for the busiest names, in bounded memory: a set-associative table. A new name evicts the
+//! one in its set with the least recent load, and must then exceed that load to stay (the
+//! *space-saving* algorithm). The count of a name is exact from its insertion on.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
@@ -19,9 +19,9 @@ const HALF_LIFE: u32 = 1 << 16;
 /// A name and its load.
 struct Row {
     name: Vec<u8>,
-    /// When it was inserted.
+    /// When the name was inserted.
     since: Instant,
-    /// The load since then that `take` has not returned yet.
+    /// The accumulated load that `take` has not returned yet.
     load: Load,
     /// Recent load, including that of the names it has evicted. Decides on eviction.
     weight: u64,

@@ -1,7 +1,6 @@
-//! Usage tracking: the access log, the budgets of clients, and the counts of requests. Every request is reported here when
-//! it ends, with its client, its keys and its result: unary calls by `Net::end`, streams and the requests within them
-//! by `StreamCall` (both in `calls`). Not here: finding the keys of a request (`etch_node::requests::Subject`), and
-//! counts by method (`etch_member::metrics`).
+//! Usage tracking: the access log, the budgets of clients, and the counts of requests. Every
+//! request is reported here when it ends, with its client, its keys and its result: unary calls by
+//! `Net::end`, streams and the requests within them by `StreamCall` (both in `calls`).
 
 mod access_log;
 pub mod budgets;
@@ -67,7 +66,7 @@ pub struct RequestInfo<'a> {
     pub is_permitted: bool,
     /// Bytes of the request.
     pub received: usize,
-    /// When it arrived.
+    /// When the request arrived.
     pub at: Instant,
 }
 
@@ -82,7 +81,7 @@ pub struct CallUsage {
     pub permits: RefCell<Vec<Permit>>,
     /// Space reserved in prefixes whose size is limited.
     pub adding: RefCell<Vec<SpaceReservation>>,
-    /// Set once it has waited for the rates of its budgets.
+    /// Set once the call has waited for the rates of its budgets.
     pub paid: Option<Paid>,
 }
 
@@ -97,15 +96,15 @@ pub struct Ended<'a> {
     pub who: Who<'a>,
     /// The keys, lease or names in the request.
     pub subject: &'a Subject,
-    /// Bytes of the request; of a stream, of all its messages.
+    /// The size of the request in bytes. For a stream, the total of all received messages.
     pub received: usize,
-    /// Bytes of the answer; of a stream, of all its messages.
+    /// The size of the response in bytes. For a stream, the total of all sent messages.
     pub sent: usize,
     /// How many keys match a range.
     pub matches: Option<i64>,
-    /// From the request to its answer.
+    /// The time from the request's arrival to its response.
     pub took: Duration,
-    /// When it ended.
+    /// When the request ended.
     pub at: Instant,
     /// The status code.
     pub code: Code,

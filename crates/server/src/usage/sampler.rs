@@ -1,5 +1,5 @@
-//! Chooses the requests that are counted: all of them, or a weighted random sample if counting each would cost a busy
-//! thread too much. Not here: counting.
+//! Chooses the requests that are counted: all of them, or a weighted random sample if counting each
+//! would cost a busy thread too much.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};

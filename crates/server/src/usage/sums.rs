@@ -1,5 +1,5 @@
-//! The sums of all threads' counts, by name. A name keeps its sum here if a thread's counts evict it, so that the sum
-//! of a known name never falls. Not here: counting (`busiest`).
+//! The sums of all threads' counts, by name. A name keeps its sum here if a thread's counts evict
+//! it, so that the sum of a known name never falls.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,10 +12,11 @@ use super::traffic::{Load, Names};
 const MAX_NAMES: usize = 1024;
 
 struct Sum {
-    /// When its counting began. If a thread evicts the name, that thread's count since the last collection is lost.
+    /// When counting began for this name. If a thread evicts the name, that thread's count since
+    /// the last collection is lost.
     since: Instant,
     load: Load,
-    /// Its recent load, which decides on eviction.
+    /// The name's recent load, which decides on eviction.
     recent: u64,
 }
 

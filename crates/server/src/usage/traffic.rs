@@ -1,6 +1,5 @@
-//! Counts requests by key prefix, user and client address, for `etchctl top`. Each network thread has counts of its
-//! own, which are added up when a client asks. Not here: which names are kept (`busiest`, `sums`), and the space that
-//! keys take (`etch_state::mvcc`).
+//! Counts requests by key prefix, user and client address, for `etchctl top`. Each network thread
+//! has counts of its own, which are added up when a client asks.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -114,9 +113,10 @@ impl ThreadCounts {
 /// The counts of all threads.
 pub struct Traffic {
     levels: Levels,
-    /// By thread. Where there are more threads than these, some share one.
+    /// The counts of each thread. If there are more threads than entries, some threads share an
+    /// entry.
     counted: Vec<Mutex<ThreadCounts>>,
-    /// Of prefixes, users and addresses.
+    /// The totals over all threads by prefix, by user and by address, in that order.
     sums: Mutex<[Sums; 3]>,
     began: Instant,
 }
@@ -142,7 +142,7 @@ thread_local! {
     static THREAD: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-/// A number for each thread that counts.
+/// Returns the calling thread's unique index, which is assigned on first use.
 pub(super) fn thread() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     THREAD.with(|thread| {

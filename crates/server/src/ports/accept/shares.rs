@@ -1,5 +1,5 @@
-//! Divides the process's file descriptors, so that connections never take those that the log, snapshots and other
-//! members need. Not here: accepting (`accept`), the pool of connections to the leader (`etch_peer`).
+//! Divides the process's file descriptors, so that connections never take those that the log,
+//! snapshots and other members need.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const DESCRIPTORS_PER_THREAD: usize = 4;
 const MIN_CLIENTS: usize = 16;
 /// How long a new connection is safe from eviction: time for a handshake and the first request.
 const EVICTION_GRACE: Duration = Duration::from_millis(250);
-/// How often a full share is searched for an idle connection.
+/// How often to look for an idle connection to evict while a connection limit is reached.
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The connection limits by kind of port. With separate shares, a member stays in its cluster and answers probes even
@@ -125,7 +125,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub struct Slot {
     _permit: Option<OwnedSemaphorePermit>,
-    /// From when it counts as idle; `None` during a request.
+    /// From when the connection counts as idle; `None` during a request.
     idle_from: Mutex<Option<Instant>>,
     evicted: Notify,
 }
@@ -148,14 +148,16 @@ impl Slot {
     }
 }
 
-/// A request that is being answered, such as a stream of raft messages.
+/// A guard that protects a connection from eviction during a request, such as a stream of raft
+/// messages.
 pub struct Busy {
     slot: Arc<Slot>,
     grace: Duration,
 }
 
 impl Busy {
-    /// Ends the protection a little later, for a request whose end the caller does not see.
+    /// Releases the guard, but protects the connection from eviction for [`EVICTION_GRACE`] longer.
+    /// For requests whose end the caller does not see.
     pub fn end_soon(mut self) {
         self.grace = EVICTION_GRACE;
     }

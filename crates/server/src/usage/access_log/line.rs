@@ -1,5 +1,5 @@
-//! A line of the access log: one JSON object. It never contains the values of keys, tokens or passwords. Not here:
-//! where lines are written.
+//! A line of the access log: one JSON object. It never contains the values of keys, tokens or
+//! passwords.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -71,7 +71,7 @@ fn push_subject(out: &mut String, ended: &Ended<'_>) {
         push_others(out, &subject.others);
     }
     if subject.lease != 0 {
-        // As etcdctl prints leases.
+        // Format the lease ID as etcdctl does.
         let _ = write!(out, ",\"lease\":\"{:016x}\"", subject.lease);
     }
     if let Some(names) = &subject.names {

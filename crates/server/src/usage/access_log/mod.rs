@@ -1,6 +1,7 @@
-//! The access log (`--access-log`): one line for each request, or for one in N requests. Network threads format lines
-//! into buffers of their own, and another thread writes them. So a slow disk never delays a request: if a buffer is
-//! full, lines are dropped, which the server's log and a metric report. Not here: the format of a line (`line`).
+//! The access log (`--access-log`): one line for each request, or for one in N requests. Network
+//! threads format lines into buffers of their own, and another thread writes them. So a slow disk
+//! never delays a request: if a buffer is full, lines are dropped, which the server's log and a
+//! metric report.
 
 mod line;
 
@@ -143,7 +144,7 @@ impl Drop for AccessLog {
     }
 }
 
-/// The thread that writes.
+/// The thread that writes buffered lines to the access log file.
 struct Writer {
     shared: Arc<Shared>,
     file: LineFile,

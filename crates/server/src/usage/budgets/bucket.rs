@@ -1,8 +1,8 @@
-//! A token bucket that threads share without a lock. Not here: the limits that use it (`budgets`).
+//! A token bucket that threads share without a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// In nanoseconds.
+/// One second in nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
 
 /// The largest debt of a shared bucket, so that one client cannot delay the others for longer than this.
@@ -11,7 +11,7 @@ const MAX_SHARED_DEBT: u64 = 5 * SECOND;
 /// An amount per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rate {
-    /// The amount.
+    /// The number of requests or bytes that are allowed per second.
     pub per_second: u64,
     /// Nanoseconds to pay off one unit.
     nanos: f64,
@@ -77,7 +77,7 @@ mod tests {
         // A second's worth at once, then the rate.
         assert_eq!(passed(10, 1, 100), 1_099);
         assert_eq!(passed(10, 50, 100), 22);
-        // Each takes five seconds to be paid off.
+        // Each request takes five seconds to be paid off.
         assert_eq!(passed(20, 500, 100), 5);
         assert_eq!(passed(10, 1, 5_000), 10_000, "less than the rate");
     }

@@ -1,6 +1,5 @@
-//! Back pressure for rates: a request that finds one used up waits in the budget's queue, first in, first out. It is
-//! refused if the wait would be too long or the queue is full. Not here: what happens to its call meanwhile
-//! (`calls::unary`, `calls::stream`).
+//! Back pressure for rate limits: a request that exceeds a rate waits in the budget's queue, first
+//! in, first out. It is refused if the wait would be too long or the queue is full.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +24,7 @@ const TIMEOUT_PARTS: u32 = 10;
 /// Once a rate has been available for this long, the queue is not waiting for the rate but for a slow range. Then
 /// requests bypass it, so that a limit never allows less than its rate.
 const BYPASS_AFTER: u64 = SECOND;
-/// How often a waiting request polls for a changed file and for the server's stop.
+/// How often a waiting request polls for a changed limits file and for the server's stop.
 const POLL_INTERVAL: u64 = SECOND / 2;
 
 /// The bytes of requests that may wait for one budget, and for all together.
@@ -49,7 +48,8 @@ pub struct Queue {
 struct Queued<'a>(&'a AtomicU64, u64);
 
 impl<'a> Queued<'a> {
-    /// None if the queue is full. The last request may exceed the bound, so that one of any size can wait.
+    /// Adds `bytes` to the queue's total, or returns `None` if the queue is full. The last request
+    /// may exceed the bound, so that a request of any size can wait.
     fn new(queue: &'a AtomicU64, bytes: u64, bound: u64) -> Option<Self> {
         let add = |queued| (queued < bound).then_some(queued + bytes);
         queue.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
@@ -79,8 +79,8 @@ impl Budget {
 pub struct Delay {
     table: Arc<Table>,
     generation: u64,
-    /// The indexes of its budgets in `table`. Those that are used up come first: a request that fails there must not
-    /// have been charged to budgets that other clients share.
+    /// The indexes of the request's budgets in `table`. Those that are used up come first: a
+    /// request that fails there must not have been charged to budgets that other clients share.
     positions: Vec<usize>,
     received: usize,
     is_range: bool,
@@ -122,7 +122,8 @@ impl Delay {
         Ok(Box::new(Self { table, generation, positions, received, is_range, until }))
     }
 
-    /// Waits for each budget in turn. None if the file has changed meanwhile: the request has to be admitted anew.
+    /// Waits for each budget in turn. Returns `None` if the limits file has changed meanwhile: the
+    /// request has to be admitted anew.
     pub async fn wait(&self, budgets: &Budgets) -> Result<Option<Paid>, Status> {
         let mut paid = Paid::default();
         for budget in self.positions.iter().map(|position| &self.table.budgets[*position]) {
@@ -136,7 +137,8 @@ impl Delay {
         Ok(Some(paid))
     }
 
-    /// True once the request is charged to this budget, false if the file has changed.
+    /// Waits in the queue of one budget. Returns `true` once the request is charged, or `false` if
+    /// the limits file has changed.
     async fn wait_in_queue(
         &self,
         budgets: &Budgets,

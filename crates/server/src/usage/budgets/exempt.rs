@@ -1,5 +1,5 @@
-//! The requests that no limit delays or refuses: those that free a resource or keep one alive, health probes, and those
-//! of administrators. Not here: what the other requests are charged (`budgets`).
+//! The requests that no limit delays or refuses: those that free a resource or keep one alive,
+//! health probes, and those of administrators.
 
 use etch_api::{KeyRange, Method};
 use etch_node::requests::Subject;

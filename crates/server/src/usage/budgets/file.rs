@@ -1,5 +1,4 @@
-//! Notices changes of the limits file, and logs them. Not here: its format (`etch_config::limits`), and when it is
-//! polled (`limits_thread`).
+//! Notices changes of the limits file, and logs them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -24,7 +23,7 @@ impl LimitsFile {
         Self { path, last: Mutex::default(), is_invalid: AtomicBool::new(false), log }
     }
 
-    /// Whether it could not be read or parsed at the last attempt.
+    /// Whether the limits file could not be read or parsed at the last attempt.
     pub fn is_invalid(&self) -> bool {
         self.is_invalid.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! Finds the rules that apply to a request, by binary search: by address, user and certificate, then by prefix. Not
-//! here: what the rules allow (`budgets`).
+//! Finds the rules that apply to a request, by binary search: by address, user and certificate,
+//! then by prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,10 +11,10 @@ use etch_node::requests::Subject;
 
 use crate::usage::Who;
 
-/// The rules of a file.
+/// A lookup index over the rules of the limits file.
 #[derive(Default)]
 pub struct Index {
-    /// `None` has the rules without an address.
+    /// The rules by client network. Rules without an address are under `None`.
     by_network: BTreeMap<Option<Network>, ByClient>,
     /// The prefix lengths of these networks: an address is in at most one network of each length.
     prefix_lens: BTreeSet<u8>,
@@ -34,7 +34,7 @@ struct Group {
 struct Entry {
     prefix: Vec<u8>,
     rule: usize,
-    /// The nearest entry before this one with whose prefix this one's begins.
+    /// The index of the nearest earlier entry whose prefix is a prefix of this entry's prefix.
     parent: Option<usize>,
 }
 
@@ -73,7 +73,7 @@ impl Index {
     }
 }
 
-/// The values for all clients, and for this name.
+/// Returns the map's wildcard entry (the empty name) and the entry for `name`, where they exist.
 fn matching<'a, T>(
     map: &'a BTreeMap<String, T>,
     name: Option<&'a str>,

@@ -1,7 +1,7 @@
-//! Budgets: the limits of `--limits-file`, by user, certificate name, address or key prefix. A request is accepted if
-//! none of the budgets that apply to it is used up, and waits if that is a rate. It is charged to them when it starts,
-//! and the length of its answer when it ends. Not here: reading the file (`file`), finding a request's budgets
-//! (`index`), the requests that always pass (`exempt`), waiting (`delay`).
+//! Budgets: the limits of `--limits-file`, by user, certificate name, address or key prefix. A
+//! request is accepted if none of the budgets that apply to it is used up, and waits if the
+//! exhausted budget is a rate limit. The request is charged when it starts, and its response when
+//! it ends.
 
 mod bucket;
 mod delay;
@@ -40,9 +40,9 @@ struct Budget {
     bytes: Option<RateLimit>,
     /// The keys with the rule's prefix.
     keys: Option<KeyRange>,
-    /// Survives a reload of the file.
+    /// The usage counters, which survive a reload of the limits file.
     taken: Arc<Usage>,
-    /// The requests that wait for its rates.
+    /// The requests that wait for this budget's rate limits.
     queue: Queue,
 }
 
@@ -85,17 +85,17 @@ struct Usage {
 pub struct Counts {
     /// The limit's name.
     pub name: String,
-    /// Requests that it has refused, at once or after a wait.
+    /// Requests that the limit has refused, at once or after a wait.
     pub refused: u64,
-    /// Requests that have entered its queue.
+    /// Requests that have entered the limit's queue.
     pub delayed: u64,
 }
 
 /// The decision on a request that is not refused.
 pub enum Admission {
-    /// It runs now, and holds these reservations of space until it has ended.
+    /// The request runs now, and holds these reservations of space until it has ended.
     Now(Vec<SpaceReservation>),
-    /// It has to wait, and has not been charged.
+    /// The request has to wait, and has not been charged.
     Later(Box<Delay>),
 }
 
@@ -121,7 +121,8 @@ pub enum PermitKind {
     LargeRanges,
     /// Watchers.
     Watchers,
-    /// Watchers without events, by which the gRPC proxy checks permissions. They have the same limit, but count apart.
+    /// Watchers without events, by which the gRPC proxy checks permissions. They have the same
+    /// limit as other watchers, but are counted separately.
     Guards,
 }
 
@@ -157,7 +158,8 @@ impl Drop for SpaceReservation {
 }
 
 impl Budget {
-    /// The budget of a rule. It continues the one of the same name from before the file was read again.
+    /// Creates the budget for a rule. After a reload, the usage carries over from `before`, the
+    /// previous budget with the same name.
     fn new(rule: Rule, before: Option<&Budget>) -> Self {
         let rate = |per_second| Rate::new(per_second, !is_personal(&rule));
         let requests = before.and_then(|budget| budget.requests.as_ref());
@@ -185,7 +187,7 @@ impl Budget {
         Status::new(Code::ResourceExhausted, why)
     }
 
-    /// The time from which its rates allow a request.
+    /// The time from which this budget's rate limits allow a request.
     fn ready_at(&self) -> u64 {
         self.requests.iter().chain(&self.bytes).map(RateLimit::ready_at).max().unwrap_or(0)
     }
@@ -265,7 +267,7 @@ fn is_personal(rule: &Rule) -> bool {
         || rule.address.is_some_and(Network::is_single)
 }
 
-/// The budgets of one version of the file, in its order.
+/// The budgets from one version of the limits file, in file order.
 #[derive(Default)]
 struct Table {
     budgets: Vec<Budget>,

@@ -18,7 +18,7 @@ struct Request {
     method: Method,
     user: &'static str,
     received: usize,
-    /// The length of its answer, and its execution time.
+    /// The length of the response. `takes_ms` is the request's execution time.
     sent: usize,
     takes_ms: u64,
     timeout_ms: Option<u64>,
