@@ -1,5 +1,5 @@
-//! Finds the commit for `--version`. It is done for this crate, on which no other depends, so that a commit costs only a
-//! link. `ETCH_GIT_SHA` takes precedence, for builds from an archive of the source.
+//! Finds the Git commit for `--version`. No crate depends on this crate, so a new commit rebuilds
+//! only the binary. `ETCH_GIT_SHA` takes precedence, for builds from a source archive.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,12 +1,14 @@
-//! `etchctl` with the file commands of etcdctl before 3.6, which scripts still use, and `backup`, which needs both
-//! crates. Not here: the commands themselves; `etch_ctl` opens no data directory, `etch_utl` calls no member.
+//! Assembles `etchctl` from `etch_ctl`, which never opens a data directory, and `etch_utl`, which
+//! never calls a member. Both crates are needed for `backup`, and for the offline commands of
+//! etcdctl before 3.6, which scripts still use.
 
 use etch_cli::{Command, Failure, Flag, Matches, Program};
 
-/// The whole program, under the name that it was called by.
+/// Builds the command tree of `etchctl`. `name` is the name by which the program was invoked.
 pub fn program(name: &'static str) -> Program {
     let mut program = etch_ctl::program(name);
-    // Called by etcd's name, the program shows the commands of etcd 3.7; it takes the old ones all the same.
+    // When invoked as `etcdctl`, the help lists only the commands of etcd 3.7. The older commands
+    // are hidden but still work.
     let is_shown = name != "etcdctl";
     let mut migrate = etch_utl::migrate_command();
     program.root.children.push(etch_ctl::backup::command(backup));
@@ -46,8 +48,8 @@ fn hide_own(command: &mut Command) {
     command.children.iter_mut().for_each(hide_own);
 }
 
-/// Help texts name the program as the user has called it, and describe its extensions. They live as long as the process,
-/// which runs one command.
+/// Replaces `etcdctl` with `name` in the help texts, and appends the descriptions of etch's
+/// extensions. Leaking the strings is harmless, since the process runs only one command.
 fn rename(command: &mut Command, name: &str) {
     let renamed = |text: &str| text.replace("etcdctl ", &format!("{name} "));
     for text in [&mut command.short, &mut command.example] {

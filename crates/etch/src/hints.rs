@@ -1,9 +1,8 @@
-//! Hints for a command line that the server refuses. Not here: the refusal (`etch_config`), the tools' hints
-//! (`etch_cli`).
+//! Hints for a command line that the server refuses.
 
 use etch_cli::{Program, nearest};
 
-/// What may have been meant by the words after the program's name.
+/// Returns a "Did you mean" suggestion for the arguments that follow the program name.
 pub fn hint(words: &[String]) -> Option<String> {
     let first = words.first()?;
     if first.starts_with('-') {

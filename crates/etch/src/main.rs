@@ -1,4 +1,4 @@
-//! The program: its name and its first argument decide whether it is the server, a tool or a proxy. Not here: those.
+//! The `etch` binary. The program name and the first argument select the server, a tool or a proxy.
 
 mod certs;
 mod ctl;
@@ -59,13 +59,13 @@ fn main() -> ExitCode {
     server::run(&args, &env)
 }
 
-/// What the program was called as.
+/// The component that the program name and the first argument select.
 #[derive(Debug, PartialEq, Eq)]
 enum Part<'a> {
     Server,
     /// `etch help`, which is `etch --help`.
     Help,
-    /// `etchutl`: the name in its texts, and its arguments.
+    /// `etchutl`, with the program name for help and messages, and the arguments.
     Utl(&'static str, &'a [String]),
     /// `etch archive`: its arguments.
     Archive(&'a [String]),
@@ -73,10 +73,10 @@ enum Part<'a> {
     Certs(&'a [String]),
     /// `etch demo`: its arguments.
     Demo(&'a [String]),
-    /// `etchctl`: the name in its texts, and how many arguments to skip. It reads the others itself, as bytes, since
-    /// keys are bytes.
+    /// `etchctl`, with the program name for help and messages, and the number of arguments to skip.
+    /// The tool reads the remaining arguments as raw bytes, since keys need not be UTF-8.
     Ctl(&'static str, usize),
-    /// `gateway` or `grpc-proxy`: the program's name in its texts, and all arguments.
+    /// `gateway` or `grpc-proxy`: the program's name for help and messages, and all arguments.
     Proxy(&'static str, &'a [String]),
 }
 

@@ -1,6 +1,5 @@
 //! Returns freed memory to the system when a burst is over. The allocator does so only during later
-//! allocations, so an idle server would keep the memory of its busiest second. Not here: what the memory is
-//! used for.
+//! allocations, so an idle server would keep the memory of its busiest second.
 
 use std::ffi::c_long;
 use std::thread;
@@ -27,13 +26,14 @@ pub fn give_back() {
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
 fn lower_purge_delay() {
     let (option, ms) = PURGE_DELAY;
-    // SAFETY: a number is stored, by any thread at any time.
+    // SAFETY: `mi_option_set` only stores an integer, and may be called from any thread at any
+    // time.
     unsafe { libmimalloc_sys::mi_option_set(option, ms) };
 }
 
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
 fn collect() {
-    // SAFETY: it may be called by any thread at any time. Blocks in use are not touched.
+    // SAFETY: `mi_collect` may be called by any thread at any time. Blocks in use are not touched.
     unsafe { libmimalloc_sys::mi_collect(true) };
 }
 
@@ -62,7 +62,7 @@ mod tests {
             assert!(child.status.success() && report.contains(" 1 passed"), "{report}");
             return;
         }
-        // SAFETY: a number is read.
+        // SAFETY: `mi_option_get` only reads an integer.
         #[allow(unsafe_code)]
         let delay = unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY.0) };
         assert_eq!(delay, 1000, "mimalloc's own: the option is still at its place");

@@ -1,5 +1,5 @@
-//! The references of `etchctl` and `etchutl` in `docs/reference`. The test fails if one is out of date;
-//! `cargo xtask generate` writes them. Not here: help texts and manual pages (`etch_cli`).
+//! The references of `etchctl` and `etchutl` in `docs/reference`. The test fails if one is out of
+//! date; `cargo xtask generate` writes them.
 
 use std::fmt::Write as _;
 use std::{env, fs};
@@ -19,7 +19,8 @@ fn page(program: &Program, introduction: &str) -> String {
         let _ = writeln!(out, "| [`{path}`](#{anchor}) | {} |", cell(command.short));
     }
     out.push_str("\n## Flags of all commands\n");
-    // With the hidden ones: etchctl hides all of these from its help, and lists them in `options`.
+    // Include hidden flags: etchctl hides all global flags from its help, and lists them in its
+    // `options` command.
     flag_table(program.root.persistent.iter().collect(), &mut out);
     commands.iter().for_each(|listed| section(listed, &mut out));
     out

@@ -1,5 +1,5 @@
-//! The server as a process: the limit of open files, SIGINT and SIGTERM, messages to systemd, and the exit status. Not
-//! here: the server itself (`etch_server`), other signals (`signals`).
+//! The server as a process: the limit of open files, SIGINT and SIGTERM, messages to systemd, and
+//! the exit status.
 
 use std::process::{self, ExitCode};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +23,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     let (config, log) = match etch_config::start(args, env, internal::check_features) {
         Ok(started) => started,
         Err(code) => {
-            // Under etcd's name the output is etcd's.
+            // When invoked as `etcd`, print no hint, so that the output matches etcd's.
             if let [name, words @ ..] = args
                 && !name.ends_with("etcd")
                 && let Some(hint) = hints::hint(words)
@@ -36,16 +36,18 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     etch_host::system::raise_file_limit();
     let signal_log = log.clone();
     let on_event = move |event: Event<'_>| match event {
-        // Until then a signal ends the process at once, as it ends etcd.
+        // Before this event, a signal terminates the process immediately, as in etcd.
         Event::Stoppable(lifecycle) => stop_on_signal(lifecycle, &signal_log),
         Event::Stopping => drop(notify::stopping()),
     };
     let lifecycle = match internal::start(&config, &log, Deployment::General, on_event) {
-        // Never joined: the process must not wait for a background job, or for a disk that hangs.
+        // The threads are never joined: the process must not wait for a background job, or for a
+        // disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
         Err(error) => {
             let error = error.to_string();
-            // etcd's message for every failed start, which people match. It rarely is the cause.
+            // etcd logs this message for every failed start, and users search for it, although
+            // discovery is rarely the cause.
             log_fatal!(log, "discovery failed", "error" => error);
             log_fatal!(log, &format!("failed to start: {error}"), "error" => error);
             return ExitCode::FAILURE;
@@ -66,7 +68,8 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     }
 }
 
-/// Has the first SIGINT or SIGTERM stop the server gracefully. If that cannot be set up, they end the process at once.
+/// Makes the first SIGINT or SIGTERM stop the server gracefully. If the handler cannot be
+/// installed, these signals terminate the process immediately.
 fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
     let Ok(mut received) = Signals::new([SIGINT, SIGTERM]) else { return };
     etch_cli::signals::answered();

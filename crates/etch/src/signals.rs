@@ -1,6 +1,8 @@
-//! Signals do to this program what Go's runtime has them do to etcd's, also where it is the first process of a container:
-//! for that one the kernel ignores every signal without a handler, and leaves it the children of processes that have ended.
-//! Not here: how the server, the proxies and `etchctl lock` answer SIGINT and SIGTERM.
+//! Default signal handling that matches Go's runtime, and therefore etcd.
+//!
+//! PID 1 in a container needs extra care: the kernel ignores its signals unless they have a
+//! handler, and makes it the parent of orphaned processes. The server, the proxies and `etchctl
+//! lock` install their own handlers for SIGINT and SIGTERM.
 
 use std::process::{self, ExitCode};
 use std::sync::atomic::AtomicBool;
@@ -16,16 +18,18 @@ use signal_hook::flag::{register, register_conditional_shutdown};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
-/// They end other programs; Go's do not notice them. Beyond a limit on the size of files (SIGXFSZ) a write fails instead.
+/// Signals that terminate a process by default, but that Go programs ignore. With SIGXFSZ ignored,
+/// a write beyond the file size limit returns an error.
 const IGNORED: [i32; 7] = [SIGALRM, SIGIO, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ];
 
-/// The exit status of a first process that a signal ends: Go's.
+/// The exit status when a signal terminates the process while it is PID 1, as in Go.
 const ENDED_BY_SIGNAL: i32 = 2;
 
 static ALWAYS: AtomicBool = AtomicBool::new(true);
 static NOTICED: AtomicBool = AtomicBool::new(false);
 
-/// Sets all of this up. A signal that cannot be handled keeps the kernel's way.
+/// Installs signal handlers that match Go's defaults. If a handler cannot be installed, its signal
+/// keeps the kernel's default action.
 pub fn as_in_go() {
     for signal in IGNORED {
         let _ = register(signal, &NOTICED);
@@ -43,8 +47,8 @@ pub fn as_in_go() {
     }
 }
 
-/// The first process has the children of those that have ended, such as a shell that was started in the container. They
-/// stay in the process table until it asks how they ended. Not for a program that waits for children of its own.
+/// If this process is PID 1, starts a thread that reaps orphaned processes, which would otherwise
+/// remain as zombies. A program that waits for its own children must not call this function.
 pub fn reap() {
     if !is_first() {
         return;
@@ -58,7 +62,8 @@ pub fn reap() {
     });
 }
 
-/// Ends the process by a signal that was answered, so that its parent sees what it sees of etcd.
+/// Terminates the process with a signal that it has already handled, so that the parent sees the
+/// same exit status as with etcd. PID 1 returns success instead.
 pub fn end_by(signal: i32) -> ExitCode {
     if !is_first() {
         let _ = emulate_default_handler(signal);

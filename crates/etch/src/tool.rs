@@ -1,4 +1,4 @@
-//! What `etch certs` and `etch demo` share: their errors and their output. Not here: their commands.
+//! What `etch certs` and `etch demo` share: their errors and their output.
 
 use std::error::Error;
 use std::io::{self, Write as _};
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use etch_cli::{Failure, Program, Streams};
 
-/// All errors are only printed.
+/// A result with a boxed error, since these tools only print their errors.
 pub type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// An error with the exit status 1.
@@ -19,7 +19,7 @@ pub fn say(line: &str) -> Result<()> {
     Ok(writeln!(io::stdout(), "{line}")?)
 }
 
-/// Runs a program with the words after its name.
+/// Runs `program` with the arguments that follow its name.
 pub fn run(program: Program, words: &[String]) -> ExitCode {
     etch_cli::run(program, words, &mut Streams { out: &mut io::stdout(), err: &mut io::stderr() })
         .into()

@@ -100,7 +100,8 @@ fn a_failed_write_is_not_acknowledged_and_ends_it_with_etcds_line() {
     assert!(!put.status.success());
     let (status, log) = server.end();
     assert_eq!(status.code(), Some(1));
-    // A commit of the start's entries may come before the put.
+    // The backend may commit the entries from startup before the put arrives, so either write can
+    // be the first to fail.
     let lines = ["failed to save Raft hard state and entries", "failed to commit tx"];
     let is_fatal = |line: &String| line.contains("fatal") && lines.iter().any(|l| line.contains(l));
     assert!(log.iter().any(is_fatal), "{log:?}");

@@ -28,7 +28,7 @@ impl Dir {
         dir
     }
 
-    /// Words that begin with `ETC` are variables.
+    /// Builds an `etch` command from `line`. Words that begin with `ETC` set environment variables.
     fn command(&self, line: &str) -> Command {
         let (env, args): (Vec<_>, Vec<_>) = line.split(' ').partition(|w| w.starts_with("ETC"));
         let mut command = Command::new(env!("CARGO_BIN_EXE_etch"));
@@ -101,7 +101,7 @@ fn a_renewal_keeps_the_lifetime_of_each_certificate() {
         let text = dir.read(&format!("certs/{user}/user.crt"));
         let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).unwrap();
         let validity = pem.parse_x509().unwrap().validity().clone();
-        // It is backdated by a day.
+        // The certificate is backdated by a day.
         (validity.not_after - validity.not_before).unwrap().whole_days() - 1
     };
     std::fs::create_dir(dir.0.path().join("certs/lost+found")).unwrap();
@@ -150,7 +150,7 @@ fn files_of_another_ca_are_refused() {
 #[test]
 fn a_certs_dir_is_never_ignored_or_weakened() {
     let dir = Dir::with_certs();
-    // A start that passes the checks of the directory ends at this later one.
+    // If `--certs-dir` passes validation, the start fails later, on this invalid election timeout.
     let (flag, key, passed) = ("--election-timeout=0", "election-timeout: 0", "must be >0");
     for (more, error) in [
         ("--client-cert-auth", passed),
@@ -210,7 +210,7 @@ struct Demo(Child, Receiver<String>);
 
 impl Demo {
     fn start(dir: &Dir) -> Self {
-        // Members that took this variable would not start.
+        // The members would fail to start if they inherited `ETCD_NAME`.
         let mut command = dir.command("ETCD_NAME=other demo");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (sender, lines) = mpsc::channel();

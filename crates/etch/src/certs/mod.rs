@@ -1,4 +1,4 @@
-//! `etch certs`: its commands and their help. Not here: `--certs-dir`, which reads their files.
+//! The commands of `etch certs`, which create the files that `--certs-dir` reads.
 
 mod request;
 mod store;
@@ -84,7 +84,8 @@ fn add(matches: &Matches) -> Result<()> {
     say(&add_missing(&Store::open(dir(matches))?, &requests, days)?)
 }
 
-/// Returns the lines to print, so that a closed pipe does not end the work halfway.
+/// Creates the requested certificates that do not exist yet. Returns the output instead of printing
+/// it, so that a closed pipe cannot interrupt the work.
 fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> {
     let exists = |name: &str| store.dir.join(name).symlink_metadata().is_ok();
     for (name, (kind, subject)) in requests.iter().filter(|(name, _)| exists(name)) {

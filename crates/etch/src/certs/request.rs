@@ -1,4 +1,4 @@
-//! The members and users that a command line asks for, checked before a file is written. Not here: files (`store`).
+//! The members and users that a command line asks for, checked before a file is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,10 +11,11 @@ use super::Result;
 use super::store::PASSWORD;
 use super::x509::Subject;
 
-/// By the name of the directory.
+/// The requested certificates, keyed by the name of the member's or user's directory.
 pub type Requests = BTreeMap<String, (Kind, Subject)>;
 
-/// The members of the arguments and of `--members-file`, the users of `--user`, and `more_users`.
+/// Collects certificate requests for the members in the arguments or `--members-file`, and for the
+/// users in `--user` and `more_users`.
 pub fn requests(matches: &Matches, more_users: &[&str]) -> Result<Requests> {
     let mut all = Requests::new();
     for (name, url) in members(matches)? {
@@ -52,7 +53,7 @@ fn members(matches: &Matches) -> Result<Vec<(String, String)>> {
     Ok(list.entries().iter().map(|entry| (entry.name.clone(), entry.url.clone())).collect())
 }
 
-/// Checks that a name is fit for a directory and for a common name.
+/// Checks that `name` is valid both as a directory name and as a certificate's common name.
 pub fn check_name(name: &str) -> Result<()> {
     let is_valid = name.len() <= 64
         && name.starts_with(char::is_alphanumeric)

@@ -1,5 +1,5 @@
-//! The CA's directory, with a directory below it for each member and user. Each file and each of these directories
-//! appears in one step. Not here: the content of certificates (`x509`).
+//! The CA's directory, which has a subdirectory for each member and user. Files and subdirectories
+//! are created atomically.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
@@ -22,7 +22,7 @@ const PUBLIC: u32 = 0o644;
 pub struct Store {
     pub dir: PathBuf,
     pub authority: Authority,
-    /// The text of `ca.crt`, which has two CAs while one replaces the other.
+    /// The contents of `ca.crt`, which holds two CA certificates during a CA rotation.
     bundle: String,
     _lock: File,
 }
@@ -89,7 +89,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes an owner's certificate, and its copy of the trusted CAs.
+    /// Writes the certificate of a member or user, and a copy of the CA bundle next to it.
     pub fn write_certificates(&self, paths: &Paths, cert: &str) -> Result<()> {
         write(&paths.ca, &self.bundle, PUBLIC)?;
         write(&paths.cert, cert, PUBLIC)
@@ -105,7 +105,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Reads them, and checks that they belong together and name one of `cas`.
+    /// Reads the certificate and key in `dir`. Checks that the key matches the certificate, and
+    /// that the certificate names one of `cas` as its issuer.
     pub fn read(dir: &Path, cas: &[Certificate]) -> Result<Self> {
         let (kind, paths) = Paths::find(dir, &[Kind::Member, Kind::User])?;
         let cert = read_certificates(paths.cert.as_ref())?.swap_remove(0);
@@ -133,7 +134,7 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The certificates of a file: at least one.
+/// Reads all certificates in a PEM file. Fails if there are none.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>> {
     Ok(Certificate::parse_all(&read(path)?).map_err(|why| format!("{}: {why}", path.display()))?)
 }
@@ -167,7 +168,7 @@ fn sync(dir: &Path) -> io::Result<()> {
 
 fn lock(dir: &Path) -> Result<File> {
     let file = File::open(dir).map_err(failed("open", dir))?;
-    // NFS cannot lock a directory.
+    // Errors are ignored because NFS cannot lock a directory.
     let _ = file.lock();
     Ok(file)
 }

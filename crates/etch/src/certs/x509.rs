@@ -1,4 +1,4 @@
-//! Issues and reads certificates. Not here: files (`store`).
+//! Issues and reads certificates.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,10 +17,11 @@ use super::Result;
 const DAY: i64 = 24 * 60 * 60;
 /// The lifetime of a CA.
 const CA_DAYS: i64 = 3650;
-/// How long a certificate is valid before it is issued, since the clocks of other machines may be behind.
+/// How far the start of a certificate's validity is backdated, since the clocks of other machines
+/// may be behind.
 const BACKDATE: i64 = DAY;
 
-/// What a certificate says of its owner.
+/// A certificate's common name and subject alternative names.
 #[derive(Clone, Default)]
 pub struct Subject {
     pub common_name: String,
@@ -28,12 +29,12 @@ pub struct Subject {
     pub hosts: BTreeSet<String>,
 }
 
-/// A certificate that was read.
+/// A parsed X.509 certificate.
 #[derive(Clone)]
 pub struct Certificate {
     pub subject: Subject,
     pub not_after: ASN1Time,
-    /// The `--days` with which it was issued.
+    /// The lifetime in days, as given by `--days` when the certificate was issued.
     pub days: i64,
     pub is_current: bool,
     raw_subject: Vec<u8>,
@@ -43,7 +44,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// The certificates of a PEM file: at least one.
+    /// Parses all certificates in PEM text. Fails if there are none.
     pub fn parse_all(text: &str) -> Result<Vec<Self>> {
         let blocks = Pem::iter_from_buffer(text.as_bytes());
         let all: Vec<_> = blocks.map(|block| Self::parse(&block?)).collect::<Result<_>>()?;
@@ -73,17 +74,17 @@ impl Certificate {
         })
     }
 
-    /// Whether it is the certificate of this key.
+    /// Returns whether the certificate's public key belongs to `key`.
     pub fn has_key(&self, key: &KeyPair) -> bool {
         self.public_key == key.public_key_raw()
     }
 
-    /// Whether it names this CA as its issuer. The signature is not checked.
+    /// Whether the certificate names `ca` as its issuer. The signature is not checked.
     pub fn names_issuer(&self, ca: &Self) -> bool {
         self.raw_issuer == ca.raw_subject
     }
 
-    /// The date on which it expires, in UTC.
+    /// Returns the certificate's expiry date in UTC.
     pub fn expires(&self) -> String {
         self.not_after.to_datetime().date().to_string()
     }
@@ -148,7 +149,7 @@ fn params(subject: &Subject, days: i64) -> Result<CertificateParams> {
     params.distinguished_name.push(DnType::CommonName, subject.common_name.as_str());
     params.not_before = ASN1Time::from_timestamp(now - BACKDATE)?.to_datetime();
     params.not_after = ASN1Time::from_timestamp(now + days * DAY)?.to_datetime();
-    // The default follows from the key, so a renewal would repeat it.
+    // The default serial number is derived from the key, so a renewed certificate would reuse it.
     params.serial_number = Some(SerialNumber::from_slice(&random::<16>()?));
     Ok(params)
 }
@@ -161,7 +162,7 @@ pub fn check_days(days: i64) -> Result<i64> {
     }
 }
 
-/// Bytes that are fit for a secret.
+/// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the system gives no random numbers")?;

@@ -1,4 +1,4 @@
-//! One member of the demo: its process, its files and its state. Not here: the commands that the user types.
+//! One member of the demo: its process, its files and its state.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -14,13 +14,14 @@ use etch_membership::{STATUS_PATH, Status};
 
 use crate::tool::Result;
 
-/// Set for the demo's child processes.
+/// The environment variable that marks the demo's child processes.
 const IS_CHILD: &str = "ETCH_DEMO_CHILD";
 /// The value that `damage` changes.
 pub const BALANCE: &str = "balance=1000000";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ends a child of the demo when its input closes, so that none survives a demo that was killed.
+/// In a child process of the demo, exits when stdin closes, so that no child outlives a demo that
+/// was killed.
 pub fn end_with_parent() {
     if env::var_os(IS_CHILD).is_some() {
         thread::spawn(|| {
@@ -34,11 +35,12 @@ pub fn end_with_parent() {
 pub struct Process(pub Child);
 
 impl Process {
-    /// Runs this program without the user's variables, which may name a real cluster, data directory or archive.
+    /// Spawns the current executable with a cleared environment, since the user's variables may
+    /// point to a real cluster, data directory or archive.
     pub fn spawn(args: &[String], output: File) -> Result<Self> {
         let mut command = Command::new(env::current_exe()?);
         command.arg0("etch").args(args).env_clear().env(IS_CHILD, "1");
-        // In a group of its own, Ctrl-C does not reach it.
+        // A separate process group keeps Ctrl-C from reaching the child.
         command.process_group(0).stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
         Ok(Self(command.spawn()?))
     }
@@ -69,7 +71,7 @@ pub fn url(port: u16) -> String {
 }
 
 impl Member {
-    /// The member `number`, from 1 to 3, with ports among the nine above `base`.
+    /// Creates member `number` (1 to 3), with three of the nine ports that follow `base`.
     pub fn new(number: u16, base: u16, dir: &Path) -> Self {
         let (name, port) = (format!("m{number}"), base + number);
         Self {
@@ -83,7 +85,7 @@ impl Member {
         }
     }
 
-    /// Starts it with its own flags and the `shared` ones.
+    /// Starts the member's process with its own flags and the `shared` flags.
     pub fn start(&mut self, shared: &[String]) -> Result<()> {
         if self.process.is_some() {
             return Err(format!("{} is running already", self.name).into());
@@ -100,13 +102,13 @@ impl Member {
         Ok(())
     }
 
-    /// Kills it.
+    /// Kills the member's process.
     pub fn stop(&mut self) {
         self.process = None;
         self.state.clear();
     }
 
-    /// Kills it, and deletes its data.
+    /// Kills the member's process and deletes its data directory.
     pub fn wipe(&mut self) -> Result<()> {
         self.stop();
         if self.data.exists() {
@@ -115,7 +117,8 @@ impl Member {
         Ok(())
     }
 
-    /// Changes one byte of [`BALANCE`] in its database: in each copy, since free pages may have old ones.
+    /// Corrupts one byte of [`BALANCE`] in the database file. Every occurrence is changed, since
+    /// free pages may hold stale copies.
     pub fn damage(&self) -> Result<()> {
         let path = self.data.join("member/snap/db");
         let bytes = fs::read(&path).unwrap_or_default();
@@ -134,7 +137,8 @@ impl Member {
         Ok(file.sync_all()?)
     }
 
-    /// Fails once, with the end of its log, if the process has ended by itself.
+    /// Returns an error with the last log line if the process has exited unexpectedly. Each exit is
+    /// reported once.
     pub fn check_alive(&mut self) -> Result<()> {
         let Some(Process(child)) = &mut self.process else { return Ok(()) };
         let Some(status) = child.try_wait()? else { return Ok(()) };
@@ -144,7 +148,7 @@ impl Member {
         Err(format!("{} has ended ({status}); its log ends with: {last}", self.name).into())
     }
 
-    /// A line with its state, if it answers and that has changed.
+    /// Returns a status line if the member responds and its state has changed since the last call.
     pub fn news(&mut self) -> Option<String> {
         self.process.as_ref()?;
         let status = self.status().ok()?;

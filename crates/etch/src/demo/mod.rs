@@ -1,5 +1,5 @@
-//! `etch demo`: three members in a temporary directory, and commands that break them. Not here: their repair, which is
-//! that of any member with `--auto-join`.
+//! `etch demo`: three members in a temporary directory, and commands that break them. The members
+//! repair themselves like any member with `--auto-join`.
 
 mod member;
 
@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
-/// The command.
+/// Builds the `etch demo` command.
 pub fn program() -> Program {
     let root = Command::new("demo", ABOUT, |_| run().map_err(failure));
     Program::new("etch demo", root.args(Args::None))
@@ -68,7 +68,7 @@ fn run() -> Result<()> {
 }
 
 struct Demo {
-    /// Dropped before their directory.
+    /// Declared before `dir`, so that the members are killed before their directory is removed.
     members: Vec<Member>,
     dir: TempDir,
     /// Keeps a second demo off our ports, also while members are stopped.
@@ -77,7 +77,8 @@ struct Demo {
 
 impl Demo {
     fn new() -> Result<Self> {
-        // Not etcd's ports, so that no application takes the demo for its cluster; and below the ephemeral ones.
+        // Avoid etcd's default ports, so that no application mistakes the demo for its cluster, and
+        // stay below the ephemeral port range.
         let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
         let reserve = |base: u16| {
             let reservation = bind(base)?;
@@ -105,7 +106,7 @@ impl Demo {
     fn server_flags(&self) -> Vec<String> {
         let list = self.list(|m| format!("{}={}", m.name, url(m.peer_port)));
         let mut flags = vec!["--auto-join".into(), format!("--initial-cluster={list}")];
-        // With the default, damage that no client reads is found within a day.
+        // With the default scrub interval, finding damage that no client reads takes up to a day.
         flags.push("--scrub-interval=2s".into());
         flags.extend(self.archive_flags());
         flags
@@ -133,7 +134,7 @@ impl Demo {
         self.ctl(&["cluster", command, "--peer-url", &self.list(|m| url(m.peer_port))])
     }
 
-    /// Runs `etch ctl`. Its output is the result or the error.
+    /// Runs `etch ctl` and returns its output, as an error if the command fails.
     fn ctl(&mut self, words: &[&str]) -> Result<String> {
         let args: Vec<_> = ["ctl"].iter().chain(words).map(|word| (*word).to_owned()).collect();
         let path = self.dir.path().join("ctl.log");
@@ -151,7 +152,7 @@ impl Demo {
 
     fn interact(&mut self) -> Result<()> {
         let (sender, lines) = mpsc::sync_channel(1);
-        // One sender stays here, so that the wait below still takes its time after the end of the input.
+        // Keep one sender alive, so that `recv_timeout` below still blocks after stdin has closed.
         let of_reader = sender.clone();
         thread::spawn(move || read_lines(&of_reader));
         while !is_ending() {
@@ -197,7 +198,8 @@ impl Demo {
     }
 }
 
-/// Ctrl-D ends the demo. The end of another input does not, so that it can run without one.
+/// Forwards the lines of stdin. End of file quits the demo only on a terminal (Ctrl-D), so that the
+/// demo can also run with stdin closed.
 fn read_lines(lines: &SyncSender<String>) {
     let quit = io::stdin().is_terminal().then(|| "quit".to_owned());
     let read = io::BufRead::split(io::stdin().lock(), b'\n').map_while(io::Result::ok);
