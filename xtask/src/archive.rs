@@ -1,5 +1,4 @@
-//! The archives that packages and images are made of: tar, as every tar reads it, and ar, as dpkg does. Not here: what is
-//! put into them (`dist`).
+//! Writers for the tar and ar archives that packages and images are made of.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -16,17 +15,19 @@ const BLOCK: usize = 512;
 /// A file of at least this size is compressed once, however many archives have it.
 const LARGE: usize = 1 << 20;
 
-/// A tar archive that is being written. Owner and time are the same for all: the same files give the same archive.
+/// A tar archive that is being written. All entries have the same owner and modification time, so
+/// the output is reproducible.
 pub struct Tar {
     bytes: Vec<u8>,
-    /// Where the large files are.
+    /// The byte ranges of the files of at least [`LARGE`] bytes.
     large: Vec<Range<usize>>,
     time: u64,
     dirs: Vec<String>,
 }
 
 impl Tar {
-    /// An empty one; everything in it is of this time, in seconds since 1970.
+    /// Creates an empty archive whose entries get the modification time `time`, in seconds since
+    /// 1970.
     pub fn new(time: u64) -> Self {
         Self { bytes: Vec::new(), large: Vec::new(), time, dirs: Vec::new() }
     }
@@ -39,7 +40,7 @@ impl Tar {
         Ok(())
     }
 
-    /// Adds a file, and the directories that it lies in.
+    /// Adds a file and any missing parent directories.
     pub fn file(&mut self, path: &str, mode: u32, content: &[u8]) -> io::Result<()> {
         self.parents(path)?;
         self.header(path, mode, b'0', content.len(), "")?;
@@ -52,7 +53,7 @@ impl Tar {
         Ok(())
     }
 
-    /// Adds another name of a file that is in the archive already, with the file's mode.
+    /// Adds a hard link to `file`, which must already be in the archive with the same `mode`.
     pub fn name(&mut self, path: &str, mode: u32, file: &str) -> io::Result<()> {
         self.parents(path)?;
         self.header(path, mode, b'1', 0, file)
@@ -105,7 +106,7 @@ impl Tar {
         put(116, 8, b"0000000")?;
         put(124, 12, format!("{size:011o}").as_bytes())?;
         put(136, 12, format!("{:011o}", self.time).as_bytes())?;
-        // The sum is taken over blanks where it will stand.
+        // The checksum is computed with its own field filled with spaces.
         put(148, 8, b"        ")?;
         put(156, 1, &[kind])?;
         put(157, 100, target.as_bytes())?;
@@ -125,15 +126,16 @@ pub struct Archive {
     large: Vec<Range<usize>>,
 }
 
-/// Packs archives with gzip; the same bytes always give the same.
+/// Compresses archives with gzip, reproducibly.
 #[derive(Default)]
 pub struct Packer {
-    /// Large files by their digest.
+    /// A cache of compressed large files, keyed by the SHA-256 of their contents.
     known: HashMap<[u8; 32], Vec<u8>>,
 }
 
 impl Packer {
-    /// A packed archive. It is a sequence of gzip streams, which unpack as one: a large file has its own.
+    /// Compresses an archive as concatenated gzip streams. Each large file gets a separate stream,
+    /// which can be cached.
     pub fn pack(&mut self, archive: &Archive) -> io::Result<Vec<u8>> {
         let mut packed = Vec::new();
         let mut at = 0;
@@ -151,7 +153,7 @@ impl Packer {
     }
 }
 
-/// Packs bytes.
+/// Compresses `bytes` with gzip.
 pub fn gzip(bytes: &[u8]) -> io::Result<Vec<u8>> {
     // Debian wants the highest level for documents. For the program it would take much longer, and gain little.
     let level = if bytes.len() < 1 << 20 { Compression::best() } else { Compression::default() };

@@ -1,23 +1,24 @@
-//! `cargo xtask bench`: builds the programs that it compares, ours as it ships, and hands over to the crate
-//! `bench`. Not here: what is measured.
+//! `cargo xtask bench`: builds etcd and the release binary of etch, then runs `etch-bench` to
+//! compare them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::{cargo, dist, finish, program, target_dir};
 
-/// Official programs: the option that names another copy, and the package that ours is built from.
+/// etcd's official programs: the option that overrides the path, the binary name, and the Go
+/// package to build.
 const OFFICIAL: [(&str, &str, &str); 2] = [
     ("--etcd", "etcd", "go.etcd.io/etcd/server/v3"),
     ("--benchmark", "benchmark", "go.etcd.io/etcd/v3/tools/benchmark"),
 ];
 
-/// Runs the benchmark; a program that an option names is not built.
+/// Runs the benchmark. Builds each program unless an option gives its path.
 pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
     let target = target_dir(root);
     let asks_only = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h" | "--list"));
     let loader = if args.iter().any(|arg| arg == "--quick") {
-        // That it runs is shown by the build that the tests use as well.
+        // `--quick` only checks that the benchmark runs, so reuse the debug build of the tests.
         program(root, "etch-bench")?
     } else {
         cargo(root, &["build", "--quiet", "--release", "--package", "etch-bench"])?;

@@ -1,5 +1,5 @@
-//! The rules for the crates that make up the library: imports between their modules run one way, and they leave the
-//! process to the program. Not here: the arrows between crates (`tidy`).
+//! Checks the library crates: a module may import only from lower layers, and must not change
+//! process-wide state, for example by exiting or handling signals.
 
 /// The modules of a crate. Each may import only those before it.
 const LAYERS: &[(&str, &str)] = &[

@@ -1,5 +1,4 @@
-//! The project's chores, run as `cargo xtask CHORE`. Here: which chores there are and how they are
-//! called. Not here: what tidy looks at (`tidy`).
+//! The project's development tasks, run as `cargo xtask CHORE`.
 
 #![forbid(unsafe_code)]
 
@@ -40,9 +39,11 @@ cargo xtask CHORE
   torture real processes under load, with faults; see `cargo xtask torture --help`
 ";
 
-/// The micro-benchmarks are behind a feature, so that their dependencies are not built unasked. Clippy reads them.
+/// The micro-benchmarks are behind a feature, so that their dependencies are not built by default.
+/// The lint enables the feature so that clippy checks them.
 const LINT_FEATURES: &str = "etch-bench/micro";
-/// All programs and tests, with the same features as `cargo test --workspace`, so that both share one build.
+/// The cargo arguments that build all programs and tests, with the same features as `cargo test
+/// --workspace`, so that both share one build.
 const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets"];
 
 fn main() -> ExitCode {
@@ -111,7 +112,8 @@ fn lint(root: &Path) -> Result<(), String> {
     )
 }
 
-/// Writes generated code and documentation: by the tests that compare them otherwise.
+/// Regenerates code and documentation. With `ETCH_GENERATE` set, the tests that normally check
+/// these files write them.
 fn generate(root: &Path) -> Result<(), String> {
     for args in [
         ["-p", "etch-api", "--test", "generated"],
@@ -160,7 +162,7 @@ fn sim(root: &Path, args: impl Iterator<Item = String>) -> Result<(), String> {
     run(root, "etch-sim", args)
 }
 
-/// Runs the driver of real processes; without `--etch`, on the server built as everyday tests build it.
+/// Runs the torture tests. Without `--etch`, they use the debug build of the server.
 fn torture(root: &Path, mut args: Vec<String>) -> Result<(), String> {
     let helps = args.iter().any(|arg| arg == "--help" || arg == "-h");
     if !helps && !args.iter().any(|arg| arg == "--etch") {
@@ -175,8 +177,8 @@ fn run(root: &Path, name: &str, args: impl Iterator<Item = String>) -> Result<()
     finish(command, name)
 }
 
-/// A program of the workspace, from the one build that the tests come from as well: a build of one package
-/// alone would compile what many depend on anew, for its own set of features.
+/// Builds the whole workspace and returns the path of the binary `name`. Building one package alone
+/// would recompile shared dependencies with other features than the tests use.
 fn program(root: &Path, name: &str) -> Result<PathBuf, String> {
     cargo(root, BUILD)?;
     Ok(target_dir(root).join("debug").join(name))

@@ -1,5 +1,6 @@
-//! `cargo xtask mutants`: runs the simulator with each mutant (the program `etch-mutants`), then the tests that must
-//! fail for the others. Not here: the list of mutants (`etch_disk::mutants`).
+//! `cargo xtask mutants`: runs the simulator with each mutant (the program `etch-mutants`), then
+//! the tests that must catch the remaining mutants. A mutant is a deliberately reintroduced bug.
+//! Not here: the list of mutants (`etch_disk::mutants`).
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -9,7 +10,8 @@ use serde_json::Value;
 /// The simulator's program for mutants.
 const PROGRAM: &str = "etch-mutants";
 
-/// Runs the program with these arguments; without any, the tests as well.
+/// Runs `etch-mutants` with `args`. Without arguments, also checks the mutants that tests must
+/// catch.
 pub fn run(root: &Path, args: Vec<String>) -> Result<(), String> {
     let runs_tests = args.is_empty();
     let worlds = super::run(root, PROGRAM, args.into_iter());
@@ -96,7 +98,7 @@ impl Executable {
     }
 }
 
-/// The test executables of the workspace's one build.
+/// Builds the workspace and returns its test executables.
 fn executables(root: &Path) -> Result<Vec<Executable>, String> {
     let mut build = super::cargo_command(root, super::BUILD);
     build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());

@@ -1,5 +1,4 @@
-//! `cargo xtask platforms`: checks, on Linux on x86-64, what can be checked there of the other platforms. Not here: the
-//! cluster that it starts (`smoke`).
+//! `cargo xtask platforms`: checks arm64, macOS and Windows as far as possible from x86-64 Linux.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -63,7 +62,7 @@ fn arm64(root: &Path) -> Result<(), String> {
         );
     finish(test, "the tests of etch-disk under qemu")?;
 
-    // The name by which it is called chooses the tool.
+    // The qemu wrapper preserves `argv[0]`, by which etch selects the tool to run.
     let emulated = target_dir(root).join(ARM64).join("qemu").join("etch");
     script(
         &emulated,

@@ -1,5 +1,5 @@
-//! `cargo xtask smoke`: a short run of three members, for platforms on which the other tests do not run. It needs
-//! nothing but the program. Not here: building it for another platform (`platforms`).
+//! `cargo xtask smoke`: a short run of three members, for platforms on which the other tests do not
+//! run. It needs nothing but the program.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -18,7 +18,8 @@ impl Drop for Member {
     }
 }
 
-/// Founds a cluster, writes to it, kills all members and wipes one. That one must repair itself, and have the key.
+/// Founds a cluster, writes to it, kills all members and wipes one. The wiped member must repair
+/// itself, and have the key.
 pub fn cluster(etch: &Path) -> Result<(), String> {
     println!("xtask: a cluster of three with {}", etch.display());
     let dir = tempfile::tempdir().map_err(|e| e.to_string())?;

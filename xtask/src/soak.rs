@@ -1,5 +1,5 @@
-//! `cargo xtask soak`: the simulator, real processes and fuzzing in turn, on seeds that no run had before. Not here: the
-//! fixed seeds (`.ci/run`), and what these programs check.
+//! `cargo xtask soak`: the simulator, real processes and fuzzing in turn, on seeds that no run had
+//! before.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -19,7 +19,8 @@ target/soak, and prints the command that replays it.
   --etch PATH    the server for torture, linked dynamically (target/debug/etch)
 ";
 
-/// A chore of `xtask` and its options, of which the last takes the first seed. Each runs for under a minute.
+/// The `xtask` commands to run and their options. The seed is appended as the value of the last
+/// option. Each batch runs for under a minute.
 const BATCHES: &[(&str, &str)] = &[
     ("sim", "--seeds 40 --no-shrink --first"),
     ("torture", "--members 3 --runs 4 --jobs 2 --seed"),
@@ -62,7 +63,8 @@ fn soak(target: &Path, etch: &str, time: Duration) -> Result<(), String> {
     while count < BATCHES.len() || began.elapsed() < time {
         let (chore, options) = BATCHES[count % BATCHES.len()];
         count += 1;
-        // Short enough to type, and the seeds after it do not overflow.
+        // Use 40 bits, so that the seed is short enough to type and consecutive seeds do not
+        // overflow.
         let seed = (random.hash_one(count) >> 24).to_string();
         let mut args: Vec<&str> = options.split(' ').chain([seed.as_str()]).collect();
         if chore == "torture" {

@@ -1,13 +1,14 @@
-//! The house rules that no compiler checks: headers, sizes, arrows between crates, what the core must
-//! not see. Each rule says why it is there. Not here: format and clippy.
+//! Checks the project rules that the compiler cannot check: file headers, file sizes, dependencies
+//! between crates, and the determinism of the core crates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A file longer than this has outgrown a reader.
+/// The maximum number of lines in a source file.
 const LINES_MAX: usize = 700;
 
-/// What each crate may use of the others. An arrow that is not here is a wall.
+/// The workspace crates that each crate may depend on. All other dependencies between them are
+/// forbidden.
 const ARROWS: &[(&str, &[&str])] = &[
     ("api", &[]),
     ("gotext", &[]),
@@ -30,7 +31,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),
     ("config", &["api", "host", "net", "tls", "yaml", "gotext", "membership"]),
-    // Serves no client: no `rpc`, `json` or `transcode`.
+    // `member` serves no clients, so it must not use `rpc`, `json` or `transcode`.
     (
         "member",
         &[
@@ -50,7 +51,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
-    // Never opens a data directory.
+    // `ctl` never opens a data directory.
     ("ctl", &["api", "cli", "client", "membership", "net", "peer", "tls", "values", "gotext"]),
     ("client", &["api", "net", "tls", "gotext"]),
     (
@@ -80,7 +81,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "proxy",
         &["api", "cli", "rpc", "host", "net", "tls", "json", "transcode", "client", "gotext"],
     ),
-    // Never connects to a member.
+    // `utl` never connects to a member.
     ("utl", &["api", "cli", "disk", "net", "node", "state", "values", "yaml", "gotext"]),
     (
         "etch",
@@ -100,7 +101,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "proxy",
         ],
     ),
-    // For tests alone; nothing that ships may use them.
+    // Test-only crates, which no released crate may depend on.
     ("bench", &["api", "disk", "state"]),
     (
         "fuzz",
@@ -122,15 +123,17 @@ const CORE: &[&str] = &[
     "crates/archive",
     "tests/sim",
 ];
-/// The lints that each of them denies. `clippy.toml` has their lists.
+/// The lints that every deterministic crate must deny. `clippy.toml` lists the disallowed methods
+/// and types.
 const CORE_LINTS: &[&str] = &[
     "deny(clippy::disallowed_methods, clippy::disallowed_types)",
     "deny(clippy::iter_over_hash_type)",
 ];
-/// Runtimes and sources of randomness, on which none of them depends.
+/// Runtimes and sources of randomness, on which no deterministic crate may depend.
 const CORE_BANNED_CRATES: &[&str] = &["tokio", "rand", "fastrand", "getrandom"];
 
-/// The wrapper of raft-rs, and the storage that it reads. Other files of the node see only its message types.
+/// The files of `etch-node` that may use raft-rs directly: its wrapper and its log storage. Other
+/// files may use only its message types.
 const RAFT_USERS: &[&str] = &[
     "crates/node/src/consensus.rs",
     "crates/node/src/consensus/flow.rs",
@@ -140,13 +143,13 @@ const RAFT_USERS: &[&str] = &[
 /// The page that says why we use each crate.
 const DECISIONS: &str = "docs/development/decisions.md";
 
-/// The file that says which release of etcd we stand for.
+/// The file that defines the etcd version that etch reports.
 const RELEASE: &str = "crates/api/src/lib.rs";
 
 /// The page that numbers the invariants.
 const INVARIANTS: &str = "docs/development/invariants.md";
 
-/// Words that mean that something was left open.
+/// Markers of unfinished work, which source files must not contain.
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];
 
 /// Runs every rule and reports all that they find.
@@ -189,7 +192,7 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if lines > LINES_MAX {
         found.push(format!("{name}: {lines} lines, {LINES_MAX} at the most"));
     }
-    // The rules' own words stand in this file.
+    // Skip this file, which contains the patterns that the rules search for.
     if name.ends_with("tidy.rs") {
         return;
     }
@@ -210,7 +213,8 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     }
 }
 
-/// Clippy checks the code of a core crate. This checks that it is told to, and what it cannot see.
+/// Checks that a deterministic crate enables the required clippy lints and has no banned
+/// dependency.
 fn check_core(name: &str, lib: &str, manifest: &str, found: &mut Vec<String>) {
     for lint in CORE_LINTS.iter().filter(|lint| !lib.contains(*lint)) {
         found.push(format!("{name}/src/lib.rs: a crate of the core needs `{lint}`"));
@@ -223,7 +227,8 @@ fn check_core(name: &str, lib: &str, manifest: &str, found: &mut Vec<String>) {
     }
 }
 
-/// raft-rs's internals change between its releases, so they stay behind one type.
+/// Checks that raft-rs is used only through its wrapper, since its internals change between
+/// releases.
 fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
     for (at, line) in text.lines().enumerate() {
         if line.split("raft::").skip(1).any(|path| !path.starts_with("eraftpb")) {
@@ -248,7 +253,8 @@ fn check_dependencies(root: &Path, found: &mut Vec<String>) -> Result<(), String
     Ok(())
 }
 
-/// The release of etcd that we stand for is written once: else clients are told two versions after it was moved.
+/// Checks that the etcd version is written only in [`RELEASE`], so that an update cannot leave
+/// clients seeing two versions.
 fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> Result<(), String> {
     let read =
         |path: &Path| fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()));
@@ -277,7 +283,7 @@ fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> Res
     Ok(())
 }
 
-/// The client's examples are run, not only compiled.
+/// Checks that the client's doc examples are run, and not only compiled.
 fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
     for (at, line) in text.lines().enumerate().filter(|(_, line)| line.contains("```")) {
         if ["no_run", "ignore", "compile_fail"].iter().any(|word| line.contains(word)) {
@@ -286,7 +292,7 @@ fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
     }
 }
 
-/// The arrows between crates: a `Cargo.toml` names no crate that [`ARROWS`] does not grant.
+/// Checks that each `Cargo.toml` depends only on the workspace crates that [`ARROWS`] allows.
 fn check_arrows(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     for entry in [list(&root.join("crates"))?, list(&root.join("tests"))?].concat() {
         let manifest = entry.join("Cargo.toml");
@@ -338,7 +344,7 @@ fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> 
 fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> Result<(), String> {
     for path in list(dir)? {
         if path.is_dir() {
-            // What a program writes has its own form.
+            // Skip generated code, build output and third-party files.
             if !["generated", "target", "node_modules"].iter().any(|name| path.ends_with(name)) {
                 sources(&path, out)?;
             }

@@ -1,11 +1,10 @@
-//! What the header of an ELF program says of it: the processor, whether it needs shared libraries, its build id. Not here:
-//! changing one (`program`).
+//! Reads the CPU architecture, the dynamic loader and the build ID from an ELF executable.
 
-/// A processor, by the names that it has elsewhere.
+/// A CPU architecture, with its ELF machine number and its names in Rust and Go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Processor {
     number: u16,
-    /// Rust's name, as in targets.
+    /// The architecture's name in Rust target triples.
     pub rust: &'static str,
     /// The name in images and Debian packages, which is Go's.
     pub go: &'static str,
@@ -16,24 +15,24 @@ const PROCESSORS: [Processor; 2] = [
     Processor { number: 183, rust: "aarch64", go: "arm64" },
 ];
 
-/// Debian's, Go's and images' name of a processor that Rust calls so.
+/// Converts Rust's name of an architecture to the name that Go, Debian and container images use.
 pub fn go_name(rust: &str) -> &str {
     PROCESSORS.iter().find(|known| known.rust == rust).map_or(rust, |known| known.go)
 }
 
-/// Kinds of segments.
+/// The ELF segment types `PT_INTERP` and `PT_NOTE`.
 const INTERPRETER: usize = 3;
 const NOTES: usize = 4;
-/// The kind of a note by GNU's tools that has the build id.
+/// The ELF note type `NT_GNU_BUILD_ID`.
 const BUILD_ID: usize = 3;
 
-/// What is known of a program.
+/// The properties of an executable, from its ELF headers.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Elf {
     pub processor: Processor,
-    /// The loader of its shared libraries, if it needs any.
+    /// The path of the dynamic loader, or `None` for a static executable.
     pub loader: Option<String>,
-    /// In hexadecimal digits.
+    /// The GNU build ID in hexadecimal.
     pub build_id: Option<String>,
 }
 

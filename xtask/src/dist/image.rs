@@ -1,5 +1,5 @@
-//! The container image that takes the place of etcd's: the same paths, command, ports and variables, and the same files
-//! around the programs. Not here: the programs (`program`), their archives (`archive`).
+//! The container image that takes the place of etcd's: the same paths, command, ports and
+//! variables, and the same files around the programs.
 //!
 //! An image is a list of layers (packed tar archives), a configuration, and a manifest that names both by their digests:
 //! the OCI image format.
@@ -22,36 +22,38 @@ use super::release::entries;
 use super::{Licenses, Run, VERSION, read};
 use crate::archive::Tar;
 
-/// The programs under etcd's names and those in our messages, all the same file. A tool that takes one out of the layer
-/// without unpacking it gets only the first, so that is the one that people want alone.
+/// The names of the binary in the image. The first is the file and the others are hard links. Only
+/// the file can be extracted from the layer on its own, so `etcdctl`, which users most often
+/// extract, comes first.
 const PROGRAMS: [&str; 6] = ["etcdctl", "etcd", "etcdutl", "etchctl", "etch", "etchutl"];
 
-/// Users by the names that etcd's image has for them.
+/// The image's `/etc/passwd`, with the same user names as etcd's image.
 const PASSWD: &str = "root:x:0:0:root:/root:/sbin/nologin\n\
     nobody:x:65534:65534:nobody:/nonexistent:/sbin/nologin\n\
     nonroot:x:65532:65532:nonroot:/nonexistent:/sbin/nologin\n";
 const GROUP: &str = "root:x:0:\nnobody:x:65534:\nnonroot:x:65532:\n";
 
-/// A server listens on `localhost` unless told otherwise. Most runtimes put a file of their own in this one's place.
+/// The image's `/etc/hosts`, needed because the server listens on `localhost` by default. Most
+/// container runtimes replace this file.
 const HOSTS: &str = "127.0.0.1 localhost\n::1 localhost\n";
 
 /// The licences that `packaging/NOTICE` names for an image without a shell: of etch, glibc and the CA bundle.
 const LICENSES: &str = "Apache-2.0 AND LGPL-2.1-or-later AND CDLA-Permissive-2.0";
 
-/// Where an image that is loaded from a file belongs: to no registry.
+/// The repository name of an image that is loaded from a file. It refers to no remote registry.
 const REPOSITORY: &str = "localhost/etch";
 
-/// What is the same for all images of one build.
+/// The inputs that all images of one build share.
 pub struct Images<'a> {
     pub run: &'a Run<'a>,
     pub program: &'a Program,
     pub licenses: &'a Licenses,
-    /// The shell of a second image.
+    /// The BusyBox binary for the additional `-shell` image.
     pub busybox: Option<Busybox>,
 }
 
 impl Images<'_> {
-    /// Writes them: each as an archive, and all in one directory.
+    /// Writes each image as a tar archive, and all images together as an OCI layout directory.
     pub fn write(&self, out: &Path, name: &str) -> Result<(), String> {
         let mut layers = vec![self.programs().map_err(|e| e.to_string())?];
         let mut images = vec![self.image(&layers, "")];
@@ -94,7 +96,8 @@ impl Images<'_> {
             tar.file(&format!("usr/share/doc/etch/{name}"), 0o644, text)?;
         }
         tar.dir("var/etcd/", 0o755)?;
-        // The working directory, where a server without `--data-dir` makes its own: as any user.
+        // The working directory is world-writable, so that a server without `--data-dir` can create
+        // its data directory as any user.
         tar.dir("var/lib/etcd/", 0o1777)?;
         self.layer(tar, "etcd, etcdctl and etcdutl")
     }
@@ -163,7 +166,8 @@ impl Images<'_> {
         Image { suffix, tag, layers: layers.len(), config, manifest, entry }
     }
 
-    /// One image in one file, which `docker load` reads by a list of its own.
+    /// Packs one image as a tar archive, with the additional `manifest.json` that `docker load`
+    /// reads.
     fn archive(&self, image: &Image, layers: &[Layer]) -> io::Result<Vec<u8>> {
         let layers = &layers[..image.layers];
         let list = json!([{
@@ -180,7 +184,7 @@ impl Images<'_> {
     }
 }
 
-/// One archive with the images of these directories, in which each tag is an index of all processors.
+/// Merges OCI layout directories into one archive, in which each tag is a multi-architecture index.
 pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
     let (mut files, mut tags) = (BTreeMap::new(), BTreeMap::<String, (Value, Vec<Value>)>::new());
     for layout in layouts {
@@ -224,19 +228,19 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
-/// One image: the first of the layers with a configuration.
+/// One image, which consists of a configuration and the first `layers` layers of the build.
 struct Image {
-    /// What its tag has behind the version.
+    /// The part of the tag after the version, such as `-shell`.
     suffix: &'static str,
     tag: String,
     layers: usize,
     config: Blob,
     manifest: Blob,
-    /// What the index says of it.
+    /// The image's descriptor in `index.json`.
     entry: Value,
 }
 
-/// The files of a directory that holds images, by their paths in it.
+/// Returns the relative paths and contents of the files in an OCI layout with these images.
 fn files<'a>(images: &'a [Image], layers: &'a [Layer]) -> Vec<(String, Cow<'a, [u8]>)> {
     let index = index(images.iter().map(|image| image.entry.clone()).collect());
     let version = json!({"imageLayoutVersion": "1.0.0"});
@@ -249,7 +253,7 @@ fn files<'a>(images: &'a [Image], layers: &'a [Layer]) -> Vec<(String, Cow<'a, [
     files
 }
 
-/// A layer, and the digest of what is packed in it.
+/// A compressed image layer, and the digest of its uncompressed contents.
 struct Layer {
     blob: Blob,
     content: String,
@@ -288,27 +292,28 @@ pub fn digest(bytes: &[u8]) -> String {
     text
 }
 
-/// The authorities that Mozilla trusts, for clients that are given none.
+/// Returns Mozilla's root certificates as PEM, for clients that have no CA configured.
 fn authorities() -> String {
     let roots = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
     roots.map(|root| pem::encode(&pem::Pem::new("CERTIFICATE", root.to_vec()))).collect()
 }
 
-/// A time in seconds since 1970 as images have it.
+/// Formats seconds since 1970 as an RFC 3339 timestamp.
 fn rfc3339(time: u64) -> String {
     let time = i64::try_from(time).ok().and_then(|t| OffsetDateTime::from_unix_timestamp(t).ok());
     time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default()
 }
 
-/// The programs of the image with a shell.
+/// The BusyBox binary for the image with a shell.
 pub struct Busybox {
     bytes: Vec<u8>,
-    /// What it can be called.
+    /// The names of the BusyBox applets.
     names: Vec<String>,
 }
 
 impl Busybox {
-    /// Reads one that can run beside the program.
+    /// Reads a BusyBox binary, and checks that it is static and has the same architecture as
+    /// `beside`.
     pub fn read(path: &Path, beside: &Elf) -> Result<Self, String> {
         let wrong = |why: &str| format!("{}: {why}", path.display());
         let bytes = read(path)?;
@@ -329,8 +334,9 @@ impl Busybox {
     }
 }
 
-/// BusyBox has its names in one sorted list, each with a zero behind it, and another zero at the end. It is read instead of
-/// asked, since that of another processor does not run here.
+/// Extracts the applet names from a BusyBox binary, which stores them as a sorted list of
+/// NUL-terminated strings that ends with another NUL. Running BusyBox to list them would fail for a
+/// foreign architecture.
 fn names(busybox: &[u8]) -> Option<Vec<String>> {
     let first = b"\0[\0[[\0";
     let at = busybox.windows(first.len()).position(|bytes| bytes == first)? + 1;

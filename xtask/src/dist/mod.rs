@@ -1,6 +1,5 @@
-//! `cargo xtask dist`: what is given to users, all of one program: a tarball, a Debian package, the tables of lines for
-//! debuggers, and container images. Here: the command line and the files' names. Not here: building (`program`),
-//! packages (`packages`), images (`image`).
+//! `cargo xtask dist`: packages one binary as a tarball, a Debian package, debug information and
+//! container images. This module parses the command line and names the output files.
 
 mod elf;
 mod image;
@@ -40,7 +39,7 @@ It needs Python 3.11. SOURCE_DATE_EPOCH is the time of all files (default: that 
 /// The version of all crates.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The profile of the program that ships.
+/// The Cargo profile of the release binary.
 const PROFILE: &str = "dist";
 const BUSYBOX: &str = "/bin/busybox";
 
@@ -53,11 +52,11 @@ struct Options {
     out: Option<PathBuf>,
 }
 
-/// What all files of one run share.
+/// The state that all artifacts of one `dist` run share.
 struct Run<'a> {
-    /// Where the project lies.
+    /// The workspace root.
     root: &'a Path,
-    /// The time of everything in an archive, in seconds since 1970.
+    /// The modification time of every entry in an archive, in seconds since 1970.
     time: u64,
     packer: RefCell<Packer>,
 }
@@ -82,7 +81,7 @@ pub fn build_for(root: &Path, target: &str, profile: &str) -> Result<PathBuf, St
     program::build(root, Some(target), profile)
 }
 
-/// Makes all of it.
+/// Builds all tarballs, packages and images for one architecture.
 pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     let Some(options) = options(args)? else {
         print!("{HELP}");
@@ -97,7 +96,8 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     };
     let program = Program::of(&bin)?;
     let processor = program.elf.processor;
-    // What the manual pages say is the same for all processors.
+    // Generating the manual pages needs a binary that runs on this machine. The pages are the same
+    // for all architectures.
     let speaker = if processor.rust == env::consts::ARCH {
         bin
     } else {
@@ -172,7 +172,8 @@ fn options(args: &[String]) -> Result<Option<Options>, String> {
     Ok(Some(options))
 }
 
-/// The time of all files, in seconds since 1970: the same commit gives the same packages.
+/// Returns the timestamp for all packaged files: `SOURCE_DATE_EPOCH` or the time of the last
+/// commit, so that packages are reproducible.
 fn time(root: &Path) -> u64 {
     let given = env::var("SOURCE_DATE_EPOCH").ok();
     let committed = || {

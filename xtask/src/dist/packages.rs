@@ -1,6 +1,5 @@
-//! What a tarball and a Debian package have in them: the program with manual pages, completion for shells, the systemd unit
-//! and the manual, and in others the tables of lines for debuggers. Not here: the archives' formats (`archive`), what the
-//! pages say (the program itself prints them from its tree of commands).
+//! The contents of the tarball and the Debian package: the binary, manual pages, shell completions,
+//! the systemd unit and the documentation. Debug information goes into separate packages.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -23,13 +22,14 @@ const UNIT: &str = "lib/systemd/system/etch.service";
 
 const MAINTAINER: &str = "The etch authors <etch@localhost>";
 
-/// One thing in a package, by its path below `/usr`.
+/// A file or symbolic link in a package, with its path relative to `/usr`.
 pub enum Item {
     File { path: String, mode: u32, content: Vec<u8> },
     Link { path: String, target: String },
 }
 
-/// All that the packages of the program have in them. The speaker is a program that runs here and prints the pages.
+/// Returns the contents of the main package. `speaker` is an etch binary for this machine, which
+/// generates the manual pages and completions.
 pub fn items(
     root: &Path,
     program: &Program,
@@ -63,7 +63,8 @@ pub fn items(
     Ok(items)
 }
 
-/// The tables of lines, where debuggers and the program itself look for them.
+/// Returns the contents of the debug package, with the line tables at the path where debuggers and
+/// panic backtraces look for them.
 pub fn debug_items(root: &Path, program: &Program) -> Result<Vec<Item>, String> {
     Ok(vec![
         file(&program.debug_path()?, 0o644, program.debug.clone()),
@@ -71,7 +72,8 @@ pub fn debug_items(root: &Path, program: &Program) -> Result<Vec<Item>, String> 
     ])
 }
 
-/// The pages in a folder and, below `docs`, in its folders: they link to one another.
+/// Adds the documentation in `folder`: only the Markdown files for the workspace root, otherwise
+/// all files recursively. The layout is kept so that relative links work.
 fn pages(root: &Path, folder: &str, items: &mut Vec<Item>) -> Result<(), String> {
     let dir = root.join(folder);
     let found = fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
@@ -99,7 +101,7 @@ fn link(path: &str, target: &str) -> Item {
     Item::Link { path: path.to_owned(), target: target.to_owned() }
 }
 
-/// What the binary prints when it is called by a name.
+/// Runs the binary through a symbolic link called `name`, and returns its standard output.
 fn output(bin: &Path, name: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     let bin = bin.canonicalize().map_err(|e| format!("{}: {e}", bin.display()))?;
     let run = || {
@@ -115,7 +117,7 @@ fn output(bin: &Path, name: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     Ok(ran.stdout)
 }
 
-/// The server's page: its help, as it is.
+/// Builds the server's manual page from its `--help` output.
 fn server_page(help: &[u8]) -> Vec<u8> {
     let help = String::from_utf8_lossy(help).replace('\\', "\\e").replace('-', "\\-");
     let lines = help.lines().map(|line| {
@@ -149,7 +151,7 @@ fn pack(items: &[Item], below: &str, tar: &mut Tar) -> Result<(), String> {
     Ok(())
 }
 
-/// A tarball in which all lies below its name.
+/// Builds a tarball whose top-level directory is `name`.
 pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> Result<Vec<u8>, String> {
     let mut tar = Tar::new(run.time);
     for file in ["LICENSE", "README.md"] {
@@ -160,7 +162,7 @@ pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> Result<Vec<u8>, Str
     run.pack(tar).map_err(|e| e.to_string())
 }
 
-/// What dpkg is told of a package.
+/// The control metadata of a Debian package.
 pub struct About {
     name: &'static str,
     processor: &'static str,
@@ -171,7 +173,7 @@ pub struct About {
 }
 
 impl About {
-    /// The package of the program.
+    /// Returns the metadata of the main `etch` package.
     pub fn program(program: &Program) -> Self {
         let libc = if program.elf.loader.is_some() { "libc6, " } else { "" };
         // `postinst` calls `useradd`, which is in `passwd`.
@@ -185,7 +187,7 @@ impl About {
         Self { name: "etch", processor: program.elf.processor.go, fields, scripts }
     }
 
-    /// The package of the tables of lines.
+    /// Returns the metadata of the `etch-dbgsym` package, which has the debug information.
     pub fn debug(program: &Program) -> Self {
         let fields = format!(
             "Depends: etch (= {VERSION})\nSection: debug\nPriority: optional\n\
@@ -195,7 +197,7 @@ impl About {
         Self { name: "etch-dbgsym", processor: program.elf.processor.go, fields, scripts: &[] }
     }
 
-    /// As Debian names packages.
+    /// Returns the package's file name, following Debian's convention.
     pub fn file_name(&self) -> String {
         format!("{}_{VERSION}_{}.deb", self.name, self.processor)
     }

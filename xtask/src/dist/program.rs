@@ -1,5 +1,4 @@
-//! The program that is shipped: built for a target without shared libraries, and taken apart into what runs and what only a
-//! debugger reads. Not here: what it is packed with.
+//! Builds the static release binary, and splits off its debug information.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -8,17 +7,19 @@ use std::process::Command;
 use super::elf::{self, Elf};
 use crate::{cargo_command, finish, target_dir};
 
-/// A program as it is packed.
+/// A binary and its separated debug information, ready for packaging.
 pub struct Program {
-    /// With the names of functions, which profiles and reports of panics show, and without the tables of lines.
+    /// The binary without debug information. It keeps the symbol names for profiles and panic
+    /// backtraces.
     pub bytes: Vec<u8>,
-    /// The tables of lines. Debuggers, and the program itself when it panics, find them by the build id.
+    /// The debug line tables. Debuggers, and the program itself when it panics, find them by the
+    /// build id.
     pub debug: Vec<u8>,
     pub elf: Elf,
 }
 
 impl Program {
-    /// Takes apart a program that is there.
+    /// Reads the binary at `path`, and splits off its debug information with `objcopy`.
     pub fn of(path: &Path) -> Result<Self, String> {
         let whole = super::read(path)?;
         let elf = elf::read(&whole).map_err(|why| format!("{}: {why}", path.display()))?;
@@ -35,7 +36,7 @@ impl Program {
         Ok(Self { bytes, debug, elf })
     }
 
-    /// Where the tables of lines are looked for, below `/usr`.
+    /// Returns the path, relative to `/usr`, at which debuggers look for the debug information.
     pub fn debug_path(&self) -> Result<String, String> {
         let id = self.elf.build_id.as_deref().ok_or("the program has no build id")?;
         let (first, rest) = id.split_at_checked(2).ok_or("the program's build id is too short")?;
@@ -63,14 +64,15 @@ pub fn build(root: &Path, target: Option<&str>, profile: &str) -> Result<PathBuf
             build.env(linker, compiler);
         }
     }
-    // Only the last step needs to know: so the crates are compiled as ever, and build scripts keep their shared libraries.
+    // Pass `crt-static` only to the final crate, so that dependencies compile as usual and build
+    // scripts stay dynamically linked.
     build.args(["--", "-Ctarget-feature=+crt-static", "-Clink-arg=-Wl,--build-id=sha1"]);
     finish(build, "cargo rustc")?;
     let dir = if profile == "dev" { "debug" } else { profile };
     Ok(target_dir(root).join(target.unwrap_or_default()).join(dir).join("etch"))
 }
 
-/// Says all at once what a build for the target lacks.
+/// Checks the toolchain for a static build, and reports all missing parts in one error.
 fn check(target: Option<&str>, processor: &str, compiler: &str) -> Result<(), String> {
     let mut missing = Vec::new();
     if let Some(target) = target {
@@ -79,7 +81,7 @@ fn check(target: Option<&str>, processor: &str, compiler: &str) -> Result<(), St
             missing.push(format!("Rust's libraries: `rustup target add {target}`"));
         }
     }
-    // A compiler repeats the name of a file that it does not find.
+    // If the compiler cannot find the file, it prints the bare name instead of failing.
     match said(Command::new(compiler).arg("-print-file-name=libc.a")) {
         Err(_) => missing.push(format!(
             "the C compiler `{compiler}`: Debian has it in gcc and, for other processors, gcc-{}-linux-gnu",
@@ -102,7 +104,7 @@ fn check(target: Option<&str>, processor: &str, compiler: &str) -> Result<(), St
     ))
 }
 
-/// A tool of GNU's for the processor's programs, by the name that Debian gives it.
+/// Returns Debian's name for a GNU tool that targets `processor`, such as `aarch64-linux-gnu-gcc`.
 fn tool(processor: &str, name: &str) -> String {
     if processor == env::consts::ARCH {
         return name.to_owned();
@@ -110,7 +112,7 @@ fn tool(processor: &str, name: &str) -> String {
     format!("{processor}-linux-gnu-{name}")
 }
 
-/// What a command prints.
+/// Runs a command and returns its standard output, or its standard error if it fails.
 pub fn said(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let ran = command.output().map_err(|e| format!("{name}: {e}"))?;

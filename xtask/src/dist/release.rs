@@ -1,4 +1,5 @@
-//! `cargo xtask release`: completes the files of `dist` for all processors with what they share. Not here: publishing.
+//! `cargo xtask release`: adds the artifacts that all architectures share to the output of `dist`.
+//! It publishes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +18,7 @@ chart, a bill of materials, and SHA256SUMS. It needs helm and python3.
   --tag TAG  fail unless this is v and the version
 ";
 
-/// Makes all of it.
+/// Builds the multi-architecture image, the Helm chart, the bill of materials and `SHA256SUMS`.
 pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     let mut dir = target_dir(root).join("dist");
     for pair in args.chunks(2) {
