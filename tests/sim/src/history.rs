@@ -1,5 +1,5 @@
-//! A history: what clients asked and saw, and what the log contains. The simulator and the driver of real
-//! processes both record it, and the checkers read it. Not here: recording, the rules (`judge`).
+//! A history: what clients asked and saw, and what the log contains. The simulator and the driver
+//! of real processes both record it, and the checkers read it.
 //!
 //! A recorder must ensure that writes of unknown outcome can be found in the log: **every value that is put
 //! is unique in the history**, also in transactions, and a lease id is not 0 and requested by one grant only.
@@ -23,7 +23,8 @@ pub enum Request {
     Txn(pb::TxnRequest),
     /// `KV.Compact`.
     Compact(pb::CompactionRequest),
-    /// `Lease.LeaseGrant`; the id is never 0 here, so that a grant of unknown outcome can be told.
+    /// `Lease.LeaseGrant`. The ID is never 0, so that a grant of unknown outcome can be found in
+    /// the log.
     LeaseGrant(pb::LeaseGrantRequest),
     /// `Lease.LeaseRevoke`.
     LeaseRevoke(pb::LeaseRevokeRequest),
@@ -55,7 +56,7 @@ pub enum Response {
 }
 
 impl Response {
-    /// The header, which all answers have but that of a defragmentation.
+    /// Returns the response header, or `None` for a defragmentation.
     pub fn header(&self) -> Option<&pb::ResponseHeader> {
         let header = match self {
             Response::Range(r) => &r.header,
@@ -77,9 +78,9 @@ impl Response {
 /// How a request ended for its client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It was answered.
+    /// The request succeeded.
     Ok(Response),
-    /// It was refused, for certain: it had no effect and never will have. The text is the server's.
+    /// The request was rejected with this error message. It had no effect and never will.
     Refused(String),
     /// The client does not know: it may have had its effect at any time since it was sent, may have it later, or
     /// never. Time limits, lost connections and errors such as `request timed out` end here.
@@ -87,9 +88,9 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// How a request ended whose answer was an error, by the error's text. Unknown is what a member says when it
-    /// gives up waiting, and whatever is not in the table; a full quota too, for the write that crosses it is
-    /// refused and applied all the same.
+    /// Classifies a failed request by its error message. Timeouts, leader changes and unrecognized
+    /// errors have an unknown outcome. So does `NoSpace`, because the write that exceeds the quota
+    /// returns an error but is still applied.
     pub fn failed(text: &str) -> Outcome {
         match Error::from_message(text) {
             None
@@ -112,68 +113,70 @@ impl Outcome {
     }
 }
 
-/// One request of one client. A client has at most one at a time, and after one of unknown outcome it takes a
-/// new number, so that the order within a client is the order of time.
+/// A client's request and its outcome. A client has at most one request in flight. After an unknown
+/// outcome the client takes a new ID, so the operations of one ID never overlap.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation {
-    /// Who asked.
+    /// The ID of the client that sent the request.
     pub client: u32,
     /// The member that was asked.
     pub member: u64,
-    /// When it was sent, in nanoseconds of the one clock that the whole history is written by.
+    /// When the request was sent, in nanoseconds. All times in a history use the same clock.
     pub sent_ns: u64,
-    /// When its outcome was known to the client, by the same clock.
+    /// When the client received the response or gave up, in nanoseconds.
     pub ended_ns: u64,
-    /// What was asked.
+    /// The request that the client sent.
     pub request: Request,
-    /// How it ended.
+    /// The result as the client saw it.
     pub outcome: Outcome,
 }
 
-/// What came over one watch, from its creation to its end; a client that resumes opens a new one.
+/// The responses of one watch, from its creation to its end. A resumed watch is recorded
+/// separately.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// Who watched.
+    /// The ID of the client that created the watch.
     pub client: u32,
     /// The member that was asked.
     pub member: u64,
-    /// What was asked. A start revision of 0 means from the revision after the one of `created`.
+    /// The create request. With a start revision of 0, the watch starts after the revision of the
+    /// `created` response.
     pub request: pb::WatchCreateRequest,
-    /// When it was asked, by the history's clock.
+    /// When the create request was sent, in nanoseconds.
     pub sent_ns: u64,
-    /// What came, in order, with the time of each by the history's clock. Fragments are as they came, not joined.
+    /// The responses in order, each with its arrival time. Fragments are not joined.
     pub responses: Vec<(u64, pb::WatchResponse)>,
-    /// Whether the stream was still open and the client had read all there was when the history ended: then
-    /// all events up to the end must have come (`reliable` is judged to the end, not to the last one seen).
+    /// Whether the stream was open and fully read when the history ended. If so, the watch must
+    /// have delivered every event up to the end of the log.
     pub drained: bool,
 }
 
-/// What a member said of itself once it had restarted or come to rest.
+/// The state of a member's store, read after a restart or at the end of a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Observation {
     /// The member.
     pub member: u64,
-    /// When, by the history's clock.
+    /// When the state was read, in nanoseconds.
     pub at_ns: u64,
     /// Its store's revision.
     pub revision: i64,
     /// Its compacted revision.
     pub compact_revision: i64,
-    /// `HashKV` at some revision, with the compacted revision that it was taken over.
+    /// A `HashKV` result: the hashed revision, the compacted revision and the hash.
     pub hash: Option<(i64, i64, u32)>,
-    /// Every live key at `revision`, if it was read whole.
+    /// All live keys at `revision`, if they were read.
     pub keys: Option<Vec<mvccpb::KeyValue>>,
 }
 
-/// One committed entry of the log, as it lies there.
+/// A committed entry of the raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// Its index.
     pub index: u64,
     /// Its term.
     pub term: u64,
-    /// When it was first applied anywhere, by the history's clock, where the driver can know it (a simulated
-    /// world can, a driver of processes cannot).
+    /// When any member first applied the entry. Known in the simulator, but not with real
+    /// processes.
     pub applied_ns: Option<u64>,
     /// The bytes of an `InternalRaftRequest`; empty for a leader's first entry. Configuration changes are
     /// left out by the driver.
@@ -191,26 +194,27 @@ pub struct Base {
     pub leases: Vec<(i64, i64)>,
 }
 
-/// All that the judges read.
+/// The record of a run, which is the input of the checkers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// Every request, by the time it was sent.
     pub operations: Vec<Operation>,
     /// Every watch.
     pub watches: Vec<Watch>,
-    /// What members said of themselves, by time.
+    /// The observed states of members, ordered by time.
     pub observations: Vec<Observation>,
     /// The store before the log, unless it was empty.
     pub base: Option<Base>,
-    /// The committed log from its first entry on, without a gap, as it truly persisted.
+    /// The committed log as it was persisted, from its first entry and without gaps.
     pub log: Vec<LogEntry>,
-    /// When the faults ended and the world healed, by the history's clock; from here on liveness is due.
+    /// When the last fault ended. Liveness is required from this time on.
     pub healed_ns: Option<u64>,
-    /// By how much members' clocks jumped ahead of the history's, all jumps together: so much earlier a lease
-    /// may end.
+    /// The total by which members' clocks ran ahead of the history's clock. A lease may expire this
+    /// much earlier.
     pub clock_ahead_ns: u64,
-    /// The TTL to which shorter ones are raised; 0 if it must be inferred from the responses.
+    /// The server's minimum lease TTL, or 0 if it must be inferred from the responses.
     pub min_ttl: i64,
-    /// When members' processes started, by time. A member of several may come back behind what it had shown.
+    /// The member ID and time of each process start, ordered by time. In a cluster, a restarted
+    /// member may report a lower revision than before.
     pub starts: Vec<(u64, u64)>,
 }

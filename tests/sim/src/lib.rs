@@ -1,12 +1,10 @@
-//! For tests alone: a seeded world in which the core runs (clock, disk, network, clients), and the judges that
-//! read what the clients saw. Nothing that is shipped depends on this crate.
+//! A deterministic simulator (clock, disks, network, clients) for the server's core, and checkers
+//! for what clients saw. Only tests depend on this crate.
 //!
-//! Here: `world`, the simulated world, and `run`, which lets one seed's world run and says what was wrong with it;
-//! `shrink`, which makes a failing one small; `history`, what was asked and answered, in a form that a simulated
-//! world and a driver of real processes both fill in; `model`, a small store that is obviously right; `judge`,
-//! which holds the one against the other.
-//! Not here: real time, sockets and threads (`main` has the threads, so
-//! that seeds run side by side).
+//! `world` is the simulation. `run` runs and checks one seed, and `shrink` minimizes a failing
+//! seed. `history` records requests and responses, also for tests of real processes. `judge` checks
+//! a history against the reference store in `model`. The library must not use real time, sockets or
+//! threads.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

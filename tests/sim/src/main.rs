@@ -1,5 +1,4 @@
-//! Many seeds side by side, or one: what `cargo xtask sim` runs. Here: the command line, threads, real time, and
-//! what is printed. Not here: the world itself (the library beside this).
+//! The command line of `cargo xtask sim`, which runs one seed or many seeds in parallel.
 
 #![forbid(unsafe_code)]
 
@@ -39,7 +38,7 @@ all must come right. Prints what was done, and for a seed that fails, one comman
   --history      print what the clients saw (of one seed)
 ";
 
-/// A world makes and drops many small things.
+/// A simulation makes many small, short-lived allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -134,7 +133,7 @@ fn print_replica_cost() {
     }
 }
 
-/// One seed, with all that can be said of it.
+/// Runs a single seed, and prints its full report.
 fn one(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let report = run(&Options { seed: arguments.first, ..arguments.base.clone() });

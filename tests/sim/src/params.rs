@@ -1,6 +1,5 @@
-//! Everything that one seed draws before its world begins: the members' settings, the load, the delays, which
-//! faults there will be. Not here: what is drawn on the way (each part has its stream of chance), and what the
-//! settings mean.
+//! The parameters of a simulation that are derived from its seed: member settings, workload, delays
+//! and fault rates.
 
 use etch_disk::{backend, wal};
 use etch_node::Config;
@@ -18,10 +17,10 @@ pub const MS: u64 = 1000 * US;
 /// Nanoseconds in a second.
 pub const SECOND: u64 = 1000 * MS;
 
-/// A queue of the transport that a world can fill at little cost.
+/// A peer queue size that is small enough for a simulation to fill cheaply.
 pub const SMALL_QUEUE_BYTES: usize = 128 << 10;
 
-/// What the caller of a run decides; everything else the seed does.
+/// The options that the caller sets. All other parameters are derived from the seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The seed.
@@ -40,12 +39,12 @@ pub struct Options {
     pub journal: bool,
     /// The members run with `--auto-join`, and can lose their data.
     pub is_auto_join: bool,
-    /// They also write an archive.
+    /// The members also back up continuously to an archive.
     pub has_archive: bool,
 }
 
 impl Options {
-    /// A minute of this seed with all that it draws.
+    /// Returns the default options for a seed: one virtual minute with all faults and clients.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -61,7 +60,7 @@ impl Options {
     }
 }
 
-/// What the clients do most.
+/// The mix of requests that clients send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
     /// Puts and reads.
@@ -90,21 +89,21 @@ pub enum Focus {
 /// How long things take, in nanoseconds on average.
 #[derive(Clone, Debug)]
 pub struct Delays {
-    /// Until a thread that was woken runs.
+    /// The time until a woken thread runs.
     pub wake: u64,
-    /// A write that stays in the kernel.
+    /// A write to the page cache, without a sync.
     pub write: u64,
     /// A flush.
     pub sync: u64,
     /// A commit of the B+tree.
     pub commit: u64,
-    /// From a client to its member, or back.
+    /// The one-way latency between a client and a member.
     pub client: u64,
-    /// From a member to another.
+    /// The one-way latency between members.
     pub peer: u64,
     /// Bytes a second from a member to another.
     pub bandwidth: u64,
-    /// A piece of a database on its way to another member.
+    /// The transfer of one snapshot chunk to another member.
     pub transfer: u64,
     /// The chance, per mille, that a disk takes a hundred times as long.
     pub disk_spikes: u64,
@@ -115,16 +114,16 @@ pub struct Delays {
 /// The order in which a member gets what another one sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Any.
+    /// Messages may be reordered.
     Free,
-    /// That in which it was sent.
+    /// Messages arrive in the order in which they were sent.
     Kept,
 }
 
 /// Which faults a world has, and how often.
 #[derive(Clone, Debug)]
 pub struct FaultRates {
-    /// Time between two of them, in nanoseconds on average.
+    /// The mean time between faults, in nanoseconds.
     pub every: u64,
     /// Each kind's weight.
     pub weights: Vec<(Kind, u64)>,
@@ -135,9 +134,9 @@ pub struct FaultRates {
 pub enum Kind {
     /// The process stops gracefully.
     Stop,
-    /// The process is killed; the kernel lives.
+    /// The process is killed. Unsynced writes survive in the page cache.
     Kill,
-    /// The power fails: what was not flushed is lost, torn, or there, by chance.
+    /// The power fails. Each unsynced write is randomly lost, torn or kept.
     PowerLoss,
     /// The power fails at some call to storage that is yet to come.
     CrashAtCall,
@@ -155,9 +154,9 @@ pub enum Kind {
     SlowDisk,
     /// On all members each sync of the log takes longer than an election timeout, for a while.
     AllDisksSlow,
-    /// Entries take so long to apply, on all members.
+    /// Applying entries stalls on all members for a while.
     LongApply,
-    /// No call to the disk returns for a while, or before the machine is started anew.
+    /// Disk calls block for a while, or until the machine reboots.
     HungDisk,
     /// The member's clock jumps forward.
     ClockJump,
@@ -165,9 +164,9 @@ pub enum Kind {
     BitFlip,
     /// A member and some of its clients do not hear one another for a while.
     ClientPartition,
-    /// Members do not hear one another for a while, at times in one direction only, at times but some of them.
+    /// Links between members are cut for a while. The partition may be one-way or partial.
     Partition,
-    /// A member is added, at first without a vote or at once with one.
+    /// A member is added as a learner or as a voter.
     AddMember,
     /// A member is removed, which may be the leader.
     RemoveMember,
@@ -175,11 +174,11 @@ pub enum Kind {
     ReplaceMember,
     /// Leadership is handed to another member.
     HandOver,
-    /// Users and roles change where auth is off; where it is on, that is refused.
+    /// Users and roles are changed. If auth is enabled, the changes are refused.
     Users,
-    /// The cluster is told to become one of the version before, and later that it need not.
+    /// A downgrade to the previous minor version is enabled, and later canceled.
     Downgrade,
-    /// Entries take so long to apply on one member.
+    /// Applying entries stalls on one member for a while.
     LongJob,
     /// The links to a member have little bandwidth for a while.
     SlowLink,
@@ -187,7 +186,7 @@ pub enum Kind {
     Isolation,
     /// Data is lost, which only members with `--auto-join` repair.
     Loss(Loss),
-    /// The fault that the world is made for.
+    /// The targeted scenario of this simulation.
     Focus(Focus),
     /// A fault of a read replica.
     Replica(ReplicaFault),
@@ -198,35 +197,35 @@ pub enum Kind {
 pub enum ReplicaFault {
     /// The process is killed, and its data is lost.
     Kill,
-    /// It stands still.
+    /// The replica's process is paused.
     Pause,
-    /// It finishes no job.
+    /// Applying entries stalls on the replica.
     LongJob,
-    /// No call to its disk returns.
+    /// The replica's disk calls block.
     HungDisk,
-    /// Its link delivers nothing for a while, in one direction or both.
+    /// The connection to the replica's source stalls in one or both directions.
     StalledLink,
-    /// Its link is reset.
+    /// The connection to the replica's source is reset.
     BrokenLink,
 }
 
 /// The ways to lose data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Loss {
-    /// A disk is empty.
+    /// A member's disk is wiped.
     Disk,
-    /// The same on the first machine, which is cut off too: it could found a second cluster.
+    /// The first machine is wiped and isolated, which could make it create a second cluster.
     IsolatedDisk,
     /// A bit of the log is flipped, and stays so.
     LogBit,
     /// An older copy takes the place of a disk.
     LogEnd,
-    /// Most disks are empty, or all.
+    /// The disks of a majority of the members, or of all, are wiped.
     Majority,
 }
 
 impl Kind {
-    /// As the table shows it.
+    /// Returns the fault's name in the statistics table.
     pub const fn name(self) -> &'static str {
         match self {
             Kind::Stop => "process stopped",
@@ -273,7 +272,7 @@ impl Kind {
     }
 }
 
-/// One world, as its seed draws it.
+/// The parameters of one simulation, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Params {
     /// How many members.
@@ -284,7 +283,7 @@ pub struct Params {
     pub members_change: bool,
     /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
     pub has_similar_ids: bool,
-    /// What the world is made for.
+    /// The targeted scenario of this simulation, if any.
     pub focus: Option<Focus>,
     /// How messages between members are ordered.
     pub order: Order,
@@ -296,44 +295,45 @@ pub struct Params {
     pub wal: wal::Options,
     /// How the B+tree is written.
     pub backend: backend::Options,
-    /// What the state is told.
+    /// The configuration of the state machine.
     pub state: StateConfig,
     /// Segments of the log that are kept.
     pub max_wals: usize,
-    /// Clients that ask and wait for the answer.
+    /// The number of clients that send unary requests.
     pub clients: usize,
     /// Clients that watch.
     pub watchers: usize,
-    /// Keys.
+    /// The number of distinct keys that clients use.
     pub keys: u64,
     /// What clients do.
     pub profile: Profile,
     /// Time between an answer and the client's next request, in nanoseconds on average.
     pub think: u64,
-    /// How long a client waits, in nanoseconds.
+    /// The clients' request timeout, in nanoseconds.
     pub patience: u64,
-    /// Nanoseconds between two compactions; 0: none but what clients do by chance.
+    /// The mean nanoseconds between periodic compactions. With 0, only the random workload
+    /// compacts.
     pub compact_every: u64,
     /// Nanoseconds between two corruption checks of a leader, on average; none if the checks are off.
     pub check_every: Option<u64>,
-    /// Lengths of values.
+    /// The upper bound of the random value lengths.
     pub value_bytes: u64,
-    /// A stream of watches.
+    /// The configuration of watch streams.
     pub stream: StreamConfig,
-    /// Bytes of events that are made ready at a time.
+    /// The bytes of events that one poll of a watch stream may produce.
     pub stream_budget: usize,
-    /// Messages on their way on a stream, at the most.
+    /// The maximum number of unread messages on a watch stream.
     pub stream_window: usize,
     /// How long things take.
     pub delays: Delays,
-    /// Which faults.
+    /// The frequency and kinds of faults.
     pub faults: FaultRates,
     /// Whether auth is on: then clients are users, and may do what their requests need.
     pub has_users: bool,
 }
 
 impl Params {
-    /// What this seed draws.
+    /// Derives the parameters from the seed in `options`.
     pub fn draw(options: &Options) -> Self {
         let mut params = Self::draw_common(options);
         let rng = &mut Rng::new(options.seed, 10);
@@ -342,7 +342,7 @@ impl Params {
         if rng.chance(300) {
             params.node.peer_queue_bytes = SMALL_QUEUE_BYTES;
         }
-        // By the number of the seed, so that any few seeds have each.
+        // Choose the scenario by seed number, so that any 20 consecutive seeds cover all scenarios.
         match (options.members, options.seed % 20) {
             _ if options.is_auto_join => params.for_auto_join(options.members, rng),
             (None, 2 | 9 | 16) => params.focus_on(Focus::Resize),
@@ -359,7 +359,8 @@ impl Params {
         params
     }
 
-    /// Half of the faults are then those of replicas, and members have as many as before.
+    /// Adds replica faults and doubles the fault rate, so that members get as many faults as
+    /// before.
     fn add_replica_faults(&mut self) {
         use ReplicaFault::*;
         let FaultRates { every, weights } = &mut self.faults;
@@ -409,7 +410,7 @@ impl Params {
 
     fn focus_on(&mut self, focus: Focus) {
         self.focus = Some(focus);
-        // Other faults would mostly cut it short, and more load would only cost time.
+        // Frequent faults would interrupt the scenario, and more load would only cost time.
         self.faults.every = self.faults.every.max(5 * SECOND);
         self.think = self.think.max(100 * MS);
         self.state.quota_bytes = 0;
@@ -417,7 +418,8 @@ impl Params {
             Focus::Resize => (self.members, self.members_change) = (1, true),
             Focus::CatchUp => {
                 (self.members, self.node.peer_queue_bytes) = (3, SMALL_QUEUE_BYTES);
-                // The follower is to get entries, and to return without an election.
+                // The follower must catch up from the log rather than a snapshot, and must not
+                // trigger an election.
                 (self.node.catchup_entries, self.node.log_bytes) = (5000, Config::LOG_BYTES);
                 self.node.pre_vote = true;
                 // An etcd that leads reverses its appends, and so has to repeat them.
@@ -446,7 +448,8 @@ impl Params {
         ]);
         let compact_every = rng.weighted(&[(0, 3), (200 * MS, 4), (SECOND, 2), (5 * SECOND, 1)]);
         let members = options.members.unwrap_or(members);
-        // Chance of its own: what else a seed draws stays as it was.
+        // Use a separate random stream, so that these draws do not change the seed's other
+        // parameters.
         let room = &mut Rng::new(options.seed, 5);
         let node = node(rng, room, heartbeat_ms, election_ms);
         let members_change = rng.chance(if members == 1 { 50 } else { 600 });
@@ -536,7 +539,8 @@ fn node(rng: &mut Rng, room: &mut Rng, heartbeat_ms: u64, election_ms: u64) -> C
         commit_changes: rng.pick(&[1, 10, 100, 10_000]),
         seed: 0,
     };
-    // After the last fault there must be time for a whole compaction: a store that is full takes no write before.
+    // A compaction must be able to finish soon after the last fault, because a full store accepts
+    // no write until then.
     let longest = 5 * config.compaction_batch as u64;
     config.compaction_pause_ms = config.compaction_pause_ms.min(longest);
     config
@@ -580,7 +584,7 @@ fn faults(rng: &mut Rng, stalls: &mut Rng) -> FaultRates {
         (Kind::Users, 4),
         (Kind::Downgrade, 2),
     ];
-    // Each world has some kinds often and others not at all, so that rare meetings come about.
+    // Each simulation boosts some fault kinds and disables others, so that rare combinations occur.
     let draw =
         |(kind, weight): (Kind, u64), rng: &mut Rng| (kind, weight * rng.pick(&[0, 1, 1, 4]));
     let mut weights = all.map(|kind| draw(kind, rng)).to_vec();

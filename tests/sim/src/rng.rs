@@ -1,5 +1,5 @@
-//! Chance, drawn from one seed: as many independent streams as there are parts that draw, so that one part
-//! that draws more or less leaves what the others draw as it is. Not here: what is drawn (`params`).
+//! Seeded random numbers. Each component has an independent stream, so extra draws in one component
+//! do not affect the others.
 
 /// The step of SplitMix64.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -30,7 +30,7 @@ impl Rng {
         mix(self.0)
     }
 
-    /// A number below `n`; 0 if `n` is.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         if n == 0 { 0 } else { self.number() % n }
     }
@@ -40,7 +40,7 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// The same for numbers with a sign.
+    /// Returns a signed number in `low..=high`.
     pub fn around(&mut self, low: i64, high: i64) -> i64 {
         low + self.below(high.abs_diff(low) + 1) as i64
     }
@@ -55,12 +55,12 @@ impl Rng {
         self.below(100) < percent
     }
 
-    /// One of these.
+    /// Returns a random element.
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.below(of.len() as u64) as usize]
     }
 
-    /// One of these, by weight.
+    /// Returns a random element, with a probability proportional to its weight.
     pub fn weighted<T: Copy>(&mut self, of: &[(T, u64)]) -> T {
         let mut at = self.below(of.iter().map(|(_, weight)| weight).sum());
         for (what, weight) in of {
@@ -72,13 +72,13 @@ impl Rng {
         of[0].0
     }
 
-    /// A time around `mean`: mostly shorter, at times much longer, as queues make it.
+    /// Returns a random delay around `mean`, with occasional long outliers.
     pub fn delay(&mut self, mean: u64) -> u64 {
         let long = 1 + u64::from(self.chance(20)) * self.below(20);
         mean / 2 + self.below(mean * long + 1)
     }
 
-    /// The same without the long ones.
+    /// Returns a random delay between 0.5 and 1.5 times `mean`.
     pub fn short_delay(&mut self, mean: u64) -> u64 {
         mean / 2 + self.below(mean + 1)
     }

@@ -1,5 +1,4 @@
-//! One seed: its world runs, and all judges look at what it left. A panic within is a finding like any other.
-//! Not here: many seeds (`main`), and how a failing one is made small (`shrink`).
+//! Runs the simulation of one seed and checks its history. A panic is reported as a violation.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -12,16 +11,16 @@ use crate::params::Options;
 use crate::stats::Stats;
 use crate::world;
 
-/// What one seed came to.
+/// The result of running one seed.
 #[derive(Debug)]
 pub struct Report {
     /// What was run.
     pub options: Options,
-    /// What was wrong; nothing, if all is well.
+    /// The violations found. Empty if the run passed.
     pub violations: Vec<String>,
-    /// What happened to members, if that was asked for.
+    /// The log of member events, if `--journal` was given.
     pub journal: Vec<String>,
-    /// Counts.
+    /// The statistics of the run.
     pub stats: Stats,
     /// What clients asked and saw; empty after a panic.
     pub history: History,
@@ -36,7 +35,7 @@ thread_local! {
     static LISTENING: RefCell<bool> = const { RefCell::new(false) };
 }
 
-/// Keeps what a panic in a world says, instead of printing it.
+/// Installs a panic hook that captures the message of a simulation's panic instead of printing it.
 fn listen_for_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -91,7 +90,8 @@ pub fn run(options: &Options) -> Report {
     }
 }
 
-/// What the judges say, and what they had to look at.
+/// Checks a history and returns its violations. If there are none, adds the checkers' counts to
+/// `stats`.
 fn judged(history: &History, stats: &mut Stats) -> Vec<String> {
     match judge::check(history) {
         Ok(checked) => {
@@ -112,10 +112,10 @@ fn judged(history: &History, stats: &mut Stats) -> Vec<String> {
     }
 }
 
-/// A number that stands for everything in a history: equal histories have equal ones.
+/// Returns a hash of the entire history.
 pub fn fingerprint(history: &History) -> u64 {
     let mut sum = Fnv(0xcbf2_9ce4_8422_2325);
-    // Writing into a number cannot fail.
+    // Writing to the hasher cannot fail.
     let _ = write!(sum, "{history:?}");
     sum.0
 }

@@ -1,11 +1,10 @@
-//! A failing seed is made small: a shorter time, fewer faults, fewer clients, as long as it still fails. Each part
-//! of a world draws from a stream of its own, so that what is left does much the same as before. Not here: what
-//! fails (`run`).
+//! Minimizes a failing run by reducing its duration, faults and clients while it still fails. Each
+//! component has its own random stream, so the remaining components behave much as before.
 
 use crate::params::Options;
 use crate::run::{Report, run};
 
-/// Runs that a search may take.
+/// The maximum number of runs spent on minimizing a failure.
 const RUNS_MAX: usize = 250;
 
 /// The smallest failing variant that was found within some runs; the given one, if none is smaller.
@@ -29,7 +28,7 @@ struct Search {
 }
 
 impl Search {
-    /// Whether this still fails; if so, it is the best so far.
+    /// Returns whether a run with `options` fails. If so, keeps its report as the smallest failure.
     fn fails(&mut self, options: &Options) -> bool {
         if self.runs >= RUNS_MAX {
             return false;
@@ -57,7 +56,8 @@ impl Search {
         }
     }
 
-    /// Takes away parts of a list, large ones first; `None` if nothing can go.
+    /// Removes chunks from `list`, largest first, while the run still fails. Returns `None` if
+    /// nothing can be removed.
     fn thin(
         &mut self,
         mut list: Vec<usize>,

@@ -1,4 +1,4 @@
-//! What was counted in a world, and the table over many. Not here: what is right.
+//! The statistics of simulations, and their table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,24 +6,24 @@ use std::fmt;
 /// Counts of one world, or of many together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Worlds.
+    /// The number of simulations.
     pub worlds: u64,
     /// Worlds, by the number of members with which they began.
     pub sizes: BTreeMap<usize, u64>,
     /// Virtual time, in nanoseconds.
     pub virtual_ns: u64,
-    /// Things that happened.
+    /// The number of simulator events processed.
     pub events: u64,
     /// Faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Requests, by kind and outcome: answered, refused, unknown.
     pub operations: BTreeMap<&'static str, [u64; 3]>,
-    /// Everything else, by name.
+    /// All other counters, by name.
     pub counts: BTreeMap<&'static str, u64>,
 }
 
 impl Stats {
-    /// One more of this.
+    /// Increments a counter.
     pub fn count(&mut self, what: &'static str) {
         self.add(what, 1);
     }

@@ -1,6 +1,5 @@
-//! Upstream's bugs that concern keys, leases and watches of one member, as scenarios under their numbers. With the
-//! bug put back (`cargo xtask mutants` has the switches) the scenario fails. Not here: those of storage (`small`), and
-//! those that have their test beside the code, under the same kind of name.
+//! Upstream's bugs that concern keys, leases and watches of one member, as scenarios under their
+//! numbers. With the bug put back (`cargo xtask mutants` has the switches) the scenario fails.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -25,7 +24,7 @@ use etch_state::{Reply, State, StateConfig};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;
 
-/// A state over a disk in memory, and the log that it was given.
+/// A state machine on an in-memory disk, and the log of the entries applied to it.
 struct Machine {
     disk: MemDisk,
     backend: Arc<Bolt>,
@@ -92,14 +91,14 @@ impl Machine {
         self.apply(RequestKind::Compaction, &request).expect("a compaction passes");
     }
 
-    /// Commits what waits.
+    /// Commits the pending changes to the backend.
     fn commit(&mut self) {
         let (mut batch, revision) = self.state.take_commit();
         self.backend.commit(&mut batch).expect("memory can be written");
         self.state.committed(revision);
     }
 
-    /// What a member that starts again finds, if all is lost that was not flushed.
+    /// Reopens the state after a crash that loses all unsynced writes.
     fn restart(&mut self) {
         self.disk = self.disk.crash(Crash::LoseAll);
         (self.backend, self.state) = open(&self.disk);
@@ -110,12 +109,12 @@ impl Machine {
         StreamState::new(self.state.hub(), &doorbell, 0, 0, config)
     }
 
-    /// Everything that a stream has to say, as responses with the time of now.
+    /// Drains a watch stream, and returns its responses with the current time.
     fn read(&self, stream: &mut StreamState) -> Vec<(u64, pb::WatchResponse)> {
         self.read_from(stream, self.state.store().as_ref())
     }
 
-    /// The same, where history comes from a source of its own.
+    /// Like `read`, but reads past events from `source`.
     fn read_from(
         &self,
         stream: &mut StreamState,
@@ -135,7 +134,7 @@ impl Machine {
         out.iter().map(response).collect()
     }
 
-    /// Judges one watch, read to its end, beside the log.
+    /// Checks a drained watch against the log.
     #[track_caller]
     fn judge(
         &mut self,
@@ -163,7 +162,7 @@ impl Machine {
         assert!(wrong.is_empty(), "{}", wrong.iter().map(|v| format!("{v}\n")).collect::<String>());
     }
 
-    /// Notes what the member holds.
+    /// Records the store's keys and hash in the history.
     fn observe(&mut self) {
         let store = self.state.store();
         let hash = store.hash_kv(0).expect("it can be read");
@@ -263,8 +262,8 @@ fn i17228_one_key_twice_in_a_transaction_looks_the_same_from_everywhere() {
     look(&mut m);
 }
 
-/// A stream that breaks and is opened again where it was brings each event once, wherever it broke, also while
-/// it reads history (15248).
+/// A watch that resumes after its stream breaks delivers each event once, even if it broke during
+/// catch-up (15248).
 #[test]
 fn i15248_a_stream_that_breaks_again_and_again_brings_each_event_once() {
     let mut m = Machine::new();
@@ -294,7 +293,8 @@ fn i15248_a_stream_that_breaks_again_and_again_brings_each_event_once() {
     assert!(seen.len() > 40);
 }
 
-/// A store that changes whenever a watcher has looked how far it has come, as it may on another thread.
+/// A store that applies a put whenever a watcher reads its revision, to simulate a concurrent
+/// writer.
 struct Busy {
     store: Arc<Store>,
     machine: RefCell<Machine>,
@@ -329,8 +329,8 @@ impl HistorySource for Busy {
     }
 }
 
-/// What is put between a poll of the queue and the read of history is in both: a watcher that joins those on the
-/// queue has it once (15248).
+/// A put between polling the event queue and reading the history appears in both. A watcher that is
+/// catching up must get it only once (15248).
 #[test]
 fn i15248_what_comes_while_a_watcher_joins_comes_once() {
     for changes in 1..4 {
@@ -404,7 +404,7 @@ fn i9291_a_large_revision_is_whole_or_in_fragments() {
     }
 }
 
-/// Progress on a watch where nothing happens is answered, and speaks of the newest revision (17557, 20242).
+/// A progress request on an idle watch is answered with the newest revision (17557, 20242).
 #[test]
 fn i17557_progress_of_a_quiet_watch() {
     let mut m = Machine::new();
@@ -455,8 +455,8 @@ fn i11456_no_lock_by_a_lease_that_ended() {
     m.judge_all();
 }
 
-/// Renewals beside a grant and a revocation, at each step of both: one succeeds only on a lease that is there and
-/// was not given up (13932, 14758, 20590).
+/// Renews at each stage of a lease's life. A renewal succeeds only if the lease exists and has not
+/// expired (13932, 14758, 20590).
 #[test]
 fn i20590_renewals_at_every_step_of_a_lease() {
     let mut m = Machine::new();
@@ -479,8 +479,8 @@ fn i20590_renewals_at_every_step_of_a_lease() {
     assert_eq!(renew(&m, 4500), Err(RenewError::NotPrimary));
 }
 
-/// A compaction cut short after each of its steps: what it keeps is there after the restart, the deletion at its
-/// own revision too, and what it promised to be gone stays gone (18089, 19179).
+/// Restarts after each step of a compaction. Retained revisions survive, including a deletion at
+/// the compacted revision, and compacted revisions stay unreadable (18089, 19179).
 #[test]
 fn i19179_a_compaction_cut_short_keeps_what_it_keeps() {
     for steps in 0..40 {
@@ -548,7 +548,7 @@ fn i18679_a_refused_transaction_leaves_no_trace() {
     m.judge_all();
 }
 
-/// The judges see these scenarios at all.
+/// The checkers detect a wrong state in these scenarios.
 #[test]
 fn the_judges_are_awake() {
     let mut m = Machine::new();

@@ -1,5 +1,5 @@
-//! The simulated world itself: it repeats, it finds nothing wrong where nothing is, and it finds what is. Not
-//! here: runs of many seeds (`cargo xtask sim`).
+//! Tests of the simulator: runs are deterministic, report no violations, and reach the intended
+//! scenarios.
 
 use etch_sim::params::{Options, Params};
 use etch_sim::run::{fingerprint, run};
@@ -10,7 +10,7 @@ fn short(seed: u64) -> Options {
     Options { load_ms: 10_000, ..Options::new(seed) }
 }
 
-/// One seed is one history, to the last byte.
+/// The same seed always produces an identical history.
 #[test]
 fn a_seed_repeats() {
     for seed in 1..=4 {
@@ -127,7 +127,7 @@ fn archive(seed: u64) -> Options {
 
 #[test]
 fn the_archive_keeps_its_invariants() {
-    // Some of its mutants show in only one seed of about thirty.
+    // Some archive mutants show in only one seed of about thirty.
     for seed in 1..50 {
         let report = run(&archive(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());

@@ -37,7 +37,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
     // Simulated members, like the server, serve only after an entry of their own is applied.
     (Mutant::ReadBeforeReplay, "etch-node", "r105"),
-    // Another check usually meets the same damage first.
+    // In the simulator, another check usually detects the same corruption first.
     (Mutant::ReadUnchecked, "etch-disk", "checksums"),
     (Mutant::StartUnchecked, "etch-disk", "checksums"),
     (Mutant::CommitUnchecked, "etch-disk", "checksums"),
@@ -54,7 +54,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SnapshotRewindsWatches, "etch-state", "i15271"),
     (Mutant::ReceivedDatabaseRemoved, "etch-node", "i18055"),
     (Mutant::ReadIdReused, "etch-node", "i20418"),
-    // The first has too short a window; the second only delays readers.
+    // The race of `NewLeaderReadsEarly` is too short to hit. `ReadIndexNotRetried` only delays
+    // readers.
     (Mutant::NewLeaderReadsEarly, "etch-node", "i7331"),
     (Mutant::ReadIndexNotRetried, "etch-node", "i9566"),
     // Needs a renewal just when a leader resumes after a pause of seconds.
@@ -62,7 +63,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     // These tests crash at every step.
     (Mutant::UnsyncedDefragStep, "etch-sim", "i14685"),
     (Mutant::LeftoverFileKept, "etch-sim", "i11613"),
-    // The zeros that follow a write of the log usually overwrite such a tail.
+    // The zeros written after each WAL append usually overwrite a torn tail.
     (Mutant::TornTailKept, "etch-disk", "i5230"),
     (Mutant::ShortRecordIsFatal, "etch-sim", "i5230"),
     (Mutant::RevisionFalls, "etch-sim", "i17780"),
@@ -83,7 +84,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::MajorityReplaces, "etch-node", "comparison::"),
     (Mutant::SilencePasses, "etch-node", "comparison::"),
     (Mutant::LeaderIsRight, "etch-node", "blames_the_minority"),
-    // With other faults the simulator cannot require progress.
+    // This mutant only breaks liveness, which the simulator cannot require while other faults are
+    // active.
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
     (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
@@ -141,7 +143,7 @@ struct Row {
     mutant: Mutant,
     seeds: u64,
     caught: u64,
-    /// The first seed that found it, with its first violation.
+    /// The first seed that detected the mutant, and that seed's first violation.
     first: Option<(u64, String)>,
     /// Seeds that fail without the bug as well: they prove nothing.
     unsound: Vec<u64>,
@@ -264,8 +266,8 @@ fn all(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Runs seeds until the mutant is found and the minimum is done. The first seed counts only if it passes without the
-/// mutant.
+/// Runs seeds until the mutant is detected and at least `--least` seeds have run. The first
+/// detection counts only if its seed passes without the mutant.
 fn row(mutant: Mutant, arguments: &Arguments) -> Row {
     let mut row = Row { mutant, seeds: 0, caught: 0, first: None, unsound: Vec::new() };
     for seed in 1..=arguments.most {

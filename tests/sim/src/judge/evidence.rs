@@ -1,20 +1,21 @@
-//! What was known when: from answers and events follows how far the store must have come by a time, and from
-//! later requests how far it cannot have been. Not here: rules.
+//! Bounds on how much of the log was applied at a given time. Responses and watch events give the
+//! lower bound. Requests that were not yet sent give the upper bound.
 
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::replay::{Replay, Step};
 
-/// Positions among the log's steps that follow from what clients saw, by time.
+/// Lower and upper bounds on the applied log position over time, derived from what clients saw.
 pub struct Evidence<'a> {
     replay: &'a Replay,
-    /// By the time from which it was known: the last step that must have been done by then. Running maximum.
+    /// Pairs of a time and the last log step that must have been applied by then, as a running
+    /// maximum.
     known: Vec<(u64, usize)>,
-    /// By the time before which it was not even asked: the first step that cannot have been done. Running
-    /// minimum, latest first.
+    /// Pairs of a time and the first log step whose request was not sent before then, as a running
+    /// minimum with the latest time first.
     unasked: Vec<(u64, usize)>,
     /// The step of each operation that was found in the log.
     pub placed: Vec<Option<usize>>,
-    /// Whether one member answered everything: what it answers from its own state is never old.
+    /// Whether a single member served all requests, in which case its local state is never stale.
     pub is_alone: bool,
 }
 
@@ -45,7 +46,8 @@ pub fn is_write(request: &Request) -> bool {
 }
 
 impl<'a> Evidence<'a> {
-    /// What follows from revisions in answers and events. Writes are added as they are found in the log.
+    /// Derives bounds from the revisions in responses and watch events. [`Self::place`] adds the
+    /// writes later.
     pub fn new(history: &History, replay: &'a Replay) -> Self {
         let mut known = Vec::new();
         let mut saw = |at: u64, revision: Option<i64>| {
@@ -70,7 +72,7 @@ impl<'a> Evidence<'a> {
         evidence
     }
 
-    /// Notes where operations were found, `(operation, step)`.
+    /// Records the log positions of operations, given as `(operation, step)` pairs.
     pub fn place(&mut self, history: &History, found: &[(usize, usize)]) {
         for &(op, step) in found {
             self.placed[op] = Some(step);
@@ -96,14 +98,14 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// The last step that must have been done before `at`.
+    /// Returns the last log step that must have been applied before the time `at`.
     pub fn done_before(&self, at: u64) -> Option<usize> {
         let seen = self.known.partition_point(|(ended, _)| *ended < at);
         Some(self.known[seen.checked_sub(1)?].1)
     }
 
-    /// The first step that cannot have been done by `at`: it was asked later, or is known to have been applied
-    /// later. The number of steps if there is none.
+    /// Returns the first log step that cannot have been applied by the time `at`, because it was
+    /// requested or applied later. Returns the number of steps if there is no such step.
     pub fn not_before(&self, at: u64) -> usize {
         let later = self.unasked.partition_point(|(sent, _)| *sent > at);
         let asked = later.checked_sub(1).map_or(usize::MAX, |i| self.unasked[i].1);
@@ -112,7 +114,7 @@ impl<'a> Evidence<'a> {
         asked.min(applied)
     }
 
-    /// The earliest time at which a step is known to have been done.
+    /// Returns the earliest time by which a log step is known to have been applied.
     pub fn done_by(&self, step: usize) -> Option<u64> {
         if let Some(applied) = self.replay.steps[step].applied_ns {
             return Some(applied);

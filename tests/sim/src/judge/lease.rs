@@ -1,5 +1,5 @@
-//! Leases: never early, over in time, and alive while they are shown. That a lease's keys go with it in one
-//! revision is the model's to say, which the writes, reads and watches are held against. Not here: those.
+//! Checks that leases expire neither early nor late, and that responses report only live leases.
+//! The checks of writes, reads and watches cover the deletion of a lease's keys.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,15 @@ use super::{Report, Rule, show};
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::replay::{Life, Replay};
 
-/// A member counts in milliseconds, and reads its clock once a turn.
+/// The tolerance for early lease expiry. A member counts in milliseconds, and reads its clock once
+/// per iteration of its event loop.
 pub const SLACK_NS: u64 = 50_000_000;
-/// So much longer than its TTL a lease may live at the most once the world is healed: a new leader gives every
-/// lease its TTL anew, and spreads those that would end together.
+/// How long a lease may outlive its TTL after the faults end. A new leader resets all TTLs, and
+/// spreads out leases that would expire together.
 const LATEST_NS: u64 = 15_000_000_000;
 const SECOND: u64 = 1_000_000_000;
 
-/// When a client asked for more of a lease's time, and got it or may have.
+/// A lease grant or keep-alive that succeeded or may have succeeded.
 #[derive(Clone, Copy)]
 struct Renewal {
     sent: u64,
@@ -80,7 +81,7 @@ fn renewals(history: &History) -> BTreeMap<i64, Vec<Renewal>> {
     all
 }
 
-/// Whether a client asked for the end of a lease, so that its TTL says nothing.
+/// Whether a client may have revoked the lease, which allows it to end before its TTL.
 fn was_revoked(history: &History, id: i64) -> bool {
     let asked = |op: &Operation| matches!(&op.request, Request::LeaseRevoke(r) if r.id == id);
     let may = |op: &Operation| !matches!(op.outcome, Outcome::Refused(_));
@@ -101,7 +102,8 @@ fn early(
         return;
     }
     let Some(at) = evidence.done_by(ended) else { return };
-    // One that succeeded found the lease alive, so it came before the end, whenever its answer did.
+    // A successful renewal found the lease alive, so it preceded the expiry even if its response
+    // arrived later.
     let Some(last) = renewals.iter().filter(|r| r.sure && r.sent < at).map(|r| r.sent).max() else {
         return;
     };
@@ -119,7 +121,7 @@ fn early(
     }
 }
 
-/// Once the world is healed, a lease that no client renews ends.
+/// Checks that a lease that no client renews expires after the faults have ended.
 fn late(history: &History, (id, life): (i64, &Life), renewals: &[Renewal], report: &mut Report) {
     let (None, Some(healed)) = (life.ended, history.healed_ns) else { return };
     let last = renewals.iter().map(|r| r.ended).max().unwrap_or(0).max(healed);
@@ -141,8 +143,8 @@ fn end_of(history: &History) -> u64 {
     operations.chain(observations).chain(responses).max().unwrap_or(0)
 }
 
-/// What a member said of a lease must have been so at some time between what was known before it was asked
-/// and what could have happened before it answered. `alive` is the TTL that it named.
+/// Checks that a keep-alive or time-to-live response matches the lease's state at some point during
+/// the request. `alive` is the reported TTL, or `None` if the lease was not found.
 fn shown(
     op: &Operation,
     id: i64,
@@ -154,8 +156,8 @@ fn shown(
 ) {
     let mut window = Window::of(op, evidence);
     if !evidence.is_alone {
-        // Another member than the leader may have answered, from a state that is old. Or it has put its own revision above
-        // what the leader has said a moment before.
+        // A follower may have answered from stale state, or may have put its own, newer revision in
+        // the header of the leader's response.
         let shown = shown_by(op).and_then(|revision| replay.maker_of(revision));
         window.from = window.from.min(shown);
     }

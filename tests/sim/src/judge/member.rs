@@ -1,8 +1,9 @@
-//! What members say of themselves: their revision never falls, they hold the log's keys, and their hashes are
-//! those of the log. Not here: answers to single requests.
+//! Checks the state of each member: its revision never decreases, and its keys and hashes match the
+//! log.
 //!
-//! That a member's revision never falls holds over restarts as well where it is alone: it answers only once it has
-//! applied what it had applied before. One of several may come back behind, and catch up.
+//! In a single-member cluster the revision must not decrease across restarts either, because the
+//! member replays its log before it serves. In a larger cluster a member may restart at a lower
+//! revision and catch up.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +13,14 @@ use crate::history::{History, Observation, Outcome, Response};
 use crate::model::replay::Replay;
 use etch_api::KeyRange;
 
-/// A life of a member: its id, and how often it has started. One that is alone has one life.
+/// One run of a member: its ID and its start count. The count is always zero in a single-member
+/// cluster.
 type Life = (u64, usize);
 
-/// What a member showed of itself at some time: `(from, to, revision)`.
+/// A revision that a member reported: `(request time, response time, revision)`.
 type Shown = (u64, u64, i64);
 
-/// The life of a member at a time.
+/// Returns which run of the member was current at the time `at`.
 fn life(history: &History, member: u64, at: u64) -> Life {
     let of = |start: &&(u64, u64)| start.0 == member && start.1 <= at;
     let alone = history.starts.iter().all(|(other, _)| *other == member);
@@ -84,7 +86,7 @@ fn compactions_monotone(history: &History, report: &mut Report) {
     }
 }
 
-/// A hash that was told: of which revision, over which compaction, by whom.
+/// A `HashKV` result, with a description of where it came from.
 struct Told {
     revision: i64,
     compacted: i64,
@@ -110,8 +112,9 @@ fn hashes(history: &History) -> Vec<Told> {
     all
 }
 
-/// The same keys have the same hash, on every member and at any time. Without a live key it depends on the progress of
-/// compactions, as in etcd, and is not compared if the log shows that case.
+/// Checks that hashes with the same revision and compacted revision are equal on all members and at
+/// all times. Skips hashes of a store without live keys, which depend on compaction progress, as in
+/// etcd.
 pub fn hashes_agree(history: &History, replay: Option<&Replay>, report: &mut Report) {
     let mut first: BTreeMap<(i64, i64), (u32, String)> = BTreeMap::new();
     let depends = |told: &Told| {
@@ -135,7 +138,8 @@ pub fn hashes_agree(history: &History, replay: Option<&Replay>, report: &mut Rep
 
 /// Judges observations and hashes against the log.
 pub fn check(history: &History, replay: &Replay, report: &mut Report) {
-    // A base does not say how its keys are stored. Then hashes are only compared with each other.
+    // The model does not know how the keys of a restored store are laid out on disk, so such hashes
+    // are only compared with each other.
     for told in hashes(history).into_iter().filter(|_| history.base.is_none()) {
         let right = replay.model.hash_kv(told.revision, told.compacted);
         report.checked.hashes += usize::from(right.is_some());

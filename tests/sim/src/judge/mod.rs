@@ -1,27 +1,24 @@
-//! Is what clients saw what etcd's guarantees allow? [`check`] reads a history and says what it judged, or every
-//! violation that it found. Deterministic, and quick: a history of a few thousand operations takes milliseconds.
+//! Checks a history against etcd's guarantees. [`check`] returns statistics, or all violations. It
+//! is deterministic, and takes milliseconds for a few thousand operations.
 //!
 //! Linearizability is judged twice.
 //!
-//! *Against the log* (`writes`, `reads`): the log says in which order everything happened, so the one legal
-//! order is known and nothing has to be searched. A model replays it; each acknowledged write must stand in it
-//! once with that very answer, one of unknown outcome at most once, a refused one never; the order of real
-//! time must be the log's; and a read must show the model at its revision, which lies between what was
-//! known before it was sent and what could exist when it ended. This finds everything that is wrong with the
-//! answers, but believes the log.
+//! *Against the log* (`writes`, `reads`): the log gives the order of all writes, so no search is
+//! needed. A model replays the log. An acknowledged write must appear once and produce the response
+//! that the client saw. A write of unknown outcome may appear at most once, and a refused write
+//! must have no effect. The log order must respect real time. A read must match the model at a
+//! revision that was possible during the request. This check trusts the log.
 //!
-//! *Without the log* (`search`): an own checker after Wing, Gong and Lowe, with the memo of Lowe and Porcupine on
-//! the set of operations placed and the hash of the state. An operation of unknown outcome forks: it may take
-//! its place at any time from when it was sent, or never; and so may the end of a lease. It is our own and not
-//! a port of Porcupine because the headers carry the store's revision: an acknowledged operation can only be
-//! placed where its revision is, which leaves nothing to choose but the operations of unknown outcome that
-//! fill the gaps between. Porcupine does not know that, and would need the state split by keys, which
-//! transactions over several keys do not allow. It judges histories whose log is unknown, and is a check on
-//! the other judge: a log that was rewritten cannot fool it.
+//! *Without the log* (`search`): a checker after Wing, Gong and Lowe. Like Porcupine, it memoizes
+//! the set of placed operations and the state hash. An operation of unknown outcome may take effect
+//! at any time after it was sent, or never, and so may a lease expiry. Unlike Porcupine, the search
+//! uses the revisions in response headers. These fix the position of each acknowledged operation,
+//! so only operations of unknown outcome need a search. Porcupine would need the state partitioned
+//! by key, which multi-key transactions prevent. This check also works if the log is missing or was
+//! rewritten.
 //!
-//! Here: what is judged, and the results. The rules: `writes`, `reads`, `refusal`, `watch`, `lease`, `member`, `search`;
-//! what was known when is in `evidence`, what was seen of single revisions in `sightings`, and
-//! what must come of that in `outlook`. Not here: the model (`model`).
+//! The rules are in `writes`, `reads`, `refusal`, `watch`, `lease`, `member` and `search`.
+//! `evidence` bounds the applied position over time. `sightings` and `outlook` prune the search.
 
 mod evidence;
 mod lease;
@@ -46,7 +43,7 @@ use evidence::Evidence;
 
 macro_rules! rules {
     ($($name:ident $what:literal)*) => {
-        /// What must hold.
+        /// A guarantee that a history must satisfy.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Rule {
             $(#[doc = $what] $name,)*
@@ -110,7 +107,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What was judged, where nothing was wrong.
+/// Statistics of a history that passed the checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
     /// Requests that were answered.
@@ -119,7 +116,7 @@ pub struct Checked {
     pub refused: usize,
     /// Requests whose outcome their clients do not know.
     pub unknown: usize,
-    /// Of those, the ones that stand in the log.
+    /// Requests of unknown outcome that appear in the log.
     pub unknown_done: usize,
     /// Acknowledged writes found in the log.
     pub writes: usize,
@@ -127,9 +124,9 @@ pub struct Checked {
     pub reads: usize,
     /// Watches replayed.
     pub watches: usize,
-    /// Events that came over them.
+    /// Watch events checked.
     pub events: usize,
-    /// Leases followed.
+    /// Leases checked.
     pub leases: usize,
     /// Hashes compared with the model's.
     pub hashes: usize,
@@ -137,13 +134,13 @@ pub struct Checked {
     pub observations: usize,
     /// The last revision of the log.
     pub revision: i64,
-    /// Steps of the search without the log.
+    /// Steps taken by the linearizability search.
     pub steps: usize,
     /// The search gave up: too many operations of unknown outcome.
     pub undecided: bool,
 }
 
-/// Where the rules report to.
+/// Collects the violations and statistics of all checks.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub checked: Checked,
@@ -160,7 +157,8 @@ impl Report {
     }
 }
 
-/// Judges a history by every rule. One without a log is judged by what needs none.
+/// Checks a history against all rules. If the history has no log, skips the rules that need the
+/// log.
 pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     let mut report = Report::default();
     count(history, &mut report.checked);

@@ -1,6 +1,5 @@
-//! What must come of each key before it is seen again, and how many revisions are left in which it can: an order
-//! that leaves too few is wrong, long before the search (`search`) gets there. Not here: what was seen
-//! (`sightings`).
+//! Look-ahead pruning for the linearizability search. An order is rejected as soon as too few
+//! revisions remain for a key to reach its next observed state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +13,10 @@ use super::sightings::Sightings;
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::Model;
 
-/// How a key must stand.
+/// The state that a key must have at a revision.
 #[derive(Debug, PartialEq)]
 enum Need {
-    /// Not at all.
+    /// The key does not exist.
     Absent,
     /// The create revision and the version.
     Version(i64, i64),
@@ -25,18 +24,19 @@ enum Need {
 
 #[derive(Debug, Default)]
 struct Key {
-    /// What it must be once a revision is made.
+    /// The required state of the key, by revision.
     needs: BTreeMap<i64, Need>,
-    /// At each revision: in how many up to it the key may change.
+    /// For each revision, the number of revisions up to it in which the key may change.
     open: Vec<i64>,
 }
 
-/// All keys' outlooks.
+/// The required future states of all keys.
 #[derive(Debug, Default)]
 pub struct Outlook(BTreeMap<Bytes, Key>);
 
 impl Outlook {
-    /// From what was seen, and the requests of which the revision is known.
+    /// Derives the required states from observed keys and from the requests whose revisions are
+    /// `known`.
     pub fn new(
         history: &History,
         sightings: &Sightings,
@@ -50,7 +50,8 @@ impl Outlook {
             if kv.version > 1 {
                 needs.insert(at - 1, Need::Version(created, kv.version - 1));
             }
-            // Who deletes it first may put it where it is.
+            // The key was absent before its creation, unless the same transaction may have deleted
+            // it first.
             let fresh =
                 known.get(&created).is_some_and(|request| !touches(request, &kv.key).deletes);
             if fresh {
@@ -83,7 +84,7 @@ impl Outlook {
         all
     }
 
-    /// Of a range all keys were seen: the others were not there.
+    /// Marks the keys of a range as absent at `revision` if the complete result `kvs` lacks them.
     fn absent(&mut self, revision: i64, key: &Bytes, range_end: &Bytes, kvs: &[KeyValue]) {
         let range = KeyRange::new(key.clone(), range_end.clone());
         for (key, outlook) in &mut self.0 {
@@ -93,7 +94,7 @@ impl Outlook {
         }
     }
 
-    /// Whether all keys can still become what they are seen to be later.
+    /// Whether each key of the model can still reach its next observed state.
     pub fn has_hope(&self, model: &Model) -> bool {
         let now = model.revision();
         self.0.iter().all(|(key, outlook)| {
@@ -115,7 +116,7 @@ impl Outlook {
     }
 }
 
-/// A read that has all keys of its range, and the revision that it shows.
+/// Returns the revision, request and response of a range that returned all keys in its range.
 fn whole_range(op: &Operation) -> Option<(i64, &pb::RangeRequest, &pb::RangeResponse)> {
     let (Request::Range(asked), Outcome::Ok(Response::Range(told))) = (&op.request, &op.outcome)
     else {

@@ -1,5 +1,5 @@
-//! Reads against the log: each shows the model at its revision, and that revision is one that it may show. Not
-//! here: writes; leases.
+//! Checks reads against the log: each response must match the model at a revision that the read was
+//! allowed to see.
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
@@ -11,7 +11,7 @@ use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::replay::Replay;
 use crate::model::{is_read_only, is_serializable};
 
-/// What a read asked of the store's past: whether it may be old, and at which revisions it looks.
+/// Whether a read is serializable, and which revisions it requests.
 struct Asked {
     serializable: bool,
     revisions: Vec<i64>,
@@ -82,7 +82,7 @@ fn answered(
             format!("{}; but revision {known} was known before it was sent", what()),
         );
     }
-    // Which compactions the store that answered had heard of.
+    // The last log step, and thus the last compaction, that the serving member must have applied.
     let heard = if asked.serializable {
         replay.maker_of(revision)
     } else {

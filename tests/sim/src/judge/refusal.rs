@@ -1,5 +1,4 @@
-//! Refusals of writes: what the server gives as its reason was so at some time while it was asked. Not here:
-//! refused reads (`reads`), and that a refused write has no effect (`writes`).
+//! Checks that the error of each refused write was justified at some point during the request.
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
@@ -10,11 +9,11 @@ use super::{Report, Rule, show};
 use crate::history::{History, Operation, Outcome, Request};
 use crate::model::replay::{Life, Replay};
 
-/// Between what was surely done before an operation was sent, and what cannot have been done before it ended.
+/// The range of log steps that may have been applied while an operation was in flight.
 pub struct Window {
-    /// The last step before.
+    /// The last step known to be applied before the operation was sent.
     pub from: Option<usize>,
-    /// The first step after.
+    /// The first step that cannot have been applied before the operation ended.
     pub to: usize,
 }
 
@@ -25,13 +24,13 @@ impl Window {
         Window { from, to: evidence.not_before(op.ended_ns) }
     }
 
-    /// Whether a lease lived all the time.
+    /// Whether the lease was alive throughout this window.
     pub fn is_all_of(&self, life: &Life) -> bool {
         self.from.is_some_and(|from| life.granted <= from)
             && life.ended.is_none_or(|end| end >= self.to)
     }
 
-    /// Whether a lease lived at some time.
+    /// Whether the lease was alive at some point in this window.
     pub fn has_some_of(&self, life: &Life) -> bool {
         let later = |end| self.from.is_none_or(|from| from < end);
         life.granted < self.to && life.ended.is_none_or(later)

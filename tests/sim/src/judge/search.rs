@@ -27,33 +27,35 @@ use super::{Report, Rule, show};
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::{Mark, Model, is_read_only, is_serializable};
 
-/// After this number of steps the search begins anew, and tries forks in another order: a wrong one that was taken
-/// early costs all that is tried after it.
+/// The number of steps after which the search restarts with its candidates in another order. A
+/// wrong early choice wastes all work after it.
 const STEPS_MAX: usize = 20_000;
-/// So often it begins; then it gives up.
+/// The number of attempts before the search gives up.
 const ATTEMPTS: u64 = 3;
 
 /// An operation that may have happened.
 struct Fork {
     request: Request,
     sent: u64,
-    /// The revision that it made, where a client saw its value.
+    /// The revision that the operation created, if a client saw the value that it wrote.
     made: Option<i64>,
-    /// The revision that it made unless another one kept its value there.
+    /// The revision at which the value was first seen. A put with `ignore_value` may have created
+    /// that revision instead.
     likely: Option<i64>,
-    /// The first fork that asks the same: it makes no difference which of them is taken.
+    /// The index of the first fork with an identical request. Such forks are interchangeable.
     like: usize,
 }
 
-/// Why an order cannot be.
+/// Why a candidate order of operations is invalid.
 enum Stuck<'a> {
     /// Two operations claim one revision.
     Two(i64, &'a Operation, &'a Operation),
-    /// Something later than this revision, which the operation shows, had ended before it was sent.
+    /// The operation reports this revision, but was sent after an operation with a later revision
+    /// had completed.
     TooLate(i64, &'a Operation),
-    /// Another answer would have been right.
+    /// The operation's response differs from the model's.
     Wrong(&'a Operation, &'a Response, Box<Result<Response, etch_api::Error>>),
-    /// Something else was seen of this revision than what the operation does.
+    /// The operation's changes contradict what clients observed of this revision.
     Unseen(i64, &'a Operation),
 }
 
@@ -62,11 +64,11 @@ enum Stuck<'a> {
 struct Row<'a> {
     makers: Vec<&'a Operation>,
     others: Vec<&'a Operation>,
-    /// Shows a later one, and what stood here.
+    /// Historical reads of this revision, each with the later revision in its header.
     looks_back: Vec<(i64, &'a Operation)>,
 }
 
-/// A choice that can be taken back.
+/// A choice point to which the search can backtrack.
 struct Branch {
     mark: Mark,
     taken: usize,
@@ -79,7 +81,7 @@ struct Search<'a> {
     /// For each revision: the earliest end of an operation that shows it or a later one.
     earliest_end: BTreeMap<i64, u64>,
     forks: Vec<Fork>,
-    /// By the time they were sent.
+    /// The lease grants, ordered by the time they were sent.
     grants: Vec<(u64, Request)>,
     last: i64,
     sightings: Sightings,
@@ -93,7 +95,7 @@ struct Search<'a> {
     steps: usize,
     /// Decides about the order in which forks are tried.
     attempt: u64,
-    /// The farthest that any order came, and what stopped it.
+    /// The highest revision that any candidate order reached, and why that order failed.
     farthest: (i64, String),
 }
 
@@ -176,7 +178,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// From the beginning, with an order of its own.
+    /// Resets the search. `attempt` selects the order in which candidates are tried.
     fn begin(&mut self, attempt: u64) {
         (self.model, self.attempt) = (Model::new(0), attempt);
         self.taken.clear();
@@ -184,7 +186,7 @@ impl<'a> Search<'a> {
         (self.granted, self.steps, self.farthest) = (0, 0, (0, String::new()));
     }
 
-    /// Whether there is an order; none if there were too many to try.
+    /// Returns whether a valid order exists, or `None` if the search exceeds its step limit.
     fn run(&mut self) -> Option<bool> {
         let mut branches: Vec<Branch> = Vec::new();
         loop {
@@ -253,7 +255,8 @@ impl<'a> Search<'a> {
         hasher.finish()
     }
 
-    /// Whether the newest revision is what everybody saw of it, and can become what was seen later.
+    /// Whether the model's newest revision matches all observations, and later observed states
+    /// remain reachable.
     fn is_as_seen(&self) -> bool {
         let (revision, changes) = (self.model.revision(), self.model.changes());
         let first = changes.iter().rposition(|change| change.revision() < revision);
@@ -261,7 +264,7 @@ impl<'a> Search<'a> {
             && self.outlook.has_hope(&self.model)
     }
 
-    /// Compares what shows the model's revision, and goes on to the next one.
+    /// Checks the responses at the model's current revision, and moves on to the next revision.
     fn advance(&mut self) -> Result<Next, Stuck<'a>> {
         let revision = self.model.revision();
         self.compare(revision)?;
@@ -273,7 +276,7 @@ impl<'a> Search<'a> {
         while let Some((sent, grant)) = self.grants.get(self.granted)
             && *sent <= limit
         {
-            // One that was refused is no lease.
+            // A grant that fails creates no lease, so the error can be ignored.
             let _ = self.model.apply(grant);
             self.granted += 1;
         }
@@ -285,14 +288,14 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The earliest end of what is still to come from a revision on.
+    /// Returns the earliest completion time among operations at `revision` or later.
     fn limit(&self, revision: i64) -> u64 {
         self.earliest_end.range(revision..).next().map_or(u64::MAX, |(_, end)| *end)
     }
 
     fn make(&mut self, maker: &'a Operation, revision: i64) -> Result<(), Stuck<'a>> {
         self.steps += 1;
-        // What else shows the revision comes after its maker.
+        // Other operations that report this revision are ordered after the write that created it.
         let others = self.rows.get(&revision).map_or(&[][..], |row| &row.others);
         let later = others.iter().map(|op| op.ended_ns).fold(self.limit(revision + 1), u64::min);
         if later < maker.sent_ns {
@@ -308,7 +311,7 @@ impl<'a> Search<'a> {
         if self.is_as_seen() { Ok(()) } else { Err(Stuck::Unseen(revision, maker)) }
     }
 
-    /// Everything else that shows a revision, against the model.
+    /// Compares the model with the responses that report `revision` but did not create it.
     fn compare(&mut self, revision: i64) -> Result<(), Stuck<'a>> {
         let Some(row) = self.rows.get(&revision) else { return Ok(()) };
         let later = self.limit(revision + 1);
@@ -348,7 +351,8 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// The forks that may have made a revision. The last is tried first.
+    /// Returns the operations of unknown outcome that may have created `revision`. The last is
+    /// tried first.
     fn options(&self, revision: i64, limit: u64) -> Vec<usize> {
         let ends = |fork: &Fork| match &fork.request {
             Request::LeaseRevoke(asked) => self.sightings.may_end(asked.id, revision),
@@ -368,8 +372,9 @@ impl<'a> Search<'a> {
         let mut is_listed = vec![false; self.forks.len()];
         let is_first = |at: &usize| !mem::replace(&mut is_listed[self.forks[*at].like], true);
         let mut options: Vec<usize> = all.into_iter().filter(is_first).collect();
-        // The oldest first, then the newest, then by chance; before them what was likely here, and behind them what was
-        // likely elsewhere.
+        // Attempt 0 tries the oldest candidate first, attempt 1 the newest, and later attempts
+        // shuffle. Candidates whose value was first seen at this revision always go first, and
+        // those seen at another revision last.
         match self.attempt {
             0 => options.reverse(),
             1 => {}

@@ -1,4 +1,4 @@
-//! Requests, answers and times as people read them in a violation.
+//! Formats requests, responses and times for violation messages.
 
 use etch_api::pb::etcdserverpb as pb;
 
@@ -29,7 +29,7 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// A request.
+/// Formats a request.
 pub fn request(request: &Request) -> String {
     match request {
         Request::Range(r) => {
@@ -73,7 +73,7 @@ fn op(op: &pb::RequestOp) -> String {
     }
 }
 
-/// An answer, as its message is printed.
+/// Formats a response as truncated debug output.
 pub fn response(response: &Response) -> String {
     cut(format!("{response:?}"))
 }

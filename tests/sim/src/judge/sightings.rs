@@ -1,6 +1,5 @@
-//! What anybody saw of single revisions: which keys changed there, and how, and where keys did not change. It tells
-//! the search (`search`) at once that an order is wrong, rather than at the next read of the key. Not here: whole
-//! answers, and the search.
+//! Client observations by revision: which keys changed, and which did not. They let the
+//! linearizability search reject a wrong order at once, rather than at the next read of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +17,9 @@ use crate::model::Change;
 /// What was seen of one key at one revision.
 #[derive(Debug, PartialEq)]
 enum Seen {
-    /// It was put, and stood like this.
+    /// The key was put, with this result.
     Put(KeyValue),
-    /// It was deleted.
+    /// The key was deleted.
     Deleted(Bytes),
 }
 
@@ -40,7 +39,7 @@ impl Seen {
     }
 }
 
-/// Revisions in which something did not change: from behind the first, up to and with the second.
+/// A set of revision intervals `(start, end]` without unobserved changes.
 #[derive(Debug, Default)]
 struct Quiet(BTreeMap<i64, i64>);
 
@@ -52,7 +51,7 @@ impl Quiet {
         }
     }
 
-    /// Joins what overlaps.
+    /// Merges overlapping intervals.
     fn settle(&mut self) {
         let mut joined: Vec<(i64, i64)> = Vec::new();
         for (&after, &to) in &self.0 {
@@ -69,8 +68,8 @@ impl Quiet {
     }
 }
 
-/// The life of a key, up to what was seen of it: between its creation and its last change it was put, and never
-/// deleted, once for each version.
+/// One generation of a key, from its creation to its last observed change. In between, the key was
+/// put once per version and never deleted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Life {
     created: i64,
@@ -79,7 +78,7 @@ struct Life {
 }
 
 impl Life {
-    /// Whether a change of the key at a revision within this life can have been.
+    /// Whether `change` at `revision` is consistent with this generation of the key.
     fn allows(&self, revision: i64, change: &Change) -> bool {
         let within = self.created < revision && revision < self.last;
         let left = self.version - change.kv.version;
@@ -90,7 +89,7 @@ impl Life {
     }
 }
 
-/// Where one key did not change.
+/// The revisions at which a key is known to be unchanged, or was covered by a watch.
 #[derive(Debug)]
 pub struct Still<'a> {
     stood: Option<&'a Quiet>,
@@ -98,35 +97,36 @@ pub struct Still<'a> {
 }
 
 impl Still<'_> {
-    /// It was seen to stand as it was.
+    /// Whether a read showed that the key did not change at `revision`.
     pub fn stood(&self, revision: i64) -> bool {
         self.stood.is_some_and(|quiet| quiet.covers(revision))
     }
 
-    /// All its changes were watched.
+    /// Whether a watch would have reported a change of the key at `revision`.
     pub fn watched(&self, revision: i64) -> bool {
         self.watched.covers(revision)
     }
 }
 
-/// All that was seen.
+/// All observations of keys in a history.
 #[derive(Debug, Default)]
 pub struct Sightings {
     seen: BTreeMap<i64, Vec<Seen>>,
-    /// Keys that stood as they were.
+    /// For each key, the revisions at which it did not change.
     unchanged: BTreeMap<Bytes, Quiet>,
-    /// The lives of keys, the longest of those that began together.
+    /// The generations of each key by create revision, each up to its latest observed change.
     lives: BTreeMap<Bytes, BTreeMap<i64, Life>>,
-    /// Keys that came to be, by revision.
+    /// The keys that each revision created.
     created: BTreeMap<i64, Vec<Bytes>>,
-    /// Until when leases were seen to be there: a key was put under them, or stood.
+    /// For each lease, the last revision at which a key was seen attached to it.
     leased: BTreeMap<i64, i64>,
-    /// Ranges whose every change was watched: a key of which none was seen did not change.
+    /// Key ranges and the revisions covered by unfiltered watches. A key without an event did not
+    /// change there.
     watched: Vec<(KeyRange, Quiet)>,
 }
 
 impl Sightings {
-    /// Gathers them from answers, events, and what members said of themselves.
+    /// Collects observations from responses, watch events and the members' states.
     pub fn new(history: &History) -> Sightings {
         let mut all = Sightings::default();
         for op in &history.operations {
@@ -155,7 +155,7 @@ impl Sightings {
         all
     }
 
-    /// A key that stood like this from its own revision to another.
+    /// Records that a key was unchanged from its mod revision up to revision `to`.
     fn stood(&mut self, kv: &KeyValue, to: i64) {
         self.lease(kv, to);
         self.unchanged.entry(kv.key.clone()).or_default().add(kv.mod_revision, to);
@@ -164,7 +164,7 @@ impl Sightings {
 
     fn saw(&mut self, kv: &KeyValue) {
         self.lived(kv);
-        // Without a value it may have been asked for without one.
+        // An empty value may come from a `keys_only` read.
         if !kv.value.is_empty() {
             self.note(kv.mod_revision, Seen::Put(kv.clone()));
         }
@@ -219,7 +219,8 @@ impl Sightings {
     fn txn(&mut self, told: &pb::TxnResponse, revision: i64) {
         for op in &told.responses {
             match &op.response {
-                // It may have been asked for at an older revision: how long it stood is not told.
+                // The range may have read an older revision, so it does not show how long the keys
+                // were unchanged.
                 Some(Told::ResponseRange(told)) => told.kvs.iter().for_each(|kv| self.saw(kv)),
                 Some(Told::ResponsePut(told)) => {
                     told.prev_kv.iter().for_each(|kv| self.stood(kv, revision - 1));
@@ -233,7 +234,8 @@ impl Sightings {
         }
     }
 
-    /// The events of a watch. Answers between which revisions it brought them all.
+    /// Records a watch's events. Returns the revision interval `(after, to]` that the watch covered
+    /// completely.
     fn watch(&mut self, watch: &Watch) -> Option<(i64, i64)> {
         let (mut after, mut to) = (None, i64::MIN);
         for (_, response) in &watch.responses {
@@ -267,7 +269,7 @@ impl Sightings {
         event.prev_kv.iter().for_each(|before| self.stood(before, kv.mod_revision - 1));
     }
 
-    /// All that was seen put.
+    /// Returns all observed puts.
     pub fn puts(&self) -> impl Iterator<Item = &KeyValue> {
         self.seen.values().flatten().filter_map(|seen| match seen {
             Seen::Put(kv) => Some(kv),
@@ -282,7 +284,7 @@ impl Sightings {
         changed.map(|(revision, _)| *revision).collect()
     }
 
-    /// Where a key did not change.
+    /// Returns the revisions at which `key` is known to be unchanged, or was covered by a watch.
     pub fn still(&self, key: &Bytes) -> Still<'_> {
         let mut watched = Quiet::default();
         for (_, quiet) in self.watched.iter().filter(|(range, _)| range.contains(key)) {
@@ -297,8 +299,8 @@ impl Sightings {
         self.leased.get(&lease).is_none_or(|until| *until < revision)
     }
 
-    /// Whether these changes of one revision may have been: all that was seen is there, and nothing has changed
-    /// that stood still.
+    /// Whether `changes` include every change observed at `revision`, and touch no key known to be
+    /// unchanged.
     pub fn allow(&self, revision: i64, changes: &[Change]) -> bool {
         let none = Vec::new();
         let seen = self.seen.get(&revision).unwrap_or(&none);

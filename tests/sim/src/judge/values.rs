@@ -1,5 +1,5 @@
-//! Which revision a request of unknown outcome has made, as far as the values tell that anybody saw: no two requests put
-//! the same value. Not here: what becomes of that (`search`).
+//! Infers which revision a write of unknown outcome created from the values that clients saw. No
+//! two requests put the same value.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,17 @@ use crate::history::{History, Outcome, Request, Response};
 /// The values that anybody saw.
 #[derive(Default)]
 pub struct Values<'a> {
-    /// Each one as it was when it was first seen.
+    /// For each value, the observed key-value pair with the lowest mod revision.
     first: BTreeMap<&'a Bytes, &'a KeyValue>,
     /// The value of each key's version, by the key and the revision that created it.
     versions: BTreeMap<(&'a Bytes, i64, i64), &'a Bytes>,
-    /// There are puts that keep a value: then it does not tell by itself who wrote it.
+    /// Whether any put uses `ignore_value`. If so, a value alone does not identify the request that
+    /// created a revision.
     kept: bool,
 }
 
 impl<'a> Values<'a> {
-    /// Gathers them from answers, events, and what members said of themselves.
+    /// Collects values from responses, watch events and the members' states.
     pub fn new(history: &'a History) -> Values<'a> {
         let mut all = Values::default();
         for op in &history.operations {
@@ -76,8 +77,8 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The revision that a request has made, if it is known; and the one that it is likely to have made, where another
-    /// may have kept its value when it was first seen.
+    /// Returns the `(certain, likely)` revision that a request created. The revision is only likely
+    /// if a put with `ignore_value` may have carried the value there.
     pub fn revision_of(&self, request: &Request) -> (Option<i64>, Option<i64>) {
         let mut values = Vec::new();
         values_of(request, &mut values);
@@ -87,8 +88,8 @@ impl<'a> Values<'a> {
         (made, likely)
     }
 
-    /// Whether what made a key's version has also put its value: nothing keeps the value of a key that is not there, and
-    /// nothing keeps another value than the one before.
+    /// Whether the put that created this version also supplied its value. `ignore_value` can
+    /// neither create a key nor change its value.
     fn wrote(&self, kv: &KeyValue) -> bool {
         let before = || self.versions.get(&(&kv.key, kv.create_revision, kv.version - 1));
         !self.kept || kv.version == 1 || before().is_some_and(|value| **value != kv.value)

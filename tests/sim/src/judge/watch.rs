@@ -1,5 +1,4 @@
-//! The guarantees of a watch, each stream replayed against the log that truly persisted. Not here: who resumed
-//! after what; a client that resumes opens a new watch at the revision that it needs, and that one is judged.
+//! Checks each watch against the committed log. A resumed watch is checked as a separate watch.
 
 use etch_api::KeyRange;
 use etch_api::pb::etcdserverpb as pb;
@@ -56,20 +55,21 @@ fn joined(responses: &[(u64, pb::WatchResponse)]) -> Vec<(u64, pb::WatchResponse
 
 type Broken = (Rule, String);
 
-/// One watch under judgement.
+/// The state of the check of one watch.
 struct Judge<'a> {
     watch: &'a Watch,
     replay: &'a Replay,
     range: KeyRange,
-    /// Where the watch begins; known once it is created.
+    /// The first revision of the watch, known after the `created` response.
     start: Option<i64>,
     /// The changes that must come, in order.
     due: Vec<&'a Change>,
-    /// How many of them have come.
+    /// How many changes of `due` were delivered or skipped.
     came: usize,
-    /// Those of the newest revision that events told of.
+    /// The delivered changes of the latest delivered revision.
     told: Vec<&'a Change>,
-    /// Up to this revision nothing may come any more.
+    /// The revision of the last progress notification. No later event may have this revision or a
+    /// lower one.
     passed: i64,
     /// The highest revision in a header so far.
     highest_header: i64,
@@ -270,9 +270,9 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Whether a change need not come, as the store is compacted to its very revision: of each key only
-    /// the last change there is left. Where a transaction deleted a key twice, that is the second deletion; its
-    /// event looks like that of the first, and was taken for it.
+    /// Whether a change may be missing because the store was compacted at exactly its revision,
+    /// which keeps only the last change of each key. If a transaction deleted a key twice, both
+    /// events look the same, so the surviving second deletion was matched with the first.
     fn is_gone(&self, at: u64, due: &Change) -> bool {
         let of_key = |change: &Change| change.kv.key == due.kv.key;
         let after =
@@ -332,7 +332,8 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// The server ended it. For a compaction it must have had a reason: something that was due may be gone.
+    /// Checks a cancellation by the server. If the reason is a compaction, the watch's next
+    /// revision must have been compacted.
     fn end_told(&self, at: u64, compacted: i64) -> Result<(), Broken> {
         if compacted <= 0 {
             return Ok(());
@@ -370,8 +371,7 @@ fn revision(event: &mvccpb::Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Whether an event tells of a change, whatever else it says of it. One that happens to a key several times
-/// in a revision is told by its version.
+/// Whether an event has the type, key and revision of `change`.
 fn is_change(change: &Change, event: &mvccpb::Event) -> bool {
     event.kv.as_ref().is_some_and(|kv| {
         (event.r#type == EventType::Delete as i32) == change.deleted

@@ -1,5 +1,5 @@
-//! Exactly once: each acknowledged write is in the log once, with the response that its client got and in the
-//! order of real time, and the log contains nothing else. Not here: reads.
+//! Exactly once: each acknowledged write is in the log once, with the response that its client got
+//! and in the order of real time, and the log contains nothing else.
 //!
 //! Identical requests (two deletes of one key, say) have the same bytes. The acknowledged ones are assigned
 //! to the entries that would have had their responses, the most constrained first, which finds an assignment
@@ -14,7 +14,8 @@ use super::{Report, Rule, show};
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::replay::{Replay, Step};
 
-/// Equal requests: who asked, and where they stand in the log.
+/// A group of identical write requests: their operations by outcome, and their positions in the
+/// log.
 #[derive(Default)]
 struct Same {
     acknowledged: Vec<usize>,
@@ -26,7 +27,7 @@ struct Same {
 /// Judges all writes, and notes in `evidence` where they were found.
 pub fn check(history: &History, replay: &Replay, evidence: &mut Evidence<'_>, report: &mut Report) {
     let mut all = gather(history, replay);
-    // What can be told for certain comes first, for it narrows where the others may be.
+    // Place unambiguous writes first, because they narrow the possible positions of the others.
     let certain = |same: &Same| same.steps.len() == 1 && same.acknowledged.len() == 1;
     let mut found = Vec::new();
     for same in all.values().filter(|same| certain(same)) {
@@ -91,8 +92,9 @@ fn gather(history: &History, replay: &Replay) -> BTreeMap<(u8, Vec<u8>), Same> {
     all
 }
 
-/// Whether the client was told what the log says. The header of what changes no key may be of a later
-/// revision: a member fills it in when it answers.
+/// Whether an operation's response matches the model's response for a log step. For lease and
+/// compaction requests, the header may have a later revision, because the member fills it in when
+/// it responds.
 fn answers_match(history: &History, replay: &Replay, op: usize, step: usize) -> bool {
     let op = &history.operations[op];
     let (Outcome::Ok(told), Ok(right)) = (&op.outcome, &replay.steps[step].answer) else {
@@ -101,7 +103,8 @@ fn answers_match(history: &History, replay: &Replay, op: usize, step: usize) -> 
     same_answer(told, right)
 }
 
-/// Whether an answer is the right one, whatever else its header says.
+/// Whether the response `told` matches the expected response `right`. Of the header, only the
+/// revision is compared.
 pub fn same_answer(told: &Response, right: &Response) -> bool {
     let (shown, due) = (revision_of(told), revision_of(right));
     let body = match (told, right) {
@@ -125,7 +128,8 @@ pub fn same_answer(told: &Response, right: &Response) -> bool {
     body && shown == due
 }
 
-/// Gives entries to the acknowledged operations of equal requests: `(operation, step)`.
+/// Assigns log entries to the acknowledged operations among identical requests. Returns
+/// `(operation, step)` pairs.
 fn assign(
     history: &History,
     replay: &Replay,

@@ -1,5 +1,4 @@
-//! The hash by which members compare their keys, from the list of all changes: an independent look at what a
-//! member must have on disk. Not here: who asks for it.
+//! An independent implementation of `HashKV`, computed from the model's list of changes.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +10,9 @@ use super::{Change, Model};
 const BUCKET: &[u8] = b"key";
 
 impl Model {
-    /// The hash of all that is kept up to a revision by a store that is compacted to `compacted` (0 or less for
-    /// one that never was). None where it depends on how far compactions have come: where no key is alive at
-    /// that revision, etcd leaves nothing out that is still there.
+    /// Returns `HashKV` at revision `to` for a store compacted at `compacted` (0 or less if never).
+    /// Returns `None` if the store is compacted and has no live key at `to`. etcd then hashes all
+    /// remaining rows, so the result depends on compaction progress.
     pub fn hash_kv(&self, to: i64, compacted: i64) -> Option<u32> {
         let kept = self.kept(to);
         if compacted > 0 && kept.is_empty() {
@@ -32,8 +31,8 @@ impl Model {
         Some(crc)
     }
 
-    /// The changes that a compaction to this revision keeps of those up to it. A key's life ends with its
-    /// deletion; the one looked at is the first that ends at the revision or later, or the last.
+    /// Returns the indexes of the puts up to revision `to` that a compaction at `to` keeps. For
+    /// each key, only the first generation that is not deleted before `to` counts.
     fn kept(&self, to: i64) -> BTreeSet<usize> {
         let mut kept = BTreeSet::new();
         for places in self.keys.values() {

@@ -1,9 +1,7 @@
-//! A small store that does what etcd's guarantees say, written to be obviously right rather than fast: every
-//! change of every key is kept for ever, and what anybody may see is looked up in that list.
+//! A reference store with etcd's semantics, written to be obviously correct rather than fast. It
+//! keeps every change of every key, and serves reads from that list.
 //!
-//! It shares no line with `etch_state`, which it is there to judge. Here: keys, leases, alarms and compactions
-//! as the log changes them. Not here: selecting (`range`), transactions (`txn`), hashes (`hash`), reading a log
-//! (`replay`); files, time, and who leads.
+//! The model shares no code with `etch_state`, which it checks.
 
 pub mod hash;
 mod range;
@@ -32,13 +30,13 @@ const MAX_TTL: i64 = 9_000_000_000;
 /// One change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// Its place among the changes of its revision.
+    /// The sub-revision: the position of this change within its revision.
     pub sub: i64,
-    /// What the key is from here on; key and mod revision alone if it was deleted.
+    /// The key-value pair after the change. A deletion has only the key and the mod revision.
     pub kv: KeyValue,
     /// Whether it was deleted.
     pub deleted: bool,
-    /// What the key was before this revision, if it was alive.
+    /// The key-value pair before this revision, if the key existed.
     pub previous: Option<KeyValue>,
 }
 
@@ -65,17 +63,18 @@ pub struct Model {
     changes: Vec<Change>,
     /// Where in `changes` each key's changes are.
     keys: BTreeMap<Bytes, Vec<usize>>,
-    /// The leases that are granted. Marks share them until they change: a search sets a mark before each step.
+    /// The granted leases. They are copy-on-write, because the linearizability search saves a
+    /// [`Mark`] before each step.
     leases: Arc<Leases>,
-    /// The alarms that are up.
+    /// The active alarms, as type and member ID.
     alarms: BTreeSet<(i32, u64)>,
-    /// Shorter TTLs are raised to it.
+    /// The minimum lease TTL, in seconds.
     min_ttl: i64,
-    /// The hash of all changes up to each.
+    /// For each change, a running hash of all changes up to it.
     chain: Vec<u64>,
 }
 
-/// Where a model was, to go back to.
+/// A checkpoint to which the model can be rolled back.
 #[derive(Clone, Debug)]
 pub struct Mark {
     revision: i64,
@@ -87,14 +86,15 @@ pub struct Mark {
 /// Leases with their TTL.
 #[derive(Clone, Debug, Default)]
 struct Leases {
-    /// In the order of ids. A search copies it at most steps, which costs much more for a tree.
+    /// `(ID, TTL)` pairs, sorted by ID. The search clones them at most steps, which is cheaper for
+    /// a vector than for a tree.
     ttls: Vec<(i64, i64)>,
-    /// The hashes of all that are there, each of a lease and its TTL, added up.
+    /// The sum of the hashes of all `(ID, TTL)` pairs.
     print: u64,
 }
 
 impl Leases {
-    /// Where a lease is, or else where it belongs.
+    /// Returns the index of a lease, or the index at which to insert it.
     fn find(&self, id: i64) -> Result<usize, usize> {
         self.ttls.binary_search_by_key(&id, |(id, _)| *id)
     }
@@ -179,12 +179,12 @@ impl Model {
         all.into_iter().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
     }
 
-    /// A hash of everything that ever happened to keys, and of who has a lease.
+    /// Returns a hash of all key changes and of the current leases.
     pub fn fingerprint(&self) -> u64 {
         hash_of((self.chain.last(), self.leases.print))
     }
 
-    /// Where it is now.
+    /// Returns a checkpoint of the current state.
     pub fn mark(&self) -> Mark {
         Mark {
             revision: self.revision,
@@ -194,7 +194,7 @@ impl Model {
         }
     }
 
-    /// Back to where it was.
+    /// Rolls the model back to a checkpoint.
     pub fn back_to(&mut self, mark: &Mark) {
         for change in self.changes.drain(mark.changes..).rev() {
             if let Some(places) = self.keys.get_mut(&change.kv.key) {
@@ -222,8 +222,8 @@ impl Model {
         keys.filter_map(|(key, _)| self.get(key, at)).collect()
     }
 
-    /// Does what an entry of the log asks, and says what its caller is told. A request that is refused
-    /// changes nothing. Requests that never stand in the log are not for it.
+    /// Applies a request and returns its response. A refused request changes nothing. Panics for
+    /// request types that never appear in the log.
     pub fn apply(&mut self, request: &Request) -> Result<Response, Error> {
         if self.is_up(AlarmType::Corrupt) {
             return Err(Error::Corrupt);
@@ -251,7 +251,7 @@ impl Model {
         }
     }
 
-    /// An alarm goes up or down.
+    /// Activates or deactivates an alarm.
     pub fn alarm(&mut self, request: &pb::AlarmRequest) {
         let alarm = (request.alarm, request.member_id);
         if request.action == AlarmAction::Activate as i32 {
@@ -269,7 +269,8 @@ impl Model {
         if needs && self.is_up(AlarmType::Nospace) { Err(Error::NoSpace) } else { Ok(()) }
     }
 
-    /// What a put needs to be there: its lease, and the key that it keeps a part of.
+    /// Checks that the put's lease exists, and that the key exists if `ignore_value` or
+    /// `ignore_lease` is set.
     fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && self.lease(request.lease).is_none() {
             return Err(Error::LeaseNotFound);
@@ -290,7 +291,7 @@ impl Model {
         Ok(pb::PutResponse { header: header(main), prev_kv })
     }
 
-    /// Writes a key at a revision, and says what was there.
+    /// Writes a key at a revision, and returns the previous key-value pair.
     fn write(&mut self, request: &pb::PutRequest, main: i64, sub: i64) -> Option<KeyValue> {
         let old = self.get(&request.key, i64::MAX).cloned();
         let kept = old.clone().unwrap_or_default();
@@ -306,7 +307,7 @@ impl Model {
         old
     }
 
-    /// Deletes a range at a revision, and says what was there.
+    /// Deletes a range at a revision, and returns the deleted key-value pairs.
     fn delete(&mut self, range: &KeyRange, main: i64, mut sub: i64) -> Vec<KeyValue> {
         let gone: Vec<_> = self.range_at(range, i64::MAX).into_iter().cloned().collect();
         for kv in &gone {
@@ -365,12 +366,12 @@ impl Model {
         Ok(pb::LeaseGrantResponse { header: header(self.revision), id: request.id, ttl, error })
     }
 
-    /// The lease goes, and its keys with it, in one revision.
+    /// Revokes a lease, and deletes its keys in one revision.
     fn revoke(
         &mut self,
         request: &pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Error> {
-        // Looked at first: to change what a mark shares makes a copy.
+        // Check that the lease exists first, because `make_mut` may clone all leases.
         self.lease(request.id).ok_or(Error::LeaseNotFound)?;
         Arc::make_mut(&mut self.leases).remove(request.id);
         let keys = self.keys_of(request.id);

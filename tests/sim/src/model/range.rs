@@ -1,4 +1,4 @@
-//! What a range request selects at a revision, and what a comparison says. Not here: transactions (`txn`).
+//! The model's range requests and transaction comparisons.
 
 use std::cmp::Ordering;
 
@@ -43,7 +43,7 @@ impl Model {
         let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0);
         let mut kvs: Vec<&KeyValue> = all.into_iter().filter(|kv| passes(request, kv)).collect();
         let more = limit.is_some_and(|limit| kvs.len() > limit);
-        // Without an order there is none to sort before the cut: then etcd cuts first, one key behind the limit.
+        // Without a sort order or filters, etcd truncates to `limit + 1` keys before it sorts.
         let unordered = request.sort_order == SortOrder::None as i32 && !has_filters(request);
         if let (true, Some(limit)) = (unordered, limit) {
             kvs.truncate(limit.saturating_add(1));
@@ -59,7 +59,8 @@ impl Model {
         let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
         let found = self.range_at(&range, at);
         if found.is_empty() {
-            // No value is not an empty value: nothing is known of it. All else of a missing key is 0.
+            // A value comparison always fails for a missing key. All other fields of a missing key
+            // compare as 0.
             return compare.target != CompareTarget::Value as i32
                 && compares(compare, &KeyValue::default());
         }
@@ -89,7 +90,7 @@ fn sort(request: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
         SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
         SortTarget::Value => a.value.cmp(&b.value),
     };
-    // Equals stay in the order of keys, either way.
+    // Ties stay in ascending key order in both directions.
     if request.sort_order == SortOrder::Descend as i32 {
         kvs.sort_by(|a, b| order(b, a));
     } else {
@@ -97,8 +98,8 @@ fn sort(request: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     }
 }
 
-/// A key as the request wants it. Without values, etcd 3.7 reads keys from its index, which knows no leases
-/// either; unless it needs the values to sort by.
+/// Applies `keys_only`. etcd 3.7 serves such reads from its index, so the lease is omitted too,
+/// unless the request sorts by value.
 fn shown(request: &pb::RangeRequest, kv: &KeyValue) -> KeyValue {
     let mut kv = kv.clone();
     if request.keys_only {

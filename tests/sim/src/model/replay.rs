@@ -1,5 +1,4 @@
-//! The log, read from its first entry on: what each entry did and what its caller was to be told, and the
-//! model after the last. Not here: who asked (`judge`).
+//! Replays the log on the model, and records the effect and expected response of each entry.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +12,33 @@ use prost::{DecodeError, Message};
 use super::Model;
 use crate::history::{Base, History, LogEntry, Outcome, Request, Response};
 
-/// One entry of the log, done.
+/// A log entry and the result of applying it to the model.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// Its index in the log.
     pub index: u64,
     /// When it was first applied anywhere, if that is known.
     pub applied_ns: Option<u64>,
-    /// What a client may have asked; none for what concerns the cluster alone.
+    /// The client request in the entry, or `None` for an internal entry.
     pub request: Option<Request>,
-    /// What the caller is to be told.
+    /// The response that the client should receive.
     pub answer: Result<Response, Error>,
-    /// The revision after it.
+    /// The store's revision after this entry.
     pub after: i64,
-    /// The compacted revision after it.
+    /// The compacted revision after this entry.
     pub compacted: i64,
 }
 
-/// A lease from its grant to its end, by positions among the steps.
+/// The lifetime of a lease, as indexes into [`Replay::steps`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Life {
-    /// The step that granted it.
+    /// The step that granted the lease.
     pub granted: usize,
-    /// The step that revoked it.
+    /// The step that revoked the lease.
     pub ended: Option<usize>,
     /// Its TTL.
     pub ttl: i64,
-    /// The keys attached to it, from each step that changed them on.
+    /// The lease's attached keys after each step that changed them.
     pub keys: Vec<(usize, Vec<Bytes>)>,
 }
 
@@ -48,11 +47,11 @@ pub struct Life {
 pub struct Replay {
     /// The store after the last entry.
     pub model: Model,
-    /// Each entry.
+    /// One step per log entry.
     pub steps: Vec<Step>,
-    /// Each lease's lives, by id.
+    /// The lifetimes of leases by ID. An ID can be granted again after its revocation.
     pub leases: BTreeMap<i64, Vec<Life>>,
-    /// What is wrong with the log itself.
+    /// Descriptions of log entries that are out of order or cannot be decoded.
     pub damage: Vec<String>,
 }
 
@@ -108,7 +107,7 @@ impl Replay {
         replay
     }
 
-    /// The base is a first step, which has made all its keys and granted all its leases.
+    /// Loads the initial store as a first step, which creates all its keys and leases.
     fn load(&mut self, base: &Base) {
         self.model.load(base);
         self.steps.push(Step {
@@ -189,7 +188,8 @@ impl Replay {
         }
     }
 
-    /// The step that made a revision; none for the first, which was there before the log.
+    /// Returns the step that created a revision, or `None` for revision 1 and for revisions beyond
+    /// the log.
     pub fn maker_of(&self, revision: i64) -> Option<usize> {
         let at = self.steps.partition_point(|step| step.after < revision);
         (revision > 1 && at < self.steps.len()).then_some(at)

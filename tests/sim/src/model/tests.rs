@@ -1,5 +1,4 @@
-//! The model beside the real store, which it was written without: the same requests get the same answers, and
-//! the same keys the same hashes.
+//! Differential tests: the model and the real store must return the same responses and hashes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -163,8 +162,8 @@ fn decoded(request: &Request, reply: Reply) -> Response {
     }
 }
 
-/// Whether an operation meets a key that the transaction has already written: etcd refuses such a one before
-/// it comes to the log.
+/// Whether a request passes validation. etcd rejects a transaction that writes a key twice before
+/// proposing it.
 fn is_sound(request: &Request) -> bool {
     match request {
         Request::Txn(txn) => etch_state::txn::check_txn(txn, 128).is_ok(),
@@ -199,7 +198,7 @@ fn same(seed: u64) {
         let right = model.apply(&request);
         assert_eq!(told, right, "seed {seed}, entry {index}: {request:?}");
         if rng.one_in(5) {
-            // Taken back, it is as if it had not been.
+            // After a rollback, the same request must give the same result.
             model.back_to(&before);
             assert_eq!(model.apply(&request), right);
         }

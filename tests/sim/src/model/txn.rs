@@ -1,5 +1,5 @@
-//! Transactions: all comparisons first, then all that may refuse, then the operations one after another. Not
-//! here: what a range or a comparison says (`range`).
+//! The model's transactions: evaluate all comparisons, validate the chosen operations, then run
+//! them in order.
 
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, KeyRange};
@@ -23,7 +23,7 @@ pub(super) fn puts(request: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Whether a transaction holds ranges alone: such a one needs no place in the log.
+/// Whether a transaction contains only ranges, and so bypasses the log.
 pub fn is_read_only(request: &pb::TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure);
     ops.all(|op| matches!(op.request, Some(Asked::RequestRange(_))))
@@ -120,7 +120,7 @@ impl Model {
                     Some(Told::ResponseDeleteRange(deleted(delete, gone, now)))
                 }
                 (_, Some(nested)) => {
-                    // A nested one has a header that says nothing.
+                    // A nested transaction's response has an empty header.
                     let mut response = self.run(nested, start);
                     response.header = Some(pb::ResponseHeader::default());
                     Some(Told::ResponseTxn(response))

@@ -1,5 +1,5 @@
-//! A client overwrites a few keys thousands of times, and compacts them, during each commit of one member. That member's
-//! deletes must keep up. Not here: which versions a compaction removes (`judge`).
+//! A client overwrites a few keys thousands of times, and compacts them, during each commit of one
+//! member. That member's deletes must keep up.
 
 use std::io;
 use std::iter;
@@ -13,7 +13,7 @@ use crate::params::{Focus, Kind};
 const KEYS: usize = 128;
 const PUTS_PER_COMMIT: usize = 24 * KEYS;
 const COMMITS: usize = 7;
-/// This number of commits after a compaction, fewer of its versions may be left than one commit adds.
+/// This many commits after a compaction, fewer compacted versions must remain than one commit adds.
 const COMMITS_BEHIND_MAX: usize = 2;
 
 pub struct Flood {
@@ -39,7 +39,7 @@ impl World {
         !self.healed && self.flood.as_ref().is_some_and(|f| (f.member, f.epoch) == process)
     }
 
-    /// Whether the member's commit lasts on, since the client has more to send.
+    /// Whether the member's backend commit is held back until the client has sent its burst.
     pub(super) fn flood_delays_commit(&self, member: usize) -> bool {
         self.is_flooded(member) && !self.clients[0].burst.is_empty()
     }
@@ -71,7 +71,8 @@ impl World {
 }
 
 impl Flood {
-    /// The versions in the file that are older than a compaction which has had its time.
+    /// Counts the versions in the file that the compaction of `COMMITS_BEHIND_MAX` commits ago
+    /// should have removed.
     fn backlog(&mut self, file: &Snapshot) -> io::Result<Option<usize>> {
         let revision =
             |bytes: &[u8]| bytes.first_chunk().map_or(0, |main| i64::from_be_bytes(*main));

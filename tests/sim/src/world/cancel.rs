@@ -1,5 +1,5 @@
-//! Writes whose clients give up: the member learns of it, and a put that has not left by then must never be applied. Not
-//! here: how the client goes on (`client`).
+//! Cancellation of writes. A put that is still queued on its member when the client gives up must
+//! never be applied.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ use crate::history::Request;
 /// Whether the call of a write has ended.
 pub type Ended = Rc<Cell<bool>>;
 
-/// The open writes of a process, by operation. With each the request, if it is a put that no other equals and that was
-/// not seen to leave.
+/// The pending writes of a process, by operation. A unique put also has its encoded request until
+/// the node logs or forwards it.
 #[derive(Default)]
 pub struct QueuedPuts(BTreeMap<usize, (Ended, Option<Bytes>)>);
 
@@ -77,7 +77,7 @@ impl World {
         self.tell(member, command);
     }
 
-    /// The call of a write ends on its member.
+    /// Ends a write's RPC on its member. A put that is still queued is recorded as withdrawn.
     pub(super) fn cancel(&mut self, member: usize, operation: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         let puts = &mut process.queued_puts;
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// invariant I13
+    /// Checks invariant I13: a put that was canceled while still queued is never applied.
     pub(super) fn check_not_withdrawn(
         &self,
         member: usize,

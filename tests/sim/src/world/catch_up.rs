@@ -1,5 +1,5 @@
-//! A follower misses several times what the transport's queue holds, and returns over a slow link. Its catch-up must cost
-//! about its size. Not here: the link (`link`).
+//! A follower misses several peer queues' worth of entries, and returns over a slow link. The
+//! leader must send little more than the missed bytes.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -22,7 +22,8 @@ const POLL_INTERVAL: u64 = 50 * MS;
 pub struct CatchUp {
     leader: usize,
     follower: usize,
-    /// The leader's term and the follower's epoch. Entries are rightly sent again if one changes.
+    /// The leader's term and the follower's process epoch. If either changes, resending entries is
+    /// legitimate.
     session: (u64, u64),
     /// The index that the follower has to reach; none while it is cut off.
     target: Option<u64>,
@@ -57,7 +58,8 @@ impl World {
         true
     }
 
-    /// None unless the two hear each other.
+    /// Returns the leader's term and the follower's process epoch, or `None` if they are not
+    /// connected both ways.
     fn session(&self, leader: usize, follower: usize) -> Option<(u64, u64)> {
         let term = self.members[leader].process.as_ref()?.view.term();
         let is_connected = self.reaches(leader, follower) && self.reaches(follower, leader);
@@ -103,7 +105,7 @@ impl World {
         self.members[follower].link_slow_until = 0;
     }
 
-    /// The transport has taken an append for this member.
+    /// Counts the new and repeated bytes of an append to the follower that is catching up.
     pub(super) fn count_append(&mut self, to: usize, append: &Message) {
         let is_measured = |c: &&mut CatchUp| c.follower == to && c.target.is_some();
         let Some(catch_up) = self.catch_up.as_mut().filter(is_measured) else { return };

@@ -1,5 +1,4 @@
-//! Clients that ask, wait, and give up. Here: an operation's life as its client sees it. Not here: what is asked
-//! (`workload`) and what the member does with it (`requests`).
+//! Simulated clients: sending requests, timing out, and recording the outcomes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,24 +12,24 @@ use crate::history::{Operation, Outcome, Request, Response};
 use crate::params::MS;
 use crate::rng::Rng;
 
-/// A client, with what it has learnt.
+/// A simulated client, with the leases and revisions that it has seen.
 pub struct Client {
-    /// Its number in the history; a new one after each outcome that it does not know.
+    /// The client's ID in the history. It changes after each unknown outcome.
     pub number: u32,
     pub rng: Rng,
     pub waits_for: Option<usize>,
     /// Leases that it was granted, or may have been.
     pub leases: Vec<i64>,
-    /// Older ones, which are about to end.
+    /// Older leases, which the client rarely uses and which will soon expire.
     pub fading: Vec<i64>,
     /// Modification revisions as last seen.
     pub seen: BTreeMap<Bytes, i64>,
     /// The newest revision of any answer.
     pub revision: i64,
     pub values: u64,
-    /// The client that compacts from time to time has nothing else to do.
+    /// Whether this client only sends the periodic compactions.
     pub compacts: bool,
-    /// It sends only what it is given.
+    /// Whether this client generates no requests of its own.
     pub is_passive: bool,
     /// The requests that it sends next, to the leader and in quick succession.
     pub burst: VecDeque<Bulk>,
@@ -88,7 +87,8 @@ impl World {
         let sticky = servers[client % servers.len()];
         let member = if self.clients[client].rng.chance(800) { sticky } else { member };
         if let (true, Request::Compact(compact)) = (self.options.has_archive, &mut request) {
-            // The archive's checks read each revision after the job that has made it.
+            // Compact only applied revisions, because the archive checks read each revision after
+            // it is applied.
             let applied = self.running(member).map_or(1, |p| p.view.position().revision);
             compact.revision = compact.revision.min(applied);
         }
@@ -103,7 +103,8 @@ impl World {
         }
     }
 
-    /// Begins a request, which has yet to arrive.
+    /// Records a new request and starts its timeout, without sending it. Returns the operation's
+    /// index.
     pub(super) fn open(&mut self, client: usize, member: usize, request: Request) -> usize {
         let operation = self.history.operations.len();
         self.history.operations.push(Operation {
@@ -140,7 +141,8 @@ impl World {
         }
     }
 
-    /// Connections to a process that is gone break, and a client hears of it, or waits in vain.
+    /// Aborts the pending requests of a stopped member. Each client either sees the connection
+    /// break or times out.
     pub(super) fn cut_operations(&mut self, member: usize) {
         let open: Vec<usize> = self.open.keys().copied().collect();
         for operation in open {
@@ -203,7 +205,7 @@ impl World {
         self.after(delay, Event::Client { client });
     }
 
-    /// What an answer teaches its client: leases and revisions.
+    /// Updates the client's known leases and revisions from an operation's outcome.
     fn learn(&mut self, client: usize, operation: usize) {
         let Operation { request, outcome, .. } = &self.history.operations[operation];
         let c = &mut self.clients[client];

@@ -1,5 +1,5 @@
-//! The comparison of digests, with an event where the server has requests. Unless a test has forged a member's data,
-//! each difference is a violation. Not here: the decisions, which are the server's own (`etch_node::comparison`).
+//! Drives the server's comparison of state digests (`etch_node::comparison`) with simulator events.
+//! Any difference is a violation, unless a test has forged a member's data.
 
 use etch_node::comparison::{Method, Round, Verdict, answer, question};
 use etch_state::digest::Digest;
@@ -35,7 +35,7 @@ impl World {
         self.after(SECOND, Event::Compare { member, epoch: self.members[member].epoch });
     }
 
-    /// One round.
+    /// Runs one round of comparing this member's state digests with those of the voters.
     pub(super) fn compare(&mut self, member: usize) {
         self.plan_comparison(member);
         let Some(round) = self.ask_voters(member) else { return };

@@ -1,5 +1,5 @@
-//! The corruption checks, with events where the server has futures. No fault of a world changes a member's keys, so each
-//! alarm is a violation. Not here: the decisions, which are the server's own (`etch_node::corruption`).
+//! Drives the server's corruption checks (`etch_node::corruption`) with simulator events. No
+//! simulated fault changes a member's keys, so each alarm is a violation.
 
 use std::collections::VecDeque;
 
@@ -30,7 +30,8 @@ struct Round {
 enum Purpose {
     Start,
     Periodic,
-    /// With the older hashes, which are tried if some member does not have this one.
+    /// Compares a compaction hash. Holds the older hashes to try if a member lacks the current
+    /// hash.
     Compaction(VecDeque<HashKv>),
 }
 
@@ -121,7 +122,8 @@ impl World {
         Some(PeerHash { hash, compact_revision, current_revision })
     }
 
-    /// Decides a round whose answers have come. A periodic one is dropped unless its read was confirmed.
+    /// Evaluates the hashes of a corruption check. A periodic check is discarded unless its
+    /// linearizable read succeeded.
     pub(super) fn end_check(&mut self, member: usize, is_confirmed: bool) {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(Round { purpose, ours, answers, .. }) = process.checks.round.take() else {

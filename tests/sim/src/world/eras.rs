@@ -1,6 +1,5 @@
-//! An era is the life of one log. A world has one, unless its cluster is founded anew, recovered or restored; members
-//! of an older era may then still run. Each era has its own history. Not here: what a new era must keep of the one before
-//! (`auto_join`).
+//! An era is the life of one log. A world has one, unless its cluster is founded anew, recovered or
+//! restored; members of an older era may then still run. Each era has its own history.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -19,7 +18,7 @@ pub struct Era {
     pub starts: Vec<(u64, u64)>,
     /// The digest of the first member that has reached each index.
     pub digests: BTreeMap<u64, Digest>,
-    /// A test has changed a member's data behind its checksums.
+    /// Whether a test has changed a member's data while keeping the checksums valid.
     pub is_forged: bool,
 }
 

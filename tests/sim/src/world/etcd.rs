@@ -75,7 +75,8 @@ impl Etcd {
         *context = Bytes::copy_from_slice(&(self.contexts.len() as u64).to_le_bytes());
     }
 
-    /// The node accepts the answer to any try of a round, so the id need not be changed back.
+    /// Reuses the ID of the pending ReadIndex request, as etcd 3.5 does. The node accepts the
+    /// response to any attempt, so the ID need not be mapped back.
     fn repeat_read(&mut self, request: &mut Message, stats: &mut Stats) {
         match &self.read {
             Some(first) if first.to == request.to => {
@@ -105,7 +106,7 @@ impl Etcd {
                     self.extra.push(append);
                 }
             }
-            // The node does not answer if it has said the same just before.
+            // Go's raft answers every empty append, but etch's node omits a repeated response.
             Kind::MsgApp if message.entries.is_empty() => {
                 let append = (message.from(), message.term(), message.index());
                 let fits = |a: &&Message| !a.reject() && (a.to(), a.term(), a.index()) == append;

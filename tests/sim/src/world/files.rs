@@ -1,6 +1,6 @@
-//! What the files of members must have alike at rest: every row but those of keys, to the byte. So a change that one
-//! member applies in another way is seen, or one that a restart or a snapshot has lost. Not here: keys, whose hashes the
-//! judges compare.
+//! Checks that at the end all members' databases are byte-identical outside the key bucket. This
+//! detects changes that were applied differently, or lost in a restart or snapshot. Keys are
+//! compared by hash in `judge`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,11 +14,12 @@ use super::member::SNAP_DIR;
 /// Rows by bucket and key.
 type Rows = BTreeMap<(Bucket, Vec<u8>), Vec<u8>>;
 
-/// How often it is looked whether all files stand at one entry: where leases are checkpointed, the log never rests.
+/// How often to check whether all databases have the last log entry before giving up. With lease
+/// checkpoints, the log never stops growing.
 const LOOKS_MAX: u32 = 8;
 
 const INDEX: &[u8] = b"consistent_index";
-/// How far a member's own compaction is.
+/// The key that records local compaction progress, which may differ between members.
 const OWN: &[u8] = b"finishedCompactRev";
 
 fn rows(snapshot: &Snapshot) -> io::Result<Rows> {
@@ -46,7 +47,8 @@ fn difference(a: &Rows, b: &Rows) -> Option<String> {
 }
 
 impl World {
-    /// Compares the files, once all hold the whole log; says what is still to come before that.
+    /// Compares the members' databases once all have applied the whole log. Until then, returns the
+    /// reason for waiting.
     pub(super) fn compare_files(&mut self) -> Option<String> {
         let mut all = Vec::new();
         for member in self.servers() {

@@ -1,5 +1,4 @@
-//! One bit of a member's files that is not what was written: where it is, and which refusals to start it explains.
-//! Not here: when one is flipped (`nemesis`).
+//! A flipped bit in a member's files, and the startup errors that it justifies.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,8 +6,8 @@ use std::path::{Path, PathBuf};
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::fs::{Disk as _, Open};
 
-/// The length of a log file's first record. It has the checksum that the next one's begins with: if that is not what it
-/// was, the next record does not fit.
+/// The length of a WAL segment's first record. That record seeds the checksum chain, so a flip in
+/// it is reported at the second record.
 const FIRST: u64 = 16;
 
 /// A flipped bit.
@@ -33,8 +32,8 @@ impl Flip {
         byte(disk, &self.path, self.at).is_ok_and(|byte| byte == self.is)
     }
 
-    /// Whether it is for this that a member does not start: the refusal names its file, and the place of a record
-    /// that may have it within.
+    /// Whether this flip explains the startup error `why`, which must name its file and a record
+    /// that may contain the bit.
     pub fn explains(&self, disk: &MemDisk, why: &str) -> bool {
         let Some((_, place)) = why.split_once(&*self.path.to_string_lossy()) else { return false };
         let place = place.strip_prefix(" is corrupt at byte ").and_then(|at| at.split_once(':'));
@@ -42,7 +41,7 @@ impl Flip {
         named.is_some_and(|at| at <= self.at.max(FIRST)) && self.is_there(disk)
     }
 
-    /// Makes the byte what it was.
+    /// Restores the original byte.
     pub fn undo(&self, disk: &MemDisk) -> io::Result<()> {
         self.write(disk, self.was)
     }
@@ -103,8 +102,8 @@ mod tests {
         assert!(!flip.explains(&disk, REFUSAL));
     }
 
-    /// Room behind the log's end is written over one day: what was flipped there is no excuse then, and must not
-    /// be put back.
+    /// Space after the WAL's end is eventually overwritten. A flip there then explains no error,
+    /// and must not be undone.
     #[test]
     fn a_flip_that_was_written_over_explains_nothing() {
         let (disk, flip) = flipped();

@@ -1,7 +1,6 @@
-//! The end of a world: the faults are gone, and everything has to come right within a bounded time. There is a
-//! leader, a write and a read pass, watches have said all there is to say, leases that ran out are gone. Before that
-//! the others have to go on without a member whose disk hangs. Here also what members are asked about themselves. Not
-//! here: whether what they say is right (`judge`).
+//! The liveness checks after the last fault. Within a bounded time there must be a leader, a write
+//! and a read must succeed, watches must drain, and expired leases must be revoked. If a member's
+//! disk hangs, the other members must first make progress without it.
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
@@ -21,13 +20,13 @@ use crate::params::{MS, SECOND};
 
 /// How long after the end of the faults all must be well.
 const BOUND: u64 = 40 * SECOND;
-/// Between two looks, on average.
+/// The mean interval between checks of whether the cluster has recovered.
 const LOOK: u64 = 250 * MS;
-/// Between two looks after alarms.
+/// The interval at which the simulated operator clears alarms.
 const KEEP: u64 = 5 * SECOND;
 /// Leases that live longer than this are not waited for.
 const LONG_TTL: i64 = 1000;
-/// What the quota must have left for the write at the end, at the most.
+/// An upper bound on the quota bytes that the final probe write needs.
 pub const PROBE_COST: u64 = 512;
 
 /// The write and the read that must pass at the end.
@@ -35,9 +34,9 @@ pub const PROBE_COST: u64 = 512;
 pub struct Probe {
     /// Revision of the write, once it has passed.
     written: Option<i64>,
-    /// The read has seen it.
+    /// Whether the read after the probe write has completed.
     read: bool,
-    /// The client that probes; it has been made.
+    /// The client that sends the probes, once chosen.
     client: Option<usize>,
 }
 
@@ -65,7 +64,7 @@ impl World {
         }
     }
 
-    /// From now on all must come right within the bound.
+    /// Starts the deadline by which the cluster must recover.
     pub(super) fn expect_recovery(&mut self) {
         self.history.healed_ns = Some(self.now);
         self.after(LOOK, Event::Look);
@@ -83,7 +82,8 @@ impl World {
         }
     }
 
-    /// Is all well by now?
+    /// Checks whether the cluster has recovered. Ends the run, reports a timeout, or schedules the
+    /// next check.
     pub(super) fn look(&mut self) {
         self.clear_alarms();
         let hung = self.members.iter().position(|m| m.disk_hangs_until == FOR_GOOD);
@@ -107,20 +107,21 @@ impl World {
                 ));
             }
             Some(_) => {
-                // Not at even intervals: notices of progress come at such, and one would always be on its way.
+                // Use random intervals. Progress notifications are periodic, so one could otherwise
+                // be in flight at every check.
                 let delay = LOOK / 2 + self.rng.below(LOOK);
                 self.after(delay, Event::Look);
             }
         }
     }
 
-    /// What is still to come while the disk of a member hangs: another one leads, and a write and a read pass. Then the
-    /// machine is started anew, which was the last fault.
+    /// Waits for another leader and a successful write and read while a member's disk hangs, then
+    /// reboots that member. Returns the condition that is still pending.
     fn go_on_without(&mut self, hung: usize) -> String {
         let Some(leader) = self.leader() else { return "there is no leader".into() };
         let waits = self.probe(leader);
         if leader == hung {
-            // It has to find out, and does so by what it cannot write.
+            // Keep writing, because the leader detects its hung disk only through a blocked write.
             self.probe = Probe { client: self.probe.client, ..Probe::default() };
             return format!("member {hung} leads, and its disk hangs");
         }
@@ -135,9 +136,9 @@ impl World {
         format!("member {hung} starts anew")
     }
 
-    /// Since when all should be well. Readers with small windows may have a long history before them: as long as
-    /// they are told something they have not been forgotten, and the history has an end. Likewise a full store takes
-    /// no write until a compaction has made room, which takes time in proportion to the history.
+    /// Returns the time from which the recovery deadline counts. The deadline moves while a slow
+    /// watcher still receives events, or a full store is still being compacted. Both take time
+    /// proportional to the history.
     fn due_since(&self, healed: u64) -> u64 {
         let healed = healed.max(self.last_step_for_room);
         match self.undrained_stream() {
@@ -146,7 +147,7 @@ impl World {
         }
     }
 
-    /// What is still to come.
+    /// Returns the first unmet recovery condition, or `None` if the cluster has recovered.
     fn what_is_wrong(&mut self) -> Option<String> {
         if self.job.is_some() {
             return Some("the membership is still changing".into());
@@ -170,7 +171,7 @@ impl World {
         if let Some(why) = self.probe(leader).or_else(|| self.probe_replicas(leader)) {
             return Some(why);
         }
-        // Every process had a chance to let leases run out.
+        // All short leases must expire, since no client renews them any more.
         let process = self.members[leader].process.as_ref()?;
         let lessor = process.node.state().lessor();
         let left = lessor.leases(self.members[leader].now_ms(self.now));
@@ -192,13 +193,14 @@ impl World {
         if quiet { self.compare_files() } else { Some("there was no time yet".into()) }
     }
 
-    /// A write and a read, by a client that comes for this alone.
+    /// Advances the final write and read. Returns what is pending, or `None` once both have
+    /// succeeded.
     fn probe(&mut self, leader: usize) -> Option<String> {
         let client = match self.probe.client {
             Some(client) => client,
             None => {
                 let client = self.clients.len() - 1;
-                // Its last request may still be open: then it waits.
+                // Wait until the client's last workload request has ended.
                 if self.clients[client].waits_for.is_some() {
                     return Some("a client waits for an answer".into());
                 }
@@ -212,7 +214,7 @@ impl World {
         }
         match self.probe.written {
             None => {
-                // No value is put twice, nor this one if its outcome is not known.
+                // Values must be unique, even when the probe is retried after an unknown outcome.
                 let value = format!("alive at {}", self.now).into();
                 let put = pb::PutRequest { key, value, ..Default::default() };
                 self.ask(client, leader, Request::Put(put));
@@ -228,7 +230,7 @@ impl World {
         }
     }
 
-    /// What came of a probe.
+    /// Records the outcome of an operation if it is the final probe write or read.
     pub(super) fn probed(&mut self, client: usize, operation: usize) {
         if self.probe.client != Some(client) {
             return;
@@ -239,8 +241,8 @@ impl World {
                 self.probe.written = put.header.as_ref().map(|h| h.revision);
             }
             Outcome::Ok(Response::Range(range)) => {
-                // What was asked before the end may still arrive, and delete the probe: which keys are there is
-                // the judges' to say.
+                // A delayed workload request may still delete the probe key, so a missing key is
+                // left to the history checkers.
                 let revision = range.header.as_ref().map(|h| h.revision);
                 let found = range.kvs.first().map(|kv| kv.mod_revision);
                 if revision < written || found.is_some() && found < written {
@@ -275,7 +277,7 @@ impl World {
         }
     }
 
-    /// What a member says of itself.
+    /// Records a member's revision, hash and keys in the history.
     pub(super) fn observe(&mut self, member: usize) {
         let m = &self.members[member];
         let Some(process) = &m.process else { return };

@@ -1,5 +1,5 @@
-//! Questions about the time of leases: steps of the server's own path (`etch_node::requests`), between the member that the
-//! client has asked and the leader, which alone counts it. Not here: grants and revocations, which go through the log.
+//! Drives lease keep-alive and time-to-live requests through the server's code
+//! (`etch_node::requests`). Followers forward them to the leader, which alone tracks lease expiry.
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
@@ -13,22 +13,24 @@ use super::{Event, World};
 use crate::history::{Outcome, Request};
 use crate::params::MS;
 
-/// A member that has asked the leader asks again after this time: the question may be lost, or another one may lead.
+/// The retry interval of a lease request forwarded to the leader. The request may be lost, or the
+/// leader may change.
 const AGAIN: u64 = 50 * MS;
-/// A leader whose term has yet to begin looks again after this time.
+/// The retry interval of a lease request while a new leader is not ready yet.
 const SOON: u64 = 5 * MS;
 
-/// What the leader says.
+/// The leader's response to a lease request.
 #[derive(Debug)]
 pub enum Told {
-    /// The seconds that a renewed lease has.
+    /// The TTL of the renewed lease, in seconds.
     Renewed(i64),
     /// How long a lease lives.
     Life(Box<pb::LeaseTimeToLiveResponse>),
 }
 
 impl World {
-    /// A member looks at what it knows of a lease: the one that the client has asked, or the leader in its name.
+    /// Runs the next step of a lease request, on the client's member or on the leader to which it
+    /// was forwarded.
     pub(super) fn ask_lease(&mut self, member: usize, operation: usize, is_confirmed: bool) {
         if !self.open.contains_key(&operation) {
             return;
@@ -68,7 +70,7 @@ impl World {
         }
     }
 
-    /// The node has said whether this member leads, and knows all that others have answered.
+    /// Continues a lease request after the node has tried to confirm its leadership.
     pub(super) fn confirmed(
         &mut self,
         member: usize,
@@ -77,7 +79,7 @@ impl World {
     ) {
         match outcome {
             Ok(_) => self.ask_lease(member, operation, true),
-            // Who leads has changed while it was asked.
+            // The leader changed during the confirmation.
             Err(Error::NotLeader | Error::LeaderChanged) => {
                 let epoch = self.members[member].epoch;
                 self.after(SOON, Event::AskLease { member, epoch, operation });
@@ -87,7 +89,7 @@ impl World {
     }
 
     fn ask_leader(&mut self, member: usize, operation: usize) {
-        // A member that was asked by another one and does not lead has no answer.
+        // A non-leader drops a forwarded request instead of forwarding it again.
         if member != self.member_of(operation) {
             return;
         }

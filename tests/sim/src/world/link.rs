@@ -1,5 +1,5 @@
-//! The way from one member to another: its bandwidth, and the transport's queues before it, which have the bounds of
-//! `etch_peer`. Not here: latency and loss (`network`).
+//! The link between two members: its bandwidth, and send queues with the same bounds as in
+//! `etch_peer`.
 
 use std::collections::VecDeque;
 
@@ -24,7 +24,8 @@ struct Queue {
 }
 
 impl Link {
-    /// When the last byte of the message has left; none if its queue is full. An empty queue takes any message.
+    /// Queues a message, and returns when its transmission ends, or `None` if the queue is full. An
+    /// empty queue accepts any size.
     pub fn push(
         &mut self,
         message: &Message,

@@ -1,5 +1,4 @@
-//! A member: its disk, which outlives everything, and its process, which does not. Here: how a process starts
-//! and ends, in all the ways in which it may end. Not here: what its threads do (`threads`).
+//! A simulated member: its disk, and the start, stop and crash of its process.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -39,26 +38,26 @@ use super::{Event, World};
 use crate::params::MS;
 use crate::rng::Rng;
 
-/// Whom the node answers.
+/// The recipient of a reply from the node.
 #[derive(Debug)]
 pub enum Caller {
     /// An operation of a client's.
     Operation(usize),
-    /// The same that writes, and whether its call has ended.
+    /// A client's write, and whether its RPC has ended.
     Write(usize, Ended),
-    /// The same that reads.
+    /// A client's linearizable read.
     Read(usize),
-    /// The same, about a lease: whether this member leads.
+    /// A client's lease request, which waits for confirmation that this member is the leader.
     Leads(usize),
-    /// The member itself, which makes its name known before it serves.
+    /// The member itself, which publishes its name and client URLs before it serves.
     Publish,
     /// Its periodic corruption check.
     Check,
-    /// The keeper of the world, who clears alarms and changes the membership.
+    /// The simulated operator, who clears alarms and changes the membership.
     Keeper,
-    /// The same, who wants to promote this member if it has caught up.
+    /// The simulated operator, who promotes this learner if it has caught up.
     Promote(usize),
-    /// A source, before it welcomes the replica on this link.
+    /// The linearizable read that a source makes before it accepts the replica on this link.
     Admit(usize),
     /// A replica's periodic read.
     Lag,
@@ -87,25 +86,25 @@ impl etch_node::Caller for Caller {
 /// An input of the node.
 pub type Command = etch_node::driver::Command<Caller>;
 
-/// What a failing call to storage means.
+/// The fault that an injected storage error represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doom {
     /// The power has failed.
     Power(u64),
     /// The process was killed within the call.
     Kill,
-    /// The disk said no, once.
+    /// A single call fails with an I/O error.
     Error,
 }
 
-/// What a member is to its cluster.
+/// The membership state of a simulated server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It is to be added, and does not run yet.
+    /// The member is about to be added, and does not run yet.
     Coming,
-    /// It belongs to it.
+    /// The member belongs to the cluster.
     Member,
-    /// It was removed.
+    /// The member was removed.
     Gone,
     /// It is a read replica, of which the cluster does not know.
     Replica,
@@ -115,18 +114,19 @@ pub enum Role {
 pub struct Member {
     pub row: Row,
     pub role: Role,
-    /// It is one of those with which the cluster began.
+    /// Whether this is one of the cluster's initial members.
     pub founded: bool,
     pub disk: MemDisk,
-    /// The era of the data on it.
+    /// The incarnation of the cluster that the data on the disk belongs to.
     pub era: usize,
-    /// Which life of the process this is, or was.
+    /// Increases whenever the process ends or restarts, so that events of an earlier process are
+    /// ignored.
     pub epoch: u64,
     pub process: Option<Process>,
     pub paused_until: u64,
     /// By how much the member's clock is ahead of the world's.
     pub clock_ahead_ms: u64,
-    /// And by how much it runs too fast, in thousandths.
+    /// How much too fast the member's clock runs, per mille.
     pub clock_drift: i64,
     pub doom: Option<Doom>,
     /// The disk is full at present.
@@ -134,7 +134,7 @@ pub struct Member {
     pub disk_slow_until: u64,
     /// Calls to the disk return at this time.
     pub disk_hangs_until: u64,
-    /// No job of its ends before this time.
+    /// Applying entries stalls on this member until this time.
     pub apply_stalls_until: u64,
     pub link_slow_until: u64,
     /// Its next start is with `--force-new-cluster`.
@@ -151,7 +151,7 @@ pub struct Process {
     pub id: u64,
     pub cluster: u64,
     pub node: Node<Caller>,
-    /// Set if the other members see an etcd in it.
+    /// Set if this process imitates etcd's raft messages.
     pub etcd: Option<Etcd>,
     pub view: Arc<View>,
     pub inbox: Vec<Command>,
@@ -160,15 +160,15 @@ pub struct Process {
     pub idle: Idle,
     /// The reachable members, each with the time since when.
     pub connected: BTreeMap<u64, u64>,
-    /// When they are polled next.
+    /// When the peer connections are polled next.
     pub connected_due: u64,
     /// The election timer is to be advanced once other members are reached.
     pub may_fast_forward: bool,
     pub began: u64,
     pub serving: bool,
-    /// It is damaged, and sends its clients elsewhere.
+    /// Whether the member rejects client requests because its database is damaged.
     pub refuses_clients: bool,
-    /// It has closed its ports, and told its node to stop.
+    /// Whether a graceful shutdown is in progress.
     pub is_stopping: bool,
     pub applied: u64,
     pub log_writer: LogWriter,
@@ -184,7 +184,7 @@ pub struct Process {
     pub installer: Installer,
     /// Databases on their way to other members.
     pub sending: Vec<Sending>,
-    /// One from another member.
+    /// The snapshot that is being received from another member.
     pub receiving: Option<Receiving>,
     pub header: HeaderTemplate,
     pub doorbell: Arc<Doorbell>,
@@ -196,13 +196,13 @@ pub struct Process {
     pub checks: Checks,
     pub judge: Judge,
     pub origin: Arc<Origin>,
-    /// The ways to the other members, by their numbers.
+    /// The outgoing links, by member index.
     pub links: BTreeMap<usize, Link>,
     /// The clients' reads and questions about leases that wait for the node.
     pub open_reads: usize,
 }
 
-/// The bell of the thread that the streams are on.
+/// The wake-up flag of the thread that serves watch streams.
 #[derive(Default)]
 pub struct Rung(AtomicBool);
 
@@ -240,7 +240,7 @@ impl Wake for Waiter {
     }
 }
 
-/// What a refusal says where a call to storage failed, and where the disk is full.
+/// The texts in a startup error that indicate an injected I/O error and a full disk.
 const CALL_FAILED: &str = "other error";
 const NO_ROOM: &str = "no storage space";
 
@@ -263,7 +263,7 @@ impl World {
         if self.params.has_similar_ids {
             row.id |= 0xffff;
         }
-        // As far apart as bad clocks are, or much further.
+        // Some clocks drift by 1%, which is at least as much as a bad real clock.
         let mut rng = Rng::new(self.options.seed, 5000 + self.members.len() as u64);
         let clock_drift = rng.pick(&[0, 0, 0, 10, -10]);
         self.members.push(Member {
@@ -345,7 +345,7 @@ impl World {
             return self.retire(member);
         }
         let m = &mut self.members[member];
-        // Each fault excuses the refusal that speaks of it, and none else.
+        // A failed start is accepted only if its error matches an injected fault.
         if m.doom.is_some() && why.contains(CALL_FAILED) {
             return self.storage_failed(member);
         }
@@ -373,7 +373,7 @@ impl World {
     pub(super) fn run_process(&mut self, member: usize, recovered: Recovered, door: Arc<dyn Disk>) {
         let Recovered { identity, member: parts, wal, backend, torn, corrected, .. } = recovered;
         self.eras[self.members[member].era].starts.push((identity.member, self.now));
-        // Only an etcd leaves another table than raft's configuration.
+        // Only data written by etcd can have a member table that differs from raft's configuration.
         if !corrected.is_empty() {
             self.violation(format!("member {member} corrects its own members: {corrected:?}"));
         }
@@ -456,8 +456,8 @@ impl World {
         self.wake_node(member);
     }
 
-    /// The member's files, looked at from outside: the log must hold what was committed, and the B+tree must
-    /// hold nothing else.
+    /// Checks a member's files after a restart: the WAL must have the committed entries, and the
+    /// database must have no uncommitted entry.
     fn check_files(
         &mut self,
         member: usize,
@@ -484,13 +484,13 @@ impl World {
         let alone = self.members.len() == 1 + self.params.replicas;
         let m = &mut self.members[member];
         m.handed.replace(snapshot_index + 1, &found.entries);
-        // What a lone member has applied, it has promised. Of several each may have forgotten what a
-        // majority still has.
+        // A single member must keep every entry that it applied. In a cluster, a member may lose
+        // entries that a majority still has.
         let to = if alone { self.record(member).last() } else { applied };
         self.record(member).check(&self.members[member].handed, snapshot_index + 1, to)
     }
 
-    /// The member makes its name known; once that is applied, it serves.
+    /// Proposes the member's name and client URLs. The member serves once that entry is applied.
     pub(super) fn publish(&mut self, member: usize) {
         let m = &mut self.members[member];
         let Some(process) = &mut m.process else { return };
@@ -510,7 +510,7 @@ impl World {
         ));
     }
 
-    /// A call to storage has failed: the process is over, one way or another.
+    /// Ends the process after a storage error, in the way that the injected fault specifies.
     pub(super) fn storage_failed(&mut self, member: usize) {
         let doom = self.members[member].doom.take();
         self.stats.count("calls to storage that failed");
@@ -540,11 +540,11 @@ impl World {
         true
     }
 
-    /// The process is gone; what it wrote is in the kernel.
+    /// Kills the process and schedules a restart. Unsynced writes survive in the page cache.
     pub(super) fn kill(&mut self, member: usize) {
         self.end_process(member);
         self.plan_start(member);
-        // The machine goes on: it refuses the connections that the others try.
+        // The machine is still up, so peers get "connection refused".
         for other in (0..self.members.len()).filter(|other| *other != member) {
             for delay in self.network.send(Endpoint::Member(member), Endpoint::Member(other)) {
                 self.after(delay, Event::ProcessEnded { member: other, ended: member });
@@ -552,7 +552,7 @@ impl World {
         }
     }
 
-    /// The machine is gone, and with it what was not flushed.
+    /// Cuts the power and schedules a restart. `how` decides which unsynced writes are lost.
     pub(super) fn power_lost(&mut self, member: usize, how: Crash) {
         self.end_process(member);
         let m = &mut self.members[member];
@@ -567,7 +567,8 @@ impl World {
         m.doom = None;
         m.paused_until = 0;
         m.disk_hangs_until = 0;
-        // The files stay as they are: no destructor runs in a process that is killed.
+        // Fail all disk calls while dropping the process, because a killed process runs no
+        // destructors.
         m.disk.set_fault(Some(Fault { call: 0, kind: io::ErrorKind::Other, forever: true }));
         self.stats.add("processes ended by a fault", m.process.is_some().into());
         self.end_member(member);
@@ -586,7 +587,7 @@ impl World {
         self.cut_operations(member);
     }
 
-    /// The end of the world: everything goes in order.
+    /// Stops all members at the end of the simulation, and adds their clock drift to the history.
     pub(super) fn end_members(&mut self) {
         let fastest = self.members.iter().map(|m| m.clock_drift).max().unwrap_or(0).max(0);
         self.history.clock_ahead_ns += self.now / 1000 * fastest as u64;

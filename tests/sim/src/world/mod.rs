@@ -1,8 +1,7 @@
-//! The world: one clock, one queue of what happens next, and everything that lives in it. Here: what it is made
-//! of, and how time passes. Below: members and their threads (`member`, `threads`, `peers`), what they do with requests
-//! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
-//! the log as it truly came about (`record`, `eras`), members that operate their cluster themselves (`auto_join`).
-//! Read replicas are in `replicas`. Not here: real time, threads, and what is right (`judge`).
+//! The simulation ("world"): a virtual clock, an event queue, and the event loop. Submodules
+//! implement members (`member`, `threads`, `peers`), requests (`requests`, `leases`), watches
+//! (`streams`), faults (`nemesis`, `flip`), the final checks (`healing`, `files`), the committed
+//! log (`record`, `eras`), `--auto-join` (`auto_join`) and read replicas (`replicas`).
 
 mod auto_join;
 mod backlog;
@@ -60,8 +59,8 @@ use snapshots::Arrived;
 use streams::{Stream, Watcher};
 pub use threads::COMMANDS;
 
-/// What happens next. The numbers name members, clients, operations, streams; an `epoch` is the life of a process that
-/// it belongs to: in a later one it is ignored.
+/// A scheduled event. Members, clients, operations and streams are given by index. An event with an
+/// `epoch` is ignored if the member's process has restarted since.
 #[derive(Debug)]
 enum Event {
     /// A member's process starts, or a replica looks for a source.
@@ -86,11 +85,11 @@ enum Event {
     Raft { member: usize, message: Box<Message> },
     /// A member's connections to another one are refused.
     ProcessEnded { member: usize, ended: usize },
-    /// A member reads the next piece of a database for another one.
+    /// A member sends the next chunk of a snapshot.
     SendPiece { member: usize, epoch: u64, number: u64 },
     /// A database arrives.
     SnapshotArrives { member: usize, arrived: Box<Arrived> },
-    /// A background thread takes the next step with a database that has come.
+    /// A background thread runs the next step of installing a received snapshot.
     Receive { member: usize, epoch: u64 },
     /// The sender hears whether its database was delivered.
     SnapshotAnswered { member: usize, epoch: u64, to: u64, delivered: bool },
@@ -108,19 +107,19 @@ enum Event {
     Task(TaskId),
     /// A process is killed.
     Kill { member: usize, epoch: u64 },
-    /// The next look at a follower that is to catch up.
+    /// Checks the progress of a follower that is catching up.
     CatchUp,
-    /// A client does something.
+    /// A client sends its next request.
     Client { client: usize },
     /// A request arrives.
     Arrive { operation: usize },
-    /// A member looks at what it knows of a lease.
+    /// A member processes a lease keep-alive or time-to-live request.
     AskLease { member: usize, epoch: u64, operation: usize },
     /// The leader's answer about a lease comes to the member that has asked.
     LeaseTold { member: usize, epoch: u64, operation: usize, told: Told },
-    /// A large answer goes on.
+    /// A member encodes the next chunk of a range response.
     Continue { member: usize, epoch: u64, operation: usize },
-    /// An answer arrives, or word that there will be none.
+    /// A response or a connection error reaches the client.
     Answer { operation: usize, outcome: Box<Outcome> },
     /// A client gives up.
     GiveUp { operation: usize },
@@ -134,13 +133,13 @@ enum Event {
     Poll { stream: usize },
     /// A message on a stream arrives at the client.
     Downstream { stream: usize, message: Box<pb::WatchResponse> },
-    /// The client reads again.
+    /// A stalled watch client resumes reading.
     Read { stream: usize },
-    /// The member hears that a message was read.
+    /// A flow control update for a watch stream reaches the member.
     Window { stream: usize },
     /// A stream is gone, and its client hears of it.
     StreamLost { stream: usize },
-    /// A fault begins, or ends.
+    /// A fault begins.
     Fault { number: usize },
     /// A fault ends.
     FaultEnds { number: usize },
@@ -153,7 +152,8 @@ enum Event {
 }
 
 impl Event {
-    /// Whether a thread changes or flushes files here. What is read is in memory.
+    /// Whether this event writes or syncs files, and so blocks on a hung disk. Reads come from
+    /// memory.
     fn is_on_disk(&self) -> bool {
         matches!(
             self,
@@ -188,18 +188,18 @@ impl PartialEq for Planned {
 
 impl Eq for Planned {}
 
-/// What a world leaves behind.
+/// The results of a simulation.
 #[derive(Debug)]
 pub struct Outcomes {
     /// What clients asked and saw, and the log.
     pub history: History,
-    /// The same for the clusters before the last one.
+    /// The histories of earlier incarnations of the cluster.
     pub earlier: Vec<History>,
-    /// What the world itself found wrong.
+    /// The violations detected during the simulation, before the history is checked.
     pub violations: Vec<String>,
-    /// What happened to members, if that was asked for.
+    /// The log of member events, if `--journal` was given.
     pub journal: Vec<String>,
-    /// Counts.
+    /// The statistics of the run.
     pub stats: Stats,
     /// How many faults the plan has, the ones passed over included.
     pub planned_faults: usize,
@@ -207,7 +207,7 @@ pub struct Outcomes {
     pub clients: usize,
 }
 
-/// A world, and where it stands.
+/// The entire state of a simulation.
 struct World {
     params: Params,
     options: Options,
@@ -244,21 +244,22 @@ struct World {
     last_event: u64,
     /// When a member whose quota is spent last made a step of a compaction.
     last_step_for_room: u64,
-    /// No job ends before this time, on any member.
+    /// Applying entries stalls on all members until this time.
     apply_stalls_until: u64,
     /// Until then each sync of a log takes longer than an election timeout.
     all_disks_slow_until: u64,
-    /// The puts whose calls ended before they left their member.
+    /// The puts that were canceled while still queued on their member. They must never be applied.
     withdrawn: BTreeSet<Bytes>,
     healed: bool,
-    /// Whether clients may ask.
+    /// Whether auth has been set up on all members, so that clients may start.
     is_open: bool,
     probe: healing::Probe,
     looks_at_files: u32,
     done: bool,
-    /// Chance for delays; every part that decides has a stream of its own.
+    /// The random stream for delays. Clients, the network and the fault plan have their own
+    /// streams.
     rng: Rng,
-    /// The stream of the corruption checks.
+    /// The random stream of the corruption checks.
     check_rng: Rng,
 }
 
@@ -271,17 +272,17 @@ struct Target {
 /// An operation that has not ended for its client.
 struct Open {
     client: usize,
-    /// Who asks, as the member has found out.
+    /// The client's authenticated identity.
     claim: Claim,
-    /// That of the check of a renewal, which its answer names.
+    /// For a keep-alive, the revision at its permission check, which the response reports.
     revision: i64,
-    /// A read that waits until the node says that nothing acknowledged is missing.
+    /// A linearizable read that waits for its read index.
     read: Option<Read>,
-    /// A large answer, on its way.
+    /// A range response that is being encoded in chunks.
     answer: Option<requests::Answering>,
 }
 
-/// A world that goes on for longer than this after its faults have ended will never be well.
+/// A simulation that processes more events than this is reported as stuck.
 const EVENTS_MAX: u64 = 20_000_000;
 
 /// Runs the world of one seed to its end.
@@ -360,7 +361,7 @@ impl World {
         self.done || !self.violations.is_empty()
     }
 
-    /// The next thing happens.
+    /// Advances the clock to the next event, and processes that event.
     fn step(&mut self) {
         let Some(Reverse(next)) = self.queue.pop() else {
             return self.violation("nothing is to happen any more".into());
@@ -461,8 +462,8 @@ impl World {
         }
     }
 
-    /// What a thread of a process does: not if the process is gone, and later if it is paused, or waits for a disk that
-    /// hangs.
+    /// Runs `step` on a member's thread. Drops the event if the process has ended, and postpones it
+    /// if the process is paused or blocked on a hung disk.
     fn on_thread(
         &mut self,
         member: usize,
@@ -482,7 +483,7 @@ impl World {
         step(self, member);
     }
 
-    /// Puts something into the queue. What is planned for one moment happens in the order of planning.
+    /// Schedules an event. Events with the same time run in the order in which they were scheduled.
     fn at(&mut self, at: u64, event: Event) {
         self.planned += 1;
         let at = at.max(self.now);
@@ -493,7 +494,7 @@ impl World {
         self.at(self.now + delay, event);
     }
 
-    /// A line for who looks into what happened.
+    /// Adds a line to the journal, if `--journal` was given.
     fn note(&mut self, line: impl FnOnce() -> String) {
         if self.options.journal {
             self.journal.push(format!("{:>9.3} ms  {}", self.now as f64 / MS as f64, line()));

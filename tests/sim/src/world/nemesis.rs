@@ -1,5 +1,5 @@
-//! Faults: which ones a seed plans, and how each begins and ends. `docs/development/simulator.md` says what a correct member has
-//! to survive of them, and what it may refuse. Not here: what a disk does in a crash (`etch_disk::fs::mem`).
+//! Faults: which ones a seed plans, and how each begins and ends. `docs/development/simulator.md`
+//! says what a correct member has to survive of them, and what it may refuse.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,17 +19,18 @@ use crate::rng::Rng;
 pub struct Fault {
     pub at: u64,
     pub kind: Kind,
-    /// The member; before it begins, a number by which it is chosen from those that there are then.
+    /// The affected member. Until the fault begins, this is a random number that selects among the
+    /// live members.
     pub member: usize,
-    /// How long it lasts, where it lasts.
+    /// The duration in nanoseconds, for faults that have one.
     pub lasts: u64,
-    /// What else it needs to know.
+    /// The random stream for the fault's details.
     pub rng: Rng,
     /// Links that it has cut.
     pub links: Vec<(Endpoint, Endpoint)>,
 }
 
-/// So long lasts what nothing ends but a new start.
+/// The duration of a fault that only a reboot ends.
 pub const FOR_GOOD: u64 = u64::MAX;
 /// The chance, per mille, that the last fault is a leader's disk that hangs for good.
 const LAST_HANGS: u64 = 200;
@@ -40,7 +41,8 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
     let mut faults = Vec::new();
     let end = options.load_ms * MS;
     if rng.chance(LAST_HANGS) && !options.is_auto_join {
-        // It has the first number, which does not change where the world is made shorter.
+        // This fault comes last but gets index 0, so that its index stays the same when the run is
+        // shortened.
         let (at, lasts, rng) = (end.saturating_sub(1), FOR_GOOD, Rng::new(rng.number(), 0));
         faults.push(Fault { at, kind: Kind::HungDisk, member: 0, lasts, rng, links: Vec::new() });
     }
@@ -218,7 +220,7 @@ impl World {
         let member = fault.member;
         let m = &mut self.members[member];
         match fault.kind {
-            // The cluster has stopped waiting for it.
+            // Sometimes the machine reboots instead of the disk recovering.
             Kind::HungDisk
                 if !self.healed && m.disk_hangs_until == self.now && fault.rng.chance(400) =>
             {
@@ -244,7 +246,8 @@ impl World {
         self.stats.faults.get(kind.name()).copied().unwrap_or(0)
     }
 
-    /// No call to the disk returns. For good only where the others can go on without its member.
+    /// Blocks the member's disk calls. A permanent hang is injected only if the other members can
+    /// continue without this member.
     fn hang_disk(&mut self, member: usize, lasts: u64) -> bool {
         let is_settled = self.job.is_none() && (self.is_open || !self.params.has_users);
         if lasts == FOR_GOOD && !(is_settled && self.live().len() > 2) {
@@ -255,7 +258,8 @@ impl World {
         true
     }
 
-    /// Some call to storage that is yet to come will fail.
+    /// Makes the member's storage fail after `calls` more calls. Returns false if a failure is
+    /// already pending.
     fn doom(&mut self, member: usize, doom: Doom, calls: u64) -> bool {
         let m = &mut self.members[member];
         if m.doom.is_some() {
@@ -268,7 +272,7 @@ impl World {
         true
     }
 
-    /// The process is killed, and a bit of one of its files is not what it was.
+    /// Kills the process, and flips a bit in one of its WAL or `.snap` files.
     fn flip(&mut self, member: usize, rng: &mut Rng) -> bool {
         self.kill(member);
         let m = &mut self.members[member];
@@ -320,8 +324,8 @@ impl World {
         self.faults[number].links = links;
     }
 
-    /// No fault any more: what was cut is whole, what was full has room. What stands still goes on when its time
-    /// has come, and not before those who wait for it.
+    /// Ends network faults, disk errors, and slow or full disks. Pauses and hangs last until their
+    /// scheduled end, because postponed events wait for that time.
     pub(super) fn end_faults(&mut self) {
         self.network.heal();
         self.all_disks_slow_until = 0;

@@ -1,6 +1,6 @@
-//! The network: what becomes of a message between two members, or between a client and a member. It may be lost,
-//! late, doubled, and overtaken by others; a link may be cut, in one direction only too. Not here: what the
-//! messages say.
+//! The network: what becomes of a message between two members, or between a client and a member. It
+//! may be lost, late, doubled, and overtaken by others; a link may be cut, in one direction only
+//! too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::rng::Rng;
 pub enum Endpoint {
     /// A member.
     Member(usize),
-    /// A client that asks.
+    /// A client that sends unary requests.
     Client(usize),
     /// A client that watches.
     Watcher(usize),
@@ -33,7 +33,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network in which everybody hears everybody.
+    /// Creates a network without partitions.
     pub fn new(seed: u64, params: &Params) -> Self {
         let delays = params.delays.clone();
         let (rng, order) = (Rng::new(seed, 3), params.order);
@@ -60,7 +60,8 @@ impl Network {
         }
     }
 
-    /// No more loss and no cut: only short delays remain. Election timeouts may be as short as ten of them.
+    /// Ends message loss, partitions and long delays. An election timeout may be as short as ten
+    /// normal delays.
     pub fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
@@ -71,7 +72,8 @@ impl Network {
         self.cut.contains(&(from, to))
     }
 
-    /// After which times copies of a message arrive: usually one, none if it is lost.
+    /// Returns the delay of each delivered copy of a message: usually one, none if lost, two if
+    /// duplicated.
     pub fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<u64> {
         let between_members = matches!((from, to), (Endpoint::Member(_), Endpoint::Member(_)));
         let mean = if between_members { self.delays.peer } else { self.delays.client };
@@ -81,7 +83,7 @@ impl Network {
             return Vec::new();
         }
         let mut copies = vec![delay];
-        // A transport may send again what has arrived; a request of a client never is.
+        // Peer messages may be duplicated, but client requests never are.
         if between_members && is_lossy && self.rng.chance(self.delays.loss) {
             copies.push(delay + self.rng.delay(mean));
         }
@@ -123,8 +125,8 @@ impl Network {
         links
     }
 
-    /// Draws two groups of these members, neither of them empty, and cuts what one says to the other, at times also
-    /// the other way round; or each way between two by its own coin, so that some hear both sides. Gives the links.
+    /// Creates a random partition and returns the cut links. Either separates two non-empty groups
+    /// in one or both directions, or cuts each link independently.
     pub fn partition(&mut self, members: &[usize], rng: &mut Rng) -> Vec<(Endpoint, Endpoint)> {
         let side = rng.between(1, (1 << members.len()) - 2);
         let inside = |at: usize| side >> at & 1 == 1;

@@ -1,6 +1,5 @@
-//! The cluster's operator, who changes its members: adds one that begins empty, promotes it, removes one, gives one a new
-//! id and an empty disk, hands leadership over. One thing at a time, and each step again until the cluster shows that
-//! it is done. Not here: when that happens (`nemesis`).
+//! The simulated operator, who adds, promotes, removes and replaces members, and transfers
+//! leadership. Membership changes run one at a time, and each step is retried until it is applied.
 
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_state::members::{Member as Row, Members};
@@ -10,22 +9,22 @@ use super::{Event, World};
 use crate::params::{Kind, MS, SECOND};
 use crate::rng::Rng;
 
-/// What is being done.
+/// A membership change in progress.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// The member that has to go.
+    /// The member to remove.
     pub remove: Option<usize>,
-    /// The one that has to come.
+    /// The member to add.
     pub add: Option<usize>,
-    /// It has no vote at first.
+    /// Whether the new member joins as a learner.
     pub as_learner: bool,
     /// A member that stays has applied the removal.
     pub is_removal_applied: bool,
-    /// The member that has to go has led meanwhile.
+    /// Whether the member to remove was the leader at some time during the change.
     pub has_led: bool,
 }
 
-/// Between two looks, on average.
+/// The mean interval between checks of a membership change.
 const PAUSE: u64 = 300 * MS;
 /// The largest cluster.
 const MEMBERS_MAX: usize = 6;
@@ -54,7 +53,8 @@ impl World {
                 None => format!("http://10.0.0.{number}:2380"),
             };
             let name = format!("m{}", self.members.len());
-            // Ids are made of the address and the second: a successor in the same one would have its predecessor's.
+            // A member ID is derived from the URL and the time in seconds, so a replacement within
+            // the same second would reuse the old ID.
             let row = |second| Row::new(&name, std::slice::from_ref(&url), "world", Some(second));
             let is_free = |row: &Row| self.members.iter().all(|m| m.row.id >> 16 != row.id >> 16);
             let row = (self.now / SECOND..).map(row).find(is_free).expect("there are more seconds");
@@ -74,7 +74,7 @@ impl World {
         true
     }
 
-    /// The next step towards what was asked for.
+    /// Takes the next step of the current membership change.
     pub(super) fn operate(&mut self) {
         let Some(job) = self.job.clone() else { return };
         let pause = PAUSE / 2 + self.rng.below(PAUSE);
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Whether some member's table says so.
+    /// Whether the membership known to any running member satisfies `says`.
     fn is_known(&self, says: impl Fn(&Members) -> bool) -> bool {
         let mut tables = self.members.iter().filter_map(|m| m.process.as_ref());
         tables.any(|process| says(&process.node.state().members()))
@@ -100,8 +100,8 @@ impl World {
         self.tell(leader, Command::ProposeChange(kind, row.id, context, Caller::Keeper));
     }
 
-    /// A member has applied the removal of `id`. If it is left alone, the operator shuts the other one down at once, and
-    /// the worst moment for a crash has come.
+    /// Handles `member` applying the removal of `id`. If only one voter remains, stops the removed
+    /// member at once, and sometimes crashes the survivor at this critical moment.
     pub(super) fn removal_applied(&mut self, member: usize, id: u64) {
         let Some(Job { remove: Some(removed), is_removal_applied, .. }) = &mut self.job else {
             return;
@@ -121,13 +121,14 @@ impl World {
         }
     }
 
-    /// At times the leader begins a long job just before a change, so that the others apply that first.
+    /// Sometimes stalls the leader's apply thread before a membership change, so that the followers
+    /// apply the change first.
     fn delay_leader(&mut self) {
         let Some(leader) = self.leader().filter(|_| !self.healed) else { return };
         if self.members[leader].apply_stalls_until + SECOND < self.now && self.rng.chance(500) {
             self.stats.count("changes behind a long job");
             self.members[leader].apply_stalls_until = self.now + self.rng.between(200, 2000) * MS;
-            // An entry for that job.
+            // Propose an entry for the apply thread to stall on.
             self.publish(leader);
         }
     }
@@ -141,7 +142,7 @@ impl World {
             }
             self.note(|| format!("member {member} is removed"));
             self.members[member].role = Role::Gone;
-            // It may be on for a while without knowing.
+            // The removed member may keep running for a while, unaware of its removal.
             let delay = self.rng.below(3 * SECOND);
             self.after(delay, Event::Retire { member });
         }
@@ -163,7 +164,7 @@ impl World {
     fn add_member(&mut self, member: usize, as_learner: bool) {
         let row = self.members[member].row.clone();
         if !self.is_known(|table| table.get(row.id).is_some()) {
-            // It makes its name known by itself.
+            // The new member publishes its own name when it starts.
             let unnamed = Row { name: String::new(), is_learner: as_learner, ..row };
             let kind = if as_learner {
                 ConfChangeType::ConfChangeAddLearnerNode
@@ -184,7 +185,7 @@ impl World {
         }
     }
 
-    /// The leader says that a learner has caught up.
+    /// Proposes the promotion of a learner that has caught up.
     pub(super) fn promote(&mut self, member: usize) {
         let row = self.members[member].row.clone();
         self.delay_leader();
@@ -197,12 +198,12 @@ impl World {
         self.end_process(member);
     }
 
-    /// The members that there are, by their numbers.
+    /// Returns the indexes of the cluster's current members, running or not.
     pub(super) fn live(&self) -> Vec<usize> {
         (0..self.members.len()).filter(|m| self.members[*m].role == Role::Member).collect()
     }
 
-    /// The member that leads, as far as it knows itself; of two the newer one.
+    /// Returns the member with the highest term among those that consider themselves leader.
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = |member: &usize| {
             let m = &self.members[*member];

@@ -1,5 +1,5 @@
-//! The transport between members: it carries raft's messages, and tells a node which members it can reach. Not here:
-//! loss and delay (`network`), queues (`link`), databases (`snapshots`).
+//! The transport between members: it carries raft's messages, and tells a node which members it can
+//! reach.
 
 use std::iter;
 
@@ -91,8 +91,8 @@ impl World {
                 self.count_append(to, &message);
             }
             let mut copies = self.network.send_raft(member, to, is_append, sent);
-            // Raft takes everything twice but a proposal that a follower hands on: of it there would be two
-            // entries. A transport must not repeat that, as etcd's does not.
+            // Raft tolerates duplicates of all messages except forwarded proposals, which would be
+            // appended twice. etcd's transport never repeats those either.
             if message.r#type() == MessageType::MsgProp {
                 copies.truncate(1);
             }
@@ -108,7 +108,7 @@ impl World {
         let (bandwidth, reaches) = (self.bandwidth_to(to), self.reaches(from, to));
         let links = &mut self.members[from].process.as_mut()?.links;
         if !reaches {
-            // The queues end with their streams.
+            // A broken connection discards its send queues.
             links.remove(&to);
             return Some(self.now);
         }
@@ -120,7 +120,7 @@ impl World {
         )
     }
 
-    /// In bytes a second.
+    /// Returns the bandwidth to a member, in bytes per second.
     pub(super) fn bandwidth_to(&self, member: usize) -> u64 {
         let is_slow = self.members[member].link_slow_until > self.now;
         if is_slow { SLOW_BANDWIDTH } else { self.params.delays.bandwidth }

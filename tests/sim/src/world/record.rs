@@ -1,5 +1,5 @@
-//! The log as it truly came about: each entry as the first member applied it, checked against what every other
-//! member applies and against what files hold after a crash. Not here: what the entries say (`judge`).
+//! The reference copy of the committed log. Each entry is recorded when it is first applied, and
+//! compared with what other members apply and with the WAL after a crash.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ impl Entry {
 pub struct Handed(BTreeMap<u64, Entry>);
 
 impl Handed {
-    /// Entries that a write holds: they replace what was there from the first one on.
+    /// Appends entries, and first truncates the log at the index of the first new entry.
     pub fn append(&mut self, entries: &[raftpb::Entry]) {
         if let Some(first) = entries.first() {
             self.0.split_off(&first.index());
@@ -39,13 +39,13 @@ impl Handed {
         self.0.extend(entries.iter().map(|e| (e.index(), Entry::of(e))));
     }
 
-    /// What the files hold after a restart, from `first` on.
+    /// Replaces the entries from index `first` on with those read from the WAL after a restart.
     pub fn replace(&mut self, first: u64, entries: &[raftpb::Entry]) {
         self.0.split_off(&first);
         self.append(entries);
     }
 
-    /// The log begins anew behind a snapshot.
+    /// Discards all entries when a snapshot is installed.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -74,7 +74,8 @@ impl Record {
         self.offset + self.entries.len() as u64
     }
 
-    /// A member has applied this entry.
+    /// Records an applied entry. Fails if it differs from the entry recorded at `index`, or leaves
+    /// a gap.
     pub fn applied(&mut self, index: u64, entry: &Entry, now: u64) -> Result<(), String> {
         let at = index
             .checked_sub(self.offset + 1)
@@ -96,7 +97,7 @@ impl Record {
         }
     }
 
-    /// Whether a member that starts again still has what it must have: everything applied up to `to`.
+    /// Checks that a restarted member's log has the committed entries `from..=to`.
     pub fn check(&self, handed: &Handed, from: u64, to: u64) -> Result<(), String> {
         for index in from.max(self.offset + 1)..=to.min(self.last()) {
             let (ours, _) = &self.entries[(index - self.offset) as usize - 1];

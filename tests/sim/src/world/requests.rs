@@ -1,5 +1,5 @@
-//! What a member does with a request: the server's own path (`etch_node::requests`), with events where the server has
-//! futures. Not here: the time of leases (`leases`), what requests mean, and who sends them.
+//! Drives client requests through the server's code (`etch_node::requests`), with simulator events
+//! in place of futures.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
@@ -18,7 +18,7 @@ use crate::history::{Outcome, Request, Response};
 /// Operations in a transaction, as the server's default has it.
 const MAX_TXN_OPS: usize = 128;
 
-/// A large answer: made piece by piece, while the world goes on.
+/// A range response that is encoded in chunks, interleaved with other events.
 pub struct Answering {
     reply: RangeReply,
     term: u64,
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// What is about the member itself.
+    /// Serves the member-local requests `HashKV` and `Defragment`.
     fn serve(&mut self, member: usize, operation: usize) {
         let request = &self.history.operations[operation].request;
         let Request::HashKv(asked) = request else {
@@ -147,7 +147,7 @@ impl World {
         self.after(delay, Event::Continue { member, epoch, operation });
     }
 
-    /// The next piece of a large answer.
+    /// Encodes the next chunk of a range response, and replies after the last chunk.
     pub(super) fn continue_answer(&mut self, member: usize, operation: usize) {
         let size = self.rng.pick(&[1, 10, 100, 1000]);
         let Some(open) = self.open.get_mut(&operation) else { return };
@@ -182,7 +182,7 @@ impl World {
         };
         let request = &self.history.operations[operation].request;
         match request {
-            // What stood in its way is gone.
+            // The entry that the renewal had to propose first is applied, so retry the renewal.
             Request::LeaseKeepAlive(_) => self.ask_lease(member, operation, false),
             Request::Defragment => {
                 let epoch = self.members[member].epoch;
@@ -227,7 +227,7 @@ impl Process {
         self.serving && !self.refuses_clients
     }
 
-    /// The member as requests see it.
+    /// Returns the member's request handler.
     pub fn frontend(&self) -> Frontend<'_> {
         let state = self.node.state();
         Frontend {
@@ -262,7 +262,7 @@ impl Process {
     }
 }
 
-/// A request that had no effect.
+/// Converts an error status into the outcome of a request that had no effect.
 pub fn refused(status: &Status) -> Outcome {
     Outcome::Refused(status.message.clone().into_owned())
 }
@@ -273,7 +273,7 @@ fn whole(reply: RangeReply) -> Result<Reply, Status> {
     Ok(Reply { revision, body })
 }
 
-/// A request as the member gets it.
+/// Returns the gRPC method and encoded message of a request.
 fn sent(request: &Request) -> (Method, Bytes) {
     let (method, message) = match request {
         Request::Range(r) => (Method::Range, r.encode_to_vec()),

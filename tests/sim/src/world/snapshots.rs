@@ -1,5 +1,5 @@
-//! Databases for members that are behind the log. The sender reads its file piece by piece, and the receiver runs the
-//! server's steps (`etch_node::driver::Installer`). Either may be cut short. Not here: when one is sent (`etch_node`).
+//! Databases for members that are behind the log. The sender reads its file piece by piece, and the
+//! receiver runs the server's steps (`etch_node::driver::Installer`). Either may be cut short.
 
 use std::io;
 use std::sync::Arc;
@@ -19,23 +19,23 @@ use crate::params::{MS, SECOND};
 pub struct Sending {
     number: u64,
     to: usize,
-    /// The life of the process that it is for.
+    /// The receiver's process epoch when the transfer began.
     to_epoch: u64,
     message: Message,
     file: DatabaseReader,
     bytes: Vec<u8>,
 }
 
-/// A database that has come, on its way to the node.
+/// A received snapshot that is being installed.
 pub struct Receiving {
     pub arrived: Arrived,
-    /// None until it is written to a file.
+    /// The snapshot's file, or `None` until it is written.
     download: Option<Download>,
-    /// The node's answer, once it is asked.
+    /// Receives the node's result, once the node is told to install the snapshot.
     answer: Option<Receiver<Result<bool, Refusal>>>,
 }
 
-/// What arrives: the message, the database, and who waits for word of it.
+/// A transferred snapshot: its sender, the raft message and the database.
 #[derive(Clone, Debug)]
 pub struct Arrived {
     pub from: usize,
@@ -109,7 +109,7 @@ impl World {
         self.after(delay, Event::SnapshotArrives { member: to, arrived: Box::new(arrived) });
     }
 
-    /// A whole database has come. One is taken in at a time.
+    /// Handles a fully transferred snapshot. A member installs only one snapshot at a time.
     pub(super) fn snapshot_arrives(&mut self, member: usize, arrived: Arrived) {
         let is_refused = self.is_refused(member, &arrived.message);
         let m = &mut self.members[member];
@@ -200,7 +200,8 @@ impl World {
         self.received(member, true);
     }
 
-    /// The sender hears what became of its database; if the answer is lost, that it was not delivered.
+    /// Reports the result of a snapshot transfer to the sender. A lost response counts as a failed
+    /// transfer.
     fn snapshot_answered(&mut self, member: usize, epoch: u64, to: usize, delivered: bool) {
         let back = self.network.send(Endpoint::Member(to), Endpoint::Member(member)).pop();
         let delivered = delivered && back.is_some();

@@ -1,5 +1,5 @@
-//! Watch streams, both ends: the member's task with the real `StreamState`, driven as the server drives it, and
-//! the client with its window, which reads slowly at times or not at all. Not here: what the clients watch.
+//! Watch streams, both ends: the member's task with the real `StreamState`, driven as the server
+//! drives it, and the client with its window, which reads slowly at times or not at all.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +25,7 @@ pub struct Watcher {
     member: usize,
     number: u32,
     stream: Option<usize>,
-    /// Where the watches of a stream that broke go on.
+    /// The create requests that resume the watches of a broken stream.
     resume: Vec<WatchCreateRequest>,
 }
 
@@ -54,11 +54,11 @@ pub struct Stream {
     /// Watches that were asked for and not confirmed yet, by their place in the history.
     asked: VecDeque<usize>,
     by_id: BTreeMap<i64, usize>,
-    /// Where each watch would go on.
+    /// The revision at which each watch would resume.
     next: BTreeMap<usize, i64>,
 }
 
-/// A watcher does something again after so long, on average.
+/// The mean interval between two actions of a watch client.
 const PAUSE: u64 = 400 * MS;
 
 impl World {
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// A client that watches does something.
+    /// Runs a watch client's next random action, such as creating or canceling a watch.
     pub(super) fn watcher_acts(&mut self, watcher: usize) {
         let w = &mut self.watchers[watcher];
         let delay = w.rng.delay(PAUSE);
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// A watch of the client's choice.
+    /// Creates a watch with a random range and random options.
     fn create_watch(&mut self, watcher: usize, stream: usize) {
         let keys = self.params.keys;
         let seen = self.seen_revision;
@@ -169,7 +169,7 @@ impl World {
         let start_revision = match rng.below(10) {
             0..=2 => 0,
             3 => seen + 1,
-            // What lies exactly there must still come.
+            // Events at exactly the compacted revision must still be delivered.
             4 => self.compacted.max(1),
             _ => (seen + rng.around(-100, 100)).max(1),
         };
@@ -226,7 +226,7 @@ impl World {
         self.at(at, Event::Upstream { stream, message });
     }
 
-    /// A request on a stream has come to the member, which takes it now, or when it goes on.
+    /// Delivers a watch request to the member. A paused member processes it after resuming.
     pub(super) fn upstream(&mut self, stream: usize, message: WatchRequest) {
         self.streams[stream].asked_for.push_back(message);
         self.take_requests(stream);
@@ -269,7 +269,7 @@ impl World {
         }
     }
 
-    /// Streams that the hub has something for.
+    /// Schedules a poll of each watch stream that has new events.
     pub(super) fn ring_streams(&mut self, member: usize) {
         let Some(process) = &self.members[member].process else { return };
         if !process.rung.take() {
@@ -343,7 +343,7 @@ impl World {
         self.read_arrived(stream);
     }
 
-    /// The client reads what has come, if it reads at all at present.
+    /// Lets the watch client read its received responses, unless the client is stalled.
     pub(super) fn read_arrived(&mut self, stream: usize) {
         let s = &self.streams[stream];
         if s.stalled_until > self.now {
@@ -375,7 +375,8 @@ impl World {
             s.by_id.get(&message.watch_id).copied()
         };
         let Some(watch) = watch else {
-            // A watch may have ended by itself while the client asked for its end.
+            // The server may have canceled the watch while the client's cancel request was in
+            // flight.
             if message.watch_id != -1 && !message.canceled {
                 let id = message.watch_id;
                 return self.violation(format!("a response for watch {id}, which there is not"));
@@ -410,7 +411,7 @@ impl World {
         self.history.watches[watch].responses.push((now, message));
     }
 
-    /// The member hears that the client has read one more.
+    /// Frees one message of a watch stream's flow control window.
     pub(super) fn window(&mut self, stream: usize) {
         let s = &mut self.streams[stream];
         s.unread = s.unread.saturating_sub(1);
@@ -427,7 +428,8 @@ impl World {
         self.lost(watcher, stream);
     }
 
-    /// A client has lost its stream: it opens another one, and at times goes on where it was.
+    /// Handles a broken watch stream. The client later opens a new stream, and usually resumes its
+    /// watches.
     pub(super) fn stream_lost(&mut self, stream: usize) {
         let s = &mut self.streams[stream];
         if std::mem::replace(&mut s.open, false) {
@@ -454,7 +456,7 @@ impl World {
         }
     }
 
-    /// The process at the other end is gone.
+    /// Breaks all watch streams of a member.
     pub(super) fn cut_streams(&mut self, member: usize) {
         for stream in 0..self.streams.len() {
             let s = &mut self.streams[stream];
@@ -474,7 +476,7 @@ impl World {
         }
     }
 
-    /// The readers read again.
+    /// Makes all stalled watch clients resume reading.
     pub(super) fn wake_readers(&mut self) {
         for stream in 0..self.streams.len() {
             self.streams[stream].stalled_until = 0;
@@ -482,7 +484,7 @@ impl World {
         }
     }
 
-    /// An open stream that has more to say, or whose client has not read it all.
+    /// Describes an open watch stream with undelivered or unread responses, if there is one.
     pub(super) fn undrained_stream(&self) -> Option<String> {
         let drained = |s: &Stream| !s.open || s.server.is_some() && s.unread == 0 && !s.blocked;
         let at = self.streams.iter().position(|s| !drained(s))?;

@@ -1,5 +1,4 @@
-//! Worlds in which one thing is done by hand, where chance would take thousands of seeds to come upon it. Not here:
-//! what seeds draw.
+//! Scripted scenarios that random simulation would need thousands of seeds to reach.
 
 use etch_api::internal::RequestKind;
 use etch_disk::backend::{Backend as _, Batch, Bucket};
@@ -22,7 +21,8 @@ fn quiet_options() -> Options {
     }
 }
 
-/// A world of these, in which clients do what a test asks.
+/// Returns a three-member simulation without faults, whose clients start only when a test sends a
+/// request.
 fn quiet() -> World {
     let mut world = World::new(quiet_options());
     world.params.patience = SECOND;
@@ -56,9 +56,9 @@ impl World {
     }
 }
 
-/// A leader stands still, another one is elected and gives the lease its whole time anew. When the first goes on, it
-/// does not know that yet, and a renewal is the first thing that it hears: its own word would prolong nothing, and the
-/// lease would end before its time (12528).
+/// While the leader is paused, a new leader is elected and resets the lease's TTL. The old leader
+/// resumes and gets a keep-alive before it learns of the election. If it answered locally, the
+/// lease would expire early (12528).
 #[test]
 fn i12528_a_leader_that_was_replaced_while_it_stood_still_renews_nothing() {
     let mut world = quiet();
@@ -68,7 +68,7 @@ fn i12528_a_leader_that_was_replaced_while_it_stood_still_renews_nothing() {
     let grant = pb::LeaseGrantRequest { id, ttl: 10 };
     let granted = world.ask_for(old, Request::LeaseGrant(grant));
     assert!(matches!(granted, Outcome::Ok(_)), "{granted:?}");
-    // It has requests of its own, and would end the lease that it knows.
+    // Make the client forget the lease, so that its random requests do not revoke it.
     world.clients[0].leases.clear();
     let goes_on = world.now + 7 * SECOND;
     world.members[old].paused_until = goes_on;
@@ -80,9 +80,9 @@ fn i12528_a_leader_that_was_replaced_while_it_stood_still_renews_nothing() {
     let operation = world.open(0, old, renew);
     world.arrive(operation);
     let renewed = world.outcome_of(operation);
-    // The one that leads has done it.
+    // The new leader has renewed the lease.
     assert!(matches!(renewed, Outcome::Ok(Response::LeaseKeepAlive(_))), "{renewed:?}");
-    // So it does not end before the time that the client was told.
+    // The lease must last for the TTL that the client was promised.
     world.run_to(world.now + 9 * SECOND);
     let ask = pb::LeaseTimeToLiveRequest { id, keys: false };
     let life = world.ask_for(new, Request::LeaseTimeToLive(ask));
@@ -140,15 +140,15 @@ fn i10114_members_change_while_one_of_five_is_down() {
     judge::check(&outcomes.history).expect("no rule is broken");
 }
 
-/// A reader with a small window may have a long history before it: it is not late as long as it is told events, and
-/// it is once nothing comes any more (seed 8231 had one that was called late).
+/// A slow watcher with a long backlog is not a liveness violation while it receives events, but
+/// becomes one when the events stop. Seed 8231 was a false positive.
 #[test]
 fn a_watch_that_is_still_told_events_is_not_late() {
     let mut options = quiet_options();
     // Only the first watching client.
     options.clients = Some(vec![Params::draw(&options).clients + 1]);
     let mut world = World::new(options);
-    // Nothing is ever sent, so that the stream always has something to say.
+    // A window of 0 keeps the stream from ever draining.
     world.params.stream_window = 0;
     world.run_to(30 * SECOND);
     let healed = world.now;
@@ -167,7 +167,7 @@ fn a_watch_that_is_still_told_events_is_not_late() {
     assert!((40..50).contains(&waited), "it was late after {waited} s");
 }
 
-/// Seed 4266 had such a store, which was called late.
+/// Seed 4266 wrongly reported a liveness violation while a full store was being compacted.
 #[test]
 fn a_full_store_is_not_late_while_it_is_compacted() {
     let mut world = quiet();
@@ -205,7 +205,8 @@ fn a_second_copy_of_a_snapshot_does_not_disturb_its_installation() {
         copy = receiving.map(|receiving| receiving.arrived.clone());
         world.step();
     }
-    // The snapshot's record is not durable before the node has heard of the copy.
+    // Hang the disk, so that the duplicate arrives before the first snapshot's WAL record is
+    // synced.
     world.members[behind].disk_hangs_until = world.now + SECOND;
     world.snapshot_arrives(behind, copy.expect("it was being received"));
     (0..4).for_each(|_| world.receive(behind));
@@ -244,7 +245,8 @@ fn forge(world: &mut World, wrong: usize) {
     world.kill(wrong);
 }
 
-/// One member is wrong, and a second one gets its snapshot. The third is off meanwhile, and all restart.
+/// One member has forged data, and a second member receives its snapshot while the third is down.
+/// Then all restart.
 #[test]
 fn a_wrong_member_and_its_copy_do_not_outvote_the_intact_one() {
     let (mut world, wrong) = checked();
@@ -297,7 +299,7 @@ fn each_corruption_check_finds_a_member_whose_value_differs() {
     expect(&mut world, format!("compactions: member {leader} finds that [{id}] differ"));
 }
 
-/// The hash then changes whenever a member commits deletes of a compaction.
+/// Without live keys, the hash changes whenever a member commits the deletes of a compaction.
 #[test]
 fn i16047_a_compaction_of_a_store_without_keys_raises_no_alarm() {
     let (mut world, leader) = checked();

@@ -1,5 +1,5 @@
-//! The threads of a process: node, apply, WAL and backend. They run the server's steps (`etch_node::driver`). Each step
-//! takes virtual time, and the process may end between any two. Not here: requests (`requests`), messages (`peers`).
+//! The threads of a process: node, apply, WAL and backend. They run the server's steps
+//! (`etch_node::driver`). Each step takes virtual time, and the process may end between any two.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,8 @@ commands! {
     Follow Link LinkClosed Stop
 }
 
-/// Slow steps of a turn: their duration, and `n` for a chance of one in `n`.
+/// Occasional extra delay before the node's thread runs: its maximum duration, and its probability
+/// per mille.
 const SLOW_TURN: (u64, u64) = (20 * MS, 2);
 
 impl World {
@@ -128,7 +129,8 @@ impl World {
         }
     }
 
-    /// The job's time is over. Its work is done at this moment, and a turn follows at once to record it.
+    /// Runs the pending apply job once its simulated duration has passed, and reports the result to
+    /// the node at once.
     pub(super) fn apply(&mut self, member: usize) {
         let m = &mut self.members[member];
         let epoch = m.epoch;
@@ -198,7 +200,7 @@ impl World {
     fn follow_notes(&mut self, member: usize, notes: &[Note]) {
         for note in notes {
             if let Note::Leader { leader, term, .. } = note {
-                // The server's leader asks the members for it.
+                // In the real server, the leader queries the members for their lowest version.
                 self.tell(member, Command::LowestVersion(Some(ETCD.cluster())));
                 let leader = self.members.iter().position(|m| m.row.id == *leader);
                 if let Some(job) = &mut self.job {
@@ -243,7 +245,7 @@ impl World {
         }
     }
 
-    /// A store that was installed holds what others have applied, and no more.
+    /// Checks that an installed snapshot is not ahead of the entries that any member has applied.
     fn note_installed(&mut self, member: usize, notes: &[Note]) {
         let Some(process) = &mut self.members[member].process else { return };
         let installed = notes.iter().find(|note| matches!(note, Note::SnapshotInstalled(_)));
@@ -254,7 +256,8 @@ impl World {
         }
     }
 
-    /// What was applied goes into the record, where every other member's must agree with it.
+    /// Records a member's newly applied entries, and checks them against those of the other
+    /// members.
     fn note_applied(&mut self, member: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         let (from, to) = (process.applied + 1, process.node.view().applied());
@@ -287,7 +290,7 @@ impl World {
 
     fn node_answers(&mut self, member: usize, caller: Caller, outcome: Result<Reply, Error>) {
         match caller {
-            // Its connections are closed.
+            // The member is stopping, so the reply is dropped.
             _ if !self.members[member].is_listening() => {}
             Caller::Operation(operation) | Caller::Read(operation) => {
                 self.node_answered(member, operation, outcome)
@@ -306,7 +309,7 @@ impl World {
             Caller::Lag => self.lag_measured(member, outcome.is_ok()),
             Caller::ReplicaProbe => self.replica_probed(member, outcome.is_ok()),
             Caller::Check => self.end_check(member, outcome.is_ok()),
-            // Again with the next turn: now it would be refused once more.
+            // Retry without waking the node, because an immediate retry would fail again.
             Caller::Publish if outcome.is_err() => self.publish(member),
             Caller::Publish => {
                 if let Some(process) = &mut self.members[member].process {
@@ -402,7 +405,7 @@ impl World {
         }
     }
 
-    /// How long a disk takes for something.
+    /// Returns the random duration of a disk operation, including slow-disk faults.
     pub(super) fn disk_delay(&mut self, member: usize, mean: u64) -> u64 {
         let delay = if self.healed { self.rng.short_delay(mean) } else { self.rng.delay(mean) };
         let slow = self.members[member].disk_slow_until > self.now;
@@ -411,7 +414,7 @@ impl World {
     }
 }
 
-/// Who votes stands twice in a raft snapshot: as raft's configuration, and in the table of members.
+/// Whether a snapshot's raft configuration and its member table have the same voters.
 fn agrees(saved: &SaveSnapshot) -> bool {
     let mut voters = saved.conf_state.voters.clone();
     voters.sort_unstable();

@@ -1,6 +1,5 @@
-//! Users: whom clients are in worlds in which auth is on, and what the cluster is told beside what clients ask: other
-//! users and roles, another version. Clients notice nothing of that; the files of all members must hold the same of it in
-//! the end. Not here: the members themselves (`operator`).
+//! Auth setup, random changes of users and roles, and downgrades. The changes do not affect
+//! clients, but all members must store the same result.
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind as K;
@@ -17,10 +16,10 @@ use super::member::{Caller, Command};
 use crate::history::Request;
 use crate::rng::Rng;
 
-/// Users, and roles: few, so that many changes meet what is there.
+/// The number of user and role names. It is small, so that many changes hit an existing name.
 const NAMES: u64 = 3;
 
-/// The user that clients are. It may read and write all keys.
+/// The user as which clients authenticate. It may read and write all keys.
 pub const CLIENT: &str = "client";
 
 impl World {
@@ -39,7 +38,7 @@ impl World {
             self.stats.count("worlds with auth");
         }
         if let Some(leader) = self.leader().filter(|_| !self.is_open) {
-            // What is there already is refused.
+            // Repeating the setup is harmless, because duplicates are refused.
             for (kind, body) in first_users() {
                 self.tell(leader, Command::Propose(kind, body.into(), Caller::Keeper));
             }
@@ -72,7 +71,7 @@ pub fn sender(request: &Request) -> &'static str {
     }
 }
 
-/// What a member makes of this user's token.
+/// Returns the identity that a member would derive from this user's token.
 pub fn claim(auth: &Auth, user: &str) -> Claim {
     if !auth.is_enabled() {
         return Claim::anonymous();
@@ -81,7 +80,7 @@ pub fn claim(auth: &Auth, user: &str) -> Claim {
     Claim::new(Ok(Some(AuthInfo { username: user.into(), revision })), revision)
 }
 
-/// The users of a world with auth, which is turned on last.
+/// Returns the requests that create the users and roles, and then enable auth.
 fn first_users() -> Vec<(K, Vec<u8>)> {
     let mut all = Vec::new();
     for name in [ROOT, CLIENT] {

@@ -1,4 +1,4 @@
-//! What clients ask, by the world's profile. Not here: how it is sent and what comes back (`client`).
+//! Generates client requests according to the workload profile.
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -282,7 +282,8 @@ impl Drawer<'_> {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.c.rng.chance(500) }
     }
 
-    /// As Kubernetes writes: on condition of the revision that was last seen, with a read where it fails.
+    /// Builds a Kubernetes-style transaction: write if the mod revision is the last one seen, and
+    /// otherwise read the key.
     fn update(&mut self) -> pb::TxnRequest {
         let key = self.key();
         let seen = self.c.seen.get(&key).copied().unwrap_or(0);
@@ -305,7 +306,8 @@ impl Drawer<'_> {
             Op::RequestPut(pb::PutRequest { key: key.clone(), value, lease, ..Default::default() })
         };
         let read = Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() });
-        // What came of it is not known here: the next read of the key says.
+        // Forget the key's revision until the next read, because the transaction's result is not
+        // tracked.
         self.c.seen.remove(&key);
         pb::TxnRequest { compare, success: vec![wrap(op)], failure: vec![wrap(read)] }
     }

@@ -7,7 +7,7 @@ use etch_disk::mutants::{self, Mutant};
 use crate::check::Tally;
 use crate::{report, rows, sequences, tail};
 
-/// A test, and how it is run here: those of all sequences and workloads in part.
+/// The name and function of a test. Exhaustive tests run only a subset of their cases here.
 type Check = (&'static str, fn() -> Result<u64, String>);
 
 const CHECKS: &[Check] = &[
@@ -26,7 +26,7 @@ const CHECKS: &[Check] = &[
     ("subsets", || tail::subsets(9, &mut Tally::default())),
 ];
 
-/// The bugs that show in one member's storage, and the test that has each one's number, where there is one.
+/// The storage mutants, each with the name of the test that must detect it.
 const BUGS: &[(Mutant, &str)] = &[
     (Mutant::IndexBeforeData, "i13766"),
     (Mutant::ReplyBeforeSync, "i14370"),
@@ -43,7 +43,7 @@ const BUGS: &[(Mutant, &str)] = &[
     (Mutant::TreeAheadOfLog, "sequences of two"),
 ];
 
-/// What a check says with a bug switched on: why it failed, or nothing.
+/// Runs a test with a mutant enabled. Returns the failure message, or `None` if the test passes.
 fn caught(bug: Option<Mutant>, check: &Check) -> Option<String> {
     mutants::set(bug);
     let outcome = catch_unwind(AssertUnwindSafe(check.1));

@@ -1,4 +1,4 @@
-//! What must be true of a member that starts again after a crash. Not here: which crashes.
+//! What must be true of a member that starts again after a crash.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use etch_disk::wal;
 use crate::crash::Watched;
 use crate::world::{Known, World, snap_dir, wal_dir};
 
-/// Starts a member on what a crash left: nothing that was acknowledged or read is lost, nothing is there that
-/// was never asked for, and it goes on from there. `deep` writes on, crashes once more, and looks again.
+/// Starts a member on a crashed disk. Checks that no acknowledged or read write is lost, and that
+/// no unrequested write appears. With `deep`, also writes more, crashes again and rechecks.
 pub fn recovers(disk: &MemDisk, known: &Known, deep: bool) -> Result<(), String> {
     check_snapshot(disk)?;
     if deep {
@@ -22,7 +22,8 @@ pub fn recovers(disk: &MemDisk, known: &Known, deep: bool) -> Result<(), String>
     if deep { goes_on(world) } else { Ok(()) }
 }
 
-/// etcd would start here too: the raft snapshot that the log tells of is there, and whole.
+/// Checks that the last snapshot recorded in the WAL has an intact `.snap` file, which etcd needs
+/// to start.
 fn check_snapshot(disk: &MemDisk) -> Result<(), String> {
     if !wal::exists(disk, &wal_dir()) {
         // The power failed before there was a log.
@@ -74,7 +75,7 @@ fn goes_on(mut world: World) -> Result<(), String> {
     recovers(&disk, &known, false).map_err(|e| format!("after going on: {e}"))
 }
 
-/// Counts what was tried, and tells what failed.
+/// Counts the crash cases that were checked.
 #[derive(Default)]
 pub struct Tally {
     pub cases: u64,
@@ -82,7 +83,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// One crash. Every eighth case goes on after it.
+    /// Checks recovery from one crash. Every eighth case also writes more and crashes again.
     pub fn case(&mut self, disk: &MemDisk, known: &Known) -> Result<(), String> {
         self.cases += 1;
         let deep = self.cases.is_multiple_of(8);

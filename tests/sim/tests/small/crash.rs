@@ -1,5 +1,5 @@
-//! A disk in memory that keeps, at each flush, every machine that a power failure at this moment would leave.
-//! Not here: what is done with them.
+//! An in-memory disk that, before each sync, saves the disk images that a power failure could
+//! leave.
 
 use std::io;
 use std::path::Path;
@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use etch_disk::fs::mem::{Crash, MemDisk};
 use etch_disk::fs::{Disk, File, Mapping, Open};
 
-/// How many units of what is not flushed are tried in every combination, between two operations.
+/// Up to this number of unsynced units (such as sectors), every subset is tried.
 const ALL_SUBSETS: usize = 4;
-/// Of more units than that: crashes by chance beside the plain ones.
+/// The number of random subsets tried when there are more unsynced units than `ALL_SUBSETS`.
 const SEEDS: u64 = 4;
 
-/// The disk that a member runs on, watched.
+/// A disk that records crash images before each sync.
 #[derive(Clone)]
 pub struct Watched {
     pub disk: MemDisk,
@@ -31,7 +31,7 @@ impl Watched {
         Self { disk, watch: Arc::default() }
     }
 
-    /// Begins to keep what crashes would leave.
+    /// Starts recording crash images.
     pub fn start(&self, ways: Ways) {
         self.lock().ways = Some(ways);
     }
@@ -40,7 +40,7 @@ impl Watched {
         self.lock().ways
     }
 
-    /// What crashes since the last call would have left.
+    /// Takes the crash images recorded since the last call.
     pub fn crashes(&self) -> Vec<MemDisk> {
         std::mem::take(&mut self.lock().left)
     }
@@ -49,7 +49,7 @@ impl Watched {
         self.watch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The power fails now, in every way that is tried.
+    /// Records the disk images that a power failure could leave now, if recording is on.
     pub fn crash(&self) {
         let mut watch = self.lock();
         if let Some(ways) = watch.ways {
@@ -62,9 +62,10 @@ impl Watched {
 /// In how many ways the power fails at a flush.
 #[derive(Clone, Copy)]
 pub enum Ways {
-    /// All subsets of a few units; of many, each one alone, all but each one, and some by chance.
+    /// Tries every subset of a few unsynced writes. With more writes, keeps each alone, loses each
+    /// alone, and tries random subsets.
     Many,
-    /// All, nothing, and some by chance.
+    /// Keeps all unsynced writes, none, and two random subsets.
     Few,
 }
 

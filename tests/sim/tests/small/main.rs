@@ -1,5 +1,5 @@
-//! Small and exhaustive: one member over a disk that crashes, in every way that is small enough to try them all.
-//! Most faults of storage need no more (three operations, one crash). Not here: clusters, clocks and chance.
+//! Exhaustive crash tests of a single member. Most storage bugs need at most three operations and
+//! one crash.
 
 #[cfg(feature = "mutants")]
 mod bugs;
@@ -20,7 +20,7 @@ use etch_disk::wal;
 use sequences::Op;
 use world::{World, wal_dir};
 
-/// Runs a test, and says what was done, also where a passing test's output is kept back.
+/// Runs a test and prints a summary, bypassing the test harness's output capture.
 fn report(what: &str, run: impl FnOnce(&mut Tally) -> Result<String, String>) {
     let (began, mut tally) = (Instant::now(), Tally::default());
     let told = run(&mut tally).unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -61,7 +61,7 @@ fn every_sequence_of_three_operations() {
     });
 }
 
-/// A test that does less than it says proves nothing.
+/// Checks that each operation has its intended effect, so that the crash tests are not vacuous.
 #[test]
 fn the_operations_do_what_they_say() {
     let done = |op| {

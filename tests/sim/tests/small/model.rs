@@ -1,5 +1,5 @@
-//! What the requests of these tests mean, written down a second time: keys with their whole history, leases,
-//! an alarm, and the hash that members compare. Plain and slow. Not here: files and crashes.
+//! A simple reference model for the crash tests: keys with their history, leases, an alarm and
+//! `HashKV`.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +91,7 @@ pub struct Seen {
     pub compacted: i64,
     pub hash: u32,
     pub keys: Vec<KeyValue>,
-    /// With TTL and keys.
+    /// The ID, TTL and keys of each lease.
     pub leases: Vec<(i64, i64, Vec<Bytes>)>,
     pub alarm: bool,
 }
@@ -176,7 +176,7 @@ impl Model {
         true
     }
 
-    /// What is to be seen.
+    /// Returns the state that clients should see.
     pub fn seen(&self) -> Seen {
         let leases = self.leases.keys().map(|id| (*id, TTL, self.attached(*id))).collect();
         Seen {

@@ -1,5 +1,4 @@
-//! What went wrong in etcd's storage once, as tests under the numbers of its issues: one member, one disk. Not
-//! here: what takes several members.
+//! Regression tests for etcd's single-member storage bugs, named after the upstream issue numbers.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -21,14 +20,14 @@ use crate::world::{Known, World, recovery, seen, snap_dir, wal_dir};
 /// How a test ends: how many cases there were, or what went wrong in one.
 type Outcome = Result<u64, String>;
 
-/// Every crash that was kept recovers.
+/// Checks that the member recovers from every recorded crash image.
 fn all_recover(world: &mut World, tally: &mut Tally) -> Result<(), String> {
     world.disk.crash();
     let crashes = world.crashes();
     crashes.iter().try_for_each(|(known, disk)| tally.case(disk, known))
 }
 
-/// The B+tree by itself, without the log, is of one moment: its index and its content belong together.
+/// Checks that the database's content matches its consistent index, without replaying the WAL.
 fn of_one_moment(disk: &MemDisk, moments: &BTreeMap<u64, Seen>) -> Result<(), String> {
     let recovery = recovery();
     let disk: Arc<dyn Disk> = Arc::new(disk.crash(Crash::KeepAll));
@@ -42,7 +41,8 @@ fn of_one_moment(disk: &MemDisk, moments: &BTreeMap<u64, Seen>) -> Result<(), St
     Err(format!("index {}: {:?}, expected {expected:?}", state.index(), seen(&state)))
 }
 
-/// The applied index is saved with the data that it speaks of: the power goes at each call of a commit.
+/// The applied index is committed atomically with its data. The power fails at each disk call of a
+/// commit.
 pub fn i13766_the_index_and_its_data_are_of_one_moment() -> Outcome {
     let mut tally = Tally::default();
     for call in 0.. {
@@ -111,7 +111,7 @@ pub fn i14370_no_answer_before_the_log_is_durable() -> Outcome {
     Ok(tally.cases)
 }
 
-/// Requests that change no key carry the index over a raft snapshot all the same.
+/// Entries that change no key must still advance the stored index past a raft snapshot.
 pub fn i13937_only_entries_that_change_nothing() -> Outcome {
     let mut tally = Tally::default();
     for alarm in [false, true] {
@@ -132,7 +132,8 @@ pub fn i13937_only_entries_that_change_nothing() -> Outcome {
     Ok(tally.cases)
 }
 
-/// The power goes, or the room, at each step of a defragmentation; files that one left behind are no obstacle.
+/// The power fails or the disk fills at each step of a defragmentation. Leftover files must not
+/// prevent a start.
 pub fn i14685_defragmentation_is_cut_short() -> Outcome {
     let mut tally = Tally::default();
     let mut world = World::new();
@@ -164,7 +165,7 @@ pub fn i14685_defragmentation_is_cut_short() -> Outcome {
     Ok(tally.cases)
 }
 
-/// What writes that were cut short leave behind, here or in etcd.
+/// Checks that the member starts despite temporary files from interrupted writes of etch or etcd.
 fn stale_files(base: &World, tally: &mut Tally) -> Result<(), String> {
     let disk = base.disk.disk.crash(Crash::KeepAll);
     for path in [
@@ -222,7 +223,8 @@ pub fn i6378_blocks_out_of_order() -> Outcome {
     Ok(tally.cases)
 }
 
-/// A bit flips anywhere in the log: the member starts with all it had, or it says what is wrong.
+/// After a bit flip anywhere in the WAL, the member either starts with all its data or reports the
+/// corruption.
 pub fn i14102_a_flipped_bit_in_the_log() -> Outcome {
     let mut cases = 0;
     let mut world = tail::begin();
@@ -304,7 +306,7 @@ pub fn i17780_the_revision_does_not_fall() -> Outcome {
         world.step();
     }
     world.commit();
-    // What a second one takes away has been the tombstone at the first one's revision.
+    // The second compaction removes the tombstone at the first compaction's revision.
     world.put("more", vec![1]);
     world.ask(Request::Delete("more"));
     world.ask(Request::Compact(world.model().revision));
@@ -317,8 +319,8 @@ pub fn i17780_the_revision_does_not_fall() -> Outcome {
     Ok(tally.cases)
 }
 
-/// A file as releases up to etcd 3.5 leave it: the compaction has taken the tombstone of its own revision too,
-/// and with it all trace of the newest revision but the compaction's.
+/// Checks recovery from a database as etcd up to 3.5 leaves it. The tombstone at the compacted
+/// revision is gone, so only the compaction metadata records the newest revision.
 fn without_tombstone(world: &World) -> Result<(), String> {
     let (left, known) = (world.disk.disk.crash(Crash::KeepAll), world.known());
     let door: Arc<dyn Disk> = Arc::new(left.clone());

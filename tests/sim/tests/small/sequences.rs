@@ -1,5 +1,5 @@
-//! Every sequence of at most three storage operations, with a crash at each flush: most faults of storage show in
-//! that few. Not here: the operations of several members.
+//! Every sequence of at most three storage operations, with a crash at each flush: most faults of
+//! storage show in that few.
 
 use etch_disk::fs::mem::Crash;
 
@@ -12,25 +12,25 @@ use crate::world::{Known, SEGMENT, World};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     Put,
-    /// Spans sectors of the log.
+    /// A put that spans several WAL sectors.
     Large,
-    /// Fills a segment of the log, which goes on to the next.
+    /// A put that fills a WAL segment, so that a new segment starts.
     Fill,
     Delete,
     Txn,
     Grant,
     Revoke,
-    /// Up to the newest revision; its steps go on beside what comes after.
+    /// A compaction at the newest revision, which continues during later operations.
     Compact,
-    /// From then on puts are refused.
+    /// Raises the NOSPACE alarm, after which puts are refused.
     Alarm,
     /// Requests that are refused.
     Refused,
     /// A put whose entry is written and not flushed when the next operation begins.
     Late,
-    /// Of the B+tree.
+    /// A backend commit.
     Commit,
-    /// A raft snapshot, with its note in the log; old segments go.
+    /// Saves a raft snapshot and its WAL record, and purges old segments.
     Snapshot,
     Defragment,
     /// The process is killed and starts again.
@@ -62,7 +62,7 @@ fn put(key: &'static str, byte: u8, len: usize) -> Request {
     Request::Put { key, value: vec![byte; len], lease: 0 }
 }
 
-/// Does one operation. `at` tells one from the other.
+/// Runs one operation. `at`, its position in the sequence, makes its values distinct.
 pub fn run(mut world: World, op: Op, at: u8) -> Result<World, String> {
     let revision = world.model().revision;
     match op {
@@ -130,7 +130,7 @@ fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> Result<(), String> {
 pub fn all(longest: usize, tally: &mut Tally) -> Result<u64, String> {
     let base = World::new();
     let (mut ops, mut sequences) = (vec![0], 0);
-    // Counts in digits of operations: 0, 1, .. 0 0, 0 1, ..
+    // Enumerate the sequences like an odometer: [0], [1], ..., [0, 0], [0, 1], ...
     while ops.len() <= longest {
         let named: Vec<Op> = ops.iter().map(|i| OPS[*i]).collect();
         sequence(&base, &named, tally).map_err(|e| format!("{named:?}: {e}"))?;

@@ -1,5 +1,5 @@
-//! The tail of the log: cut at each byte, and with every subset of its sectors that are not flushed. Over twenty
-//! workloads. Not here: damage that no crash leaves.
+//! The tail of the log: cut at each byte, and with every subset of its sectors that are not
+//! flushed. Over twenty workloads.
 
 use etch_disk::fs::mem::{Crash, MemDisk};
 use etch_disk::fs::{Disk, Open};
@@ -13,7 +13,7 @@ use crate::world::{Known, SEGMENT, World, wal_dir};
 pub const WORKLOADS: usize = 20;
 /// Sectors not flushed, at the most: 4,096 subsets.
 const UNITS: usize = 12;
-/// What the log has around a request, about.
+/// The approximate WAL overhead per request, in bytes.
 const FRAME: usize = 70;
 
 /// The lengths of a workload's values. Records end before, at and behind the borders of sectors.
@@ -57,7 +57,7 @@ fn requests(world: &World, number: usize) -> Vec<Request> {
     requests
 }
 
-/// A member in the midst of its life, at the beginning of a segment, with no commit and no raft snapshot due.
+/// Returns a member with data, at the start of a WAL segment, with no commit or raft snapshot due.
 pub fn begin() -> World {
     let mut world = World::new();
     world.save_snapshot();
@@ -108,7 +108,8 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
     Ok(1 << units)
 }
 
-/// The file ends at each byte of the workload: all requests that lie before are there.
+/// Truncates the WAL at each byte of a workload, and checks that all requests before the cut
+/// survive.
 pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
     let mut world = begin();
     // Where each request's write ends.

@@ -1,5 +1,5 @@
-//! One member over a disk in memory, driven as the server's threads drive it, one step at a time; and the
-//! model of what its clients were told. Not here: which steps, and which crashes.
+//! One member on an in-memory disk, driven step by step as the server's threads would drive it,
+//! together with a model of its expected state.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -32,7 +32,7 @@ const SNAPSHOT_COUNT: u64 = 12;
 /// Raft snapshots kept.
 const SNAPSHOTS: usize = 2;
 
-/// Whatever waits for an answer in these tests.
+/// Identifies the request that a reply belongs to.
 pub struct Caller(usize);
 
 impl etch_node::Caller for Caller {
@@ -41,7 +41,7 @@ impl etch_node::Caller for Caller {
     }
 }
 
-/// A member, its files, and what it said.
+/// A member, its disk, and the expected state after each of its requests.
 pub struct World {
     pub disk: Watched,
     pub node: Node<Caller>,
@@ -53,27 +53,27 @@ pub struct World {
     now_ms: u64,
     /// The sync that was held back, so that a crash can come before it.
     sync: Option<LogStep>,
-    /// What is right after each request so far, from the start on.
+    /// The expected state at the start and after each request.
     pub models: Vec<Model>,
     /// How many requests were answered.
     pub answered: usize,
     /// The newest revision that could be read.
     floor: i64,
-    /// What power failures would have left, with what was known then.
+    /// The crash images, each with what clients knew at the time of the crash.
     crashed: Vec<(Rc<Known>, MemDisk)>,
 }
 
 /// What the clients of a member know.
 pub struct Known {
-    /// What is right after each request that may have been carried out, oldest first. The first is what was
-    /// acknowledged.
+    /// The states that are valid after a crash, oldest first: the acknowledged state, then the
+    /// state after each pending request.
     pub models: Vec<Model>,
     /// The revision that could be read.
     pub revision: i64,
 }
 
 impl Known {
-    /// Everything is known.
+    /// Expects exactly the state of `model`, with no pending requests.
     pub fn all(model: &Model) -> Known {
         Known { models: vec![model.clone()], revision: model.revision }
     }
@@ -120,13 +120,13 @@ fn config(id: u64) -> Config {
 }
 
 impl World {
-    /// Opens whatever the disk holds, and lets the member become leader. An error says why it would not, or
-    /// what is not as the clients know it.
+    /// Starts a member on `disk`, and runs it until it is leader. Fails if it cannot start, or its
+    /// state contradicts `known`.
     pub fn open(disk: Watched, known: &Known) -> Result<World, String> {
         let door: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovered { identity, member, wal, backend, .. } =
             recovery().open(&door).map_err(|e| e.to_string())?;
-        // Later starts give out later ids.
+        // Advance the start time, so that request IDs increase across restarts.
         let start_ms = 1_000_000 + disk.disk.calls() * 1000;
         let snapshots = Snapshotter::new(door, &snap_dir());
         let mut world = World {
@@ -158,7 +158,8 @@ impl World {
         Err("the member does not become leader".into())
     }
 
-    /// Finds out which of the requests of unknown outcome were carried out: from here on it is known.
+    /// Finds the valid state in `known` that the member recovered to, and continues from that
+    /// state.
     fn compare(mut self, known: &Known) -> Result<World, String> {
         self.collect();
         let revision = self.node.state().store().revision();
@@ -196,7 +197,7 @@ impl World {
         }
     }
 
-    /// What power failures would have left up to now, with what was known at each.
+    /// Takes the recorded crash images, each with what clients knew at the time.
     pub fn crashes(&mut self) -> Vec<(Rc<Known>, MemDisk)> {
         self.collect();
         std::mem::take(&mut self.crashed)
@@ -295,7 +296,7 @@ impl World {
         self.rest();
     }
 
-    /// Goes on until everybody is answered.
+    /// Runs the member until all requests are answered.
     pub fn rest(&mut self) {
         for _ in 0..3 {
             self.step();
@@ -303,14 +304,14 @@ impl World {
         assert_eq!(self.answered, self.models.len() - 1, "somebody waits in vain");
     }
 
-    /// A turn, and all that the world owes after it.
+    /// Runs one iteration of the node, then its WAL sync and backend commit.
     pub fn step(&mut self) {
         self.turn();
         self.flush();
         self.write_tree();
     }
 
-    /// One turn of the node; what it says is held against the model.
+    /// Runs one iteration of the node, and checks its replies against the model.
     pub fn turn(&mut self) {
         self.collect();
         self.now_ms += 10;
@@ -331,11 +332,11 @@ impl World {
         if let Ok(reply) = answer {
             assert_eq!(reply.revision, self.models[caller].revision, "an answer's revision");
         }
-        // A refused request changes nothing, a granted one that changes nothing (a delete of no key) is rare:
-        // what must hold is that the member and the model agree, which the comparison of both says.
+        // Errors are not checked here. A wrong refusal shows when the member's state is compared
+        // with the model.
     }
 
-    /// Appends what was handed out without making it durable.
+    /// Appends the node's pending writes to the WAL without syncing.
     pub fn write_log(&mut self) {
         self.out.log.drain(..).for_each(|write| self.log.push(write));
         while let Some(step) = self.log.next_step() {
@@ -356,7 +357,7 @@ impl World {
         }
     }
 
-    /// Does the commit of the B+tree that was handed out.
+    /// Runs the backend commit that the node has requested, if any.
     pub fn write_tree(&mut self) {
         let Some(commit) = self.out.commit.take() else { return };
         for mut step in self.committer.steps(commit) {
@@ -378,7 +379,7 @@ impl World {
         }
     }
 
-    /// Asks for what changes nothing until a raft snapshot is due, and lets it be saved.
+    /// Proposes requests without effect until a raft snapshot is due, and saves the snapshot.
     pub fn save_snapshot(&mut self) {
         let view = self.node.view();
         let due = view.snapshot_index() + SNAPSHOT_COUNT + 1;
@@ -394,7 +395,7 @@ impl World {
         seen(self.node.state())
     }
 
-    /// The commit of the B+tree that was handed out, for who does it elsewhere.
+    /// Takes the pending backend commit, so that a test can run it itself.
     pub fn take_commit(&mut self) -> Option<Commit> {
         self.out.commit.take()
     }

@@ -1,4 +1,4 @@
-//! One history for each rule that breaks it, and the good ones that they are made of.
+//! Tests that corrupt a valid history, and expect the checkers to report the violated rule.
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
@@ -87,7 +87,7 @@ fn a_write_that_stands_in_the_log_twice_is_reported() {
     let again = put("a", "1", 0);
     s.log(Some(&again));
     must_break(&s.history, Rule::Twice);
-    // Of unknown outcome it may stand there once, not twice.
+    // A write of unknown outcome may appear in the log once, but not twice.
     let mut s = Script::new();
     s.ask_in_vain(put("a", "1", 0), true);
     must_pass(&s.history);
@@ -101,7 +101,7 @@ fn a_refused_write_that_had_its_effect_is_reported() {
     let op = s.put("a", "1");
     s.history.operations[op].outcome = Outcome::Refused("etcdserver: too many requests".into());
     must_break(&s.history, Rule::Twice);
-    // One that the log refuses too is as it should be.
+    // A refused write may appear in the log if applying the entry fails too.
     let mut s = Script::new();
     s.ask(put("a", "1", 77));
     must_pass(&s.history);
@@ -148,7 +148,7 @@ fn a_read_of_what_was_not_there_is_reported() {
     must_break(&s.history, Rule::Read);
 }
 
-/// invariant I8: a read that misses what was known.
+/// invariant I8: a read that misses an earlier acknowledged write.
 #[test]
 fn a_stale_read_is_reported_unless_it_may_be_old() {
     for serializable in [false, true] {
@@ -265,7 +265,7 @@ fn a_hash_that_differs_is_reported() {
     let (revision, compacted, hash) = s.history.observations[1].hash.expect("it was taken");
     s.history.observations[1].hash = Some((revision, compacted, hash ^ 1));
     must_break(&s.history, Rule::Hash);
-    // Without a log it is still held against what was told before.
+    // Without a log, the hash is still compared with earlier hashes.
     let mut s = everything();
     s.history.log.clear();
     let mut again = s.history.observations[1].clone();
@@ -274,7 +274,7 @@ fn a_hash_that_differs_is_reported() {
     must_break(&s.history, Rule::Hash);
 }
 
-/// A lease of 10 s, renewed after 5 s, that the cluster ends at a time.
+/// Builds a history with a 10 s lease that is renewed after 5 s, and expires `after_ms` later.
 fn lease_that_ends(after_ms: u64) -> Script {
     let mut s = Script::new();
     s.ask(grant(7, 10));
@@ -294,7 +294,7 @@ fn lease_that_ends(after_ms: u64) -> Script {
 fn a_lease_that_ends_early_is_reported() {
     must_pass(&lease_that_ends(10_001).history);
     must_break(&lease_that_ends(9_000).history, Rule::LeaseEarly);
-    // If it is unknown when it was applied, a read that shows it gives a bound.
+    // Without apply times, the read that sees the key gone bounds the time of the expiry.
     let mut s = lease_that_ends(9_000);
     s.history.log.iter_mut().for_each(|entry| entry.applied_ns = None);
     must_break(&s.history, Rule::LeaseEarly);
@@ -326,7 +326,7 @@ fn a_lease_that_is_shown_when_it_is_dead_is_reported() {
     must_break(&s.history, Rule::LeaseAlive);
 }
 
-/// The answer to the grant, which says to what a short TTL was raised, may be lost.
+/// The grant response, which reveals the minimum TTL, may be lost.
 #[test]
 fn a_lease_has_the_ttl_that_members_raise_it_to_whoever_heard_of_it() {
     let mut s = Script::new();

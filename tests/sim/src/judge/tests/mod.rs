@@ -1,5 +1,4 @@
-//! The judges on histories whose verdict is known: good ones pass, and for each rule there is one that breaks
-//! it and must be reported.
+//! Tests of the checkers: valid histories pass, and a violation of each rule is reported.
 
 mod canaries;
 mod orders;

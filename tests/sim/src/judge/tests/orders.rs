@@ -16,7 +16,7 @@ fn concurrent_operations_may_take_either_order() {
         s.put("a", &format!("v{i}"));
         s.get("a");
     }
-    // All at once.
+    // Make all operations concurrent.
     let end = s.now;
     s.history.operations.iter_mut().for_each(|op| lasts(op, MS, end));
     check(&s.history).expect("any order will do");
@@ -82,7 +82,7 @@ fn the_end_of_a_lease_forks_as_well_but_not_before_its_time() {
 
 #[test]
 fn a_lost_update_has_no_order() {
-    // Two that both found nothing, and both wrote because of that.
+    // Two transactions both find the key absent, and both create it.
     let mut s = Script::new();
     let won = super::script::txn("a", 0, &[put("a", "1", 0)], &[]);
     s.ask(won);
@@ -106,8 +106,8 @@ fn a_read_between_two_revisions_is_put_where_its_revision_is() {
     assert!(check_without_log(&s.history).is_err());
 }
 
-/// Thousands of operations by overlapping clients, with a few of unknown outcome: the time that a judge may
-/// take is in its steps, which grow with the operations.
+/// The number of search steps grows about linearly for thousands of overlapping operations, some of
+/// unknown outcome.
 #[test]
 fn the_work_grows_with_the_history_and_no_faster() {
     let steps = |n: usize| {

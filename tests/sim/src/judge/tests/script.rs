@@ -1,4 +1,4 @@
-//! A script of requests, each answered as the model says and written into the log: histories to tamper with.
+//! Builds valid histories from the model, for tests to corrupt.
 
 use bytes::Bytes;
 use etch_api::KeyRange;
@@ -15,7 +15,7 @@ use crate::model::{Change, Model};
 pub const MS: u64 = 1_000_000;
 pub const MEMBER: u64 = 0xa;
 
-/// One client that asks one thing after another of a perfect member.
+/// Builds the history of one client that sends sequential requests to a correct member.
 pub struct Script {
     pub history: History,
     pub model: Model,
@@ -42,7 +42,7 @@ impl Script {
         self.history.log.push(entry);
     }
 
-    /// Asks, and is answered. Returns the operation's number.
+    /// Records a request with the model's response, and returns the operation's index.
     pub fn ask(&mut self, request: Request) -> usize {
         self.now += MS;
         let sent_ns = self.now;
@@ -64,7 +64,7 @@ impl Script {
         self.history.operations.len() - 1
     }
 
-    /// Asks and never learns what became of it, which is that it was done, or was not.
+    /// Records a request of unknown outcome. `done` decides whether the request is applied.
     pub fn ask_in_vain(&mut self, request: Request, done: bool) -> usize {
         self.now += MS;
         let sent_ns = self.now;
@@ -131,7 +131,7 @@ impl Script {
         self.ask(delete(key))
     }
 
-    /// The member says what it holds.
+    /// Records the member's current keys and hash as an observation.
     pub fn observe(&mut self) {
         self.now += MS;
         let revision = self.model.revision();
@@ -148,7 +148,8 @@ impl Script {
         });
     }
 
-    /// Adds a watch over keys from a revision on that saw all there is, one response a revision.
+    /// Adds a watch that received all events from `start_revision` on, with one response per
+    /// revision.
     pub fn watch(&mut self, key: &str, end: &str, start_revision: i64) -> &mut Watch {
         let request = pb::WatchCreateRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
@@ -232,7 +233,8 @@ pub fn ttl(id: i64) -> Request {
     Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true })
 }
 
-/// A transaction: if the key is at this mod revision, the one list, else the other.
+/// Builds a transaction that runs `success` if the key's mod revision is `modified`, and `failure`
+/// otherwise.
 pub fn txn(key: &str, modified: i64, success: &[Request], failure: &[Request]) -> Request {
     let compare = pb::Compare {
         result: pb::compare::CompareResult::Equal.into(),
@@ -261,7 +263,7 @@ fn op(request: &Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(asked) }
 }
 
-/// A history with something of everything.
+/// Builds a valid history with reads, writes, leases, compactions, hashes and watches.
 pub fn everything() -> Script {
     let mut s = Script::new();
     s.put("a", "1");

@@ -1,4 +1,4 @@
-//! A good watch, and one for each guarantee that it may break.
+//! Tests that a violation of each watch guarantee is reported.
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
@@ -51,7 +51,7 @@ fn events_in_the_wrong_order_are_reported() {
         let old = w.responses[1].clone();
         w.responses.insert(4, old);
     });
-    // Two of one revision change their places.
+    // Swap two events of the same revision.
     breaks(Rule::WatchReliable, |w| w.responses[3].1.events.swap(0, 1));
 }
 
@@ -71,7 +71,7 @@ fn an_event_that_comes_twice_is_reported() {
 #[test]
 fn an_event_that_is_left_out_is_reported() {
     breaks(Rule::WatchReliable, |w| drop(w.responses.remove(3)));
-    // The last one as well, for the stream was read to its end.
+    // A missing last event is reported too, because the stream was drained.
     breaks(Rule::WatchReliable, |w| drop(w.responses.pop()));
     let mut s = watched();
     watch(&mut s).responses.pop();
@@ -128,7 +128,8 @@ fn of_two_deletions_at_the_compacted_revision_one_may_be_left() {
         must_pass(&script(false, later, 0..6).history);
         must_pass(&script(true, later, 0..6).history);
         must_pass(&script(true, later, 4..6).history);
-        // Without a compaction all must come, and after a put that came the deletion that follows.
+        // Without a compaction, all events are required. If a put was delivered, the following
+        // deletion is required too.
         must_break(&script(false, later, 4..6).history, Rule::WatchBookmark);
         must_break(&script(true, later, 0..5).history, Rule::WatchBookmark);
         must_break(&script(true, later, 4..5).history, Rule::WatchBookmark);
@@ -153,7 +154,7 @@ fn a_compaction_that_never_was_does_not_end_a_watch() {
     w.responses.truncate(2);
     w.responses.push(end.clone());
     must_pass(&s.history);
-    // It had seen more than was compacted.
+    // The watch was already past the compacted revision.
     let mut s = watched();
     s.ask(compact(4));
     watch(&mut s).responses.truncate(4);
@@ -171,7 +172,7 @@ fn progress_that_runs_ahead_is_reported() {
     note(3, 3)(watch(&mut s));
     must_pass(&s.history);
     breaks(Rule::WatchBookmark, note(3, 4));
-    // Beyond the last event, and then there was one.
+    // A progress notification after the last event is valid.
     let mut s = watched();
     note(6, 6)(watch(&mut s));
     must_pass(&s.history);
@@ -180,7 +181,8 @@ fn progress_that_runs_ahead_is_reported() {
 #[test]
 fn progress_that_goes_back_is_reported() {
     breaks(Rule::WatchBookmark, note(3, 2));
-    // Behind the creation, behind earlier progress, and behind the start.
+    // The progress revision is below the `created` response, an earlier notification, or the start
+    // revision.
     for (start, created, earlier) in [(0, 6, None), (1, 6, None), (1, 1, Some(6)), (7, 1, None)] {
         let mut s = watched();
         set_header(s.watch("quiet", "", start), 0, created);
@@ -248,7 +250,7 @@ fn a_wrong_previous_value_is_reported() {
         w.responses[2].1.events[0].prev_kv = own;
     });
     breaks(Rule::WatchPrevKv, |w| w.request.prev_kv = false);
-    // What is compacted may be missing.
+    // `prev_kv` may be missing if its revision is compacted.
     let mut s = watched();
     s.ask(compact(5));
     watch(&mut s).responses.iter_mut().for_each(|(at, _)| *at += 100 * MS);

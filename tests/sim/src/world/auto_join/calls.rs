@@ -1,5 +1,5 @@
-//! The ports of a machine: the status page, the member calls with the server's checks, and a client that puts keys. Any
-//! request and any answer may be lost. Not here: raft's messages (`peers`).
+//! The ports of a machine: the status page, the member calls with the server's checks, and a client
+//! that puts keys. Any request and any answer may be lost.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -60,7 +60,7 @@ impl World {
 }
 
 impl Sim {
-    /// Each status is read at a time of its own.
+    /// Fetches the status of each URL. Virtual time passes between the fetches.
     pub async fn probe(&self, from: usize, urls: &[String]) -> Vec<Answer> {
         let (mut answers, mut timeout) = (Vec::new(), 0);
         for url in urls {

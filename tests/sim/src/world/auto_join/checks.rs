@@ -1,5 +1,5 @@
-//! What really is the case, which no machine knows, and the invariants that are checked against it. Not here: that all
-//! listed members vote in the end (`operator`).
+//! The true state of the cluster, which only the simulator knows, and the `--auto-join` invariants
+//! checked against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ const RELISTING_MS: u64 = 30_000;
 pub struct Truth {
     /// The cluster that was last founded or recovered.
     cluster: u64,
-    /// Its members, as far as any of them has applied the log.
+    /// The cluster's members, as of the latest membership change that any member has applied.
     pub members: Vec<Row>,
     applied: u64,
     /// The length of the operator's list, and when that has changed.
@@ -31,9 +31,10 @@ pub struct Truth {
     pub keys: BTreeSet<Bytes>,
     /// The cluster and member ids that have had a disk.
     owners: BTreeSet<(u64, u64)>,
-    /// The era of each member's id.
+    /// The era (incarnation of the cluster) that each member ID belongs to.
     pub eras: BTreeMap<u64, usize>,
-    /// The first member of each era, and how often its revision was raised by then.
+    /// The first member of each cluster incarnation, and the number of revision bumps by recoveries
+    /// until then.
     beginnings: BTreeSet<(u64, u64)>,
 }
 
@@ -132,7 +133,8 @@ impl World {
         }
     }
 
-    /// A surviving disk could be part of a cluster that takes writes.
+    /// Checks that no machine has data when a cluster is created. That data could belong to a
+    /// cluster that still accepts writes.
     pub fn check_founding(&mut self, host: usize) {
         // A learner that has never heard from its leader has an ID, but neither a vote nor an entry.
         let has_data = |other: &usize| {
@@ -181,8 +183,8 @@ impl World {
         }
     }
 
-    /// A cluster that is judged healthy is one cluster, and with three voters it can lose any disk: the others are a quorum,
-    /// and the repair would remove the right row.
+    /// Checks that a cluster reported as healthy is a single cluster that can lose any one disk:
+    /// the other voters form a quorum, and the repair would remove the right member.
     pub fn check_health(&mut self) {
         let size = self.auto.truth.listed.0;
         let answer = |host| {
@@ -230,7 +232,8 @@ impl World {
         }
     }
 
-    /// A member has completed a linearizable read that began after these keys were acknowledged.
+    /// Checks that a member has all acknowledged `keys`. The member must have completed a
+    /// linearizable read after their acknowledgment.
     pub fn check_keys(&mut self, host: usize, keys: &BTreeSet<Bytes>) {
         self.stats.add("acknowledged writes looked up", keys.len() as u64);
         let lost = keys.difference(&self.keys(host)).count();

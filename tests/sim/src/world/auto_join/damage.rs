@@ -1,5 +1,5 @@
-//! Damage in the databases of stopped and running members, and the tasks that find it and act on it. The decisions are
-//! the server's. Not here: damage of the log (`faults`).
+//! Damage in the databases of stopped and running members, and the tasks that find it and act on
+//! it. The decisions are the server's.
 
 use std::io;
 use std::path::Path;
@@ -78,7 +78,8 @@ impl World {
         }
     }
 
-    /// Whether a fault has changed this member's database, and it has found that.
+    /// Whether a fault has corrupted this member's database, and the member has detected the
+    /// corruption.
     pub fn knows_damage(&self, host: usize) -> bool {
         let data = self.auto.hosts.get(host).and_then(|host| host.data);
         data.is_some_and(|data| data.health != Health::Intact)
@@ -97,7 +98,8 @@ impl World {
             || !self.knows_damage(host) && check().is_ok()
     }
 
-    /// Without an intact voter that can catch up, only the operator helps. A new cluster stands for that.
+    /// Wipes all machines if no intact voter can catch up. The resulting new cluster stands in for
+    /// a restore by the operator.
     pub(super) fn restore_if_all_damaged(&mut self) {
         let damaged = (0..NAMES.len()).filter(|host| self.knows_damage(*host));
         let leader =
@@ -139,7 +141,7 @@ impl World {
         let kind = self.rng.pick(&[0, 0, 0, 1, 2]);
         self.auto.hosts[host].data.iter_mut().for_each(|data| data.health = Health::Rotten);
         self.count_fault(FAULTS[kind], host);
-        // Much of the file is unused.
+        // Much of the file is unused, so repeat until the corruption hits live data.
         for _ in 0..20 {
             let [at, other] = [(); 2].map(|()| (2 + self.rng.below(pages - 2)) * size as u64);
             let (mut page, byte) = (vec![0; size], self.rng.below(size as u64) as usize);

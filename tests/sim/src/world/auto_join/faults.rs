@@ -1,5 +1,4 @@
-//! The faults that lose data, and those between two steps of an agent. Not here: the plan, and the faults of every world
-//! (`nemesis`).
+//! Faults that lose data, and faults injected between two steps of the `--auto-join` agent.
 
 use std::io;
 use std::path::Path;
@@ -82,7 +81,7 @@ impl World {
         self.note_on(host, || format!("FAULT {name}"));
     }
 
-    /// Draws a fault between two steps of this machine: mostly its own, at times another's.
+    /// Randomly injects a fault between two steps of an agent, usually on the agent's own machine.
     pub fn fault_at_step(&mut self, host: usize) {
         if self.healed || !self.rng.chance(self.auto.step_faults) {
             return;
@@ -116,7 +115,8 @@ impl World {
         }
     }
 
-    /// Returns whether data is lost now. The faults that need time count themselves.
+    /// Injects a data loss, and returns whether it took effect at once. Delayed losses update the
+    /// fault statistics themselves.
     pub fn lose(&mut self, loss: Loss, host: usize) -> bool {
         let may_lose_disk = self.auto.has_disasters || self.majority_lives(Some(host));
         match loss {

@@ -1,5 +1,5 @@
-//! The simulator's [`Machine`]. Each call takes time, and a fault may come before and after each one that changes
-//! something. Not here: the other side of the calls (`calls`).
+//! The simulator's [`Machine`]. Each call takes time, and a fault may come before and after each
+//! one that changes something.
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
@@ -16,7 +16,7 @@ use super::{Agent, Data, Health, NAMES, OBSERVER, World, host_at};
 use crate::world::member::Command as NodeCommand;
 use crate::world::network::Endpoint;
 
-/// How long a process listens before it knows its callers.
+/// How long a process listens to learn which peers are dialing it.
 const LISTEN_MS: u64 = 500;
 
 struct Simulated {
@@ -139,7 +139,7 @@ impl Machine for Simulated {
         (0..NAMES.len()).filter(calls).map(|other| NAMES[other].into()).collect()
     }
 
-    /// All simulated lists overlap.
+    /// Returns no probers, because all simulated member lists overlap.
     fn probers(&self) -> Vec<String> {
         Vec::new()
     }
@@ -166,7 +166,7 @@ impl Machine for Simulated {
     }
 
     async fn stored(&self) -> Option<Stored> {
-        // From a copy, so that a fault that is planned for a call of the disk does not pass for damage.
+        // Inspect a copy of the disk, so that a pending I/O fault is not mistaken for corruption.
         let disk = self.sim.world().members[self.host].disk.crash(Crash::KeepAll);
         self.sim.world().directory().inspect(&disk).map(Stored::from)
     }

@@ -1,5 +1,5 @@
-//! The operator's mistakes and moves: wrong directories, a list that is cut short, new addresses. Crashes and network
-//! faults go on meanwhile. Not here: the operator's other work (`operator`).
+//! The operator's mistakes and moves: wrong directories, a list that is cut short, new addresses.
+//! Crashes and network faults go on meanwhile.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use etch_membership::Row;
 use super::tasks::Sim;
 use super::{Health, OBSERVER, World};
 
-/// Makes one mistake in a whole cluster, and undoes it after a while.
+/// Makes one random operator mistake or address change in a healthy cluster. Mistakes are undone
+/// after a while.
 pub async fn make_one(sim: &Sim) {
     let size = sim.world().auto.truth.listed.0;
     let one = sim.world().rng.below(size as u64) as usize;
@@ -100,7 +101,8 @@ impl World {
         disk
     }
 
-    /// Whether the member of `host` can dial that of `other`. It learns the URL of an unknown one from its requests.
+    /// Whether the member on `host` can dial the member on `other`. A member learns an unknown
+    /// peer's URL from that peer's requests.
     pub(super) fn knows_url(&self, host: usize, other: usize) -> bool {
         let (Some(member), Some(agent)) = (self.running(host), &self.auto.hosts[host].agent) else {
             return true;

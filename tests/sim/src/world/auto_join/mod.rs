@@ -1,6 +1,5 @@
-//! Members that operate their cluster themselves. Each of the world's members is then a machine, on which an agent
-//! (`etch_membership::run`) starts, stops and replaces the member. Here: the machines, and what their agents learn from
-//! the member. Not here: the member, its disk, the network and the clients, which are those of every world.
+//! Simulates clusters with `--auto-join`. Each simulated member is then a machine, on which an
+//! agent (`etch_membership::run`) starts, stops and replaces the member.
 
 mod archive;
 mod calls;
@@ -31,7 +30,7 @@ use super::{Event, Outcomes, World};
 use crate::params::{MS, Options};
 use crate::rng::Rng;
 
-/// The machines. Lists have the first three or five.
+/// The machine names. The member list has the first three or five.
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "observer"];
 pub const OBSERVER: usize = 5;
 /// The operator's place in the network.
@@ -89,13 +88,13 @@ fn run_world(options: &Options, backup: &mut Option<Backup>) -> Outcomes {
     world.finish()
 }
 
-/// What a world has if its members run with `--auto-join`.
+/// The additional simulation state for `--auto-join`.
 #[derive(Default)]
 pub struct AutoJoin {
     pub tasks: Tasks,
-    /// By the numbers of the members.
+    /// The machines, with the same indexes as `World::members`.
     hosts: Vec<Host>,
-    /// Faults in a thousand steps of an agent that change something.
+    /// The probability, per mille, of a fault at each agent step that changes state.
     step_faults: u64,
     /// Faults may destroy a majority of the disks.
     has_disasters: bool,
@@ -113,9 +112,9 @@ struct Host {
     data: Option<Data>,
     /// The data that was last set aside. A power loss brings it back if that was not synced.
     former: Option<Data>,
-    /// Its own disk, while it has a wrong one.
+    /// The machine's own disk, while a wrong disk is attached.
     right_disk: Option<MemDisk>,
-    /// Its copy of the list.
+    /// This machine's copy of the configured member list.
     list: List,
     agent: Option<Agent>,
 }
@@ -130,14 +129,15 @@ struct Data {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Health {
     Intact,
-    /// It has lost the end of its log. A new leader would fill that in, and the old one reports it.
+    /// The WAL has lost its tail. A new leader would resend the entries, while the previous leader
+    /// detects the loss.
     Shortened,
     /// Bytes of its database were changed. Its log and its vote are intact.
     Rotten,
     Damaged,
 }
 
-/// The part of a process that outlives its member.
+/// The state of the `--auto-join` agent, which keeps running while its member is stopped.
 struct Agent {
     task: TaskId,
     instance: u64,
@@ -147,7 +147,7 @@ struct Agent {
     answer: Option<Result<(), String>>,
     /// Why the member has ended by itself.
     ended: Option<Ended>,
-    /// The members that it dials at other URLs than those of its table.
+    /// The IDs and URLs of peers that are dialed at a different URL than the membership records.
     dialed: BTreeSet<(u64, String)>,
 }
 
@@ -307,7 +307,7 @@ impl World {
         }
     }
 
-    /// A member dials those in its table. One that knows of its removal says so.
+    /// Stops the member on `host` if a connected peer knows that it was removed.
     pub(super) fn learn_of_removal(&mut self, host: usize) {
         let Some(us) = self.running(host) else { return };
         let tells = |other: usize| {
@@ -328,7 +328,7 @@ impl World {
         };
         let sender = self.members.iter().position(|m| m.row.id == message.from());
         if !us.has_removed(message.from()) {
-            // A connection from either side carries it.
+            // The message is delivered if either member can dial the other.
             let is_apart = |from: usize| {
                 self.auto.moves[from] > 0
                     && !self.knows_url(host, from)

@@ -1,6 +1,6 @@
-//! The operator: runs `cluster init` at any time, changes the list between three and five, and recovers the cluster
-//! after a loss of its quorum. When the faults have ended, all listed members must come to vote. Not here: the other
-//! invariants (`checks`).
+//! The operator: runs `cluster init` at any time, changes the list between three and five, and
+//! recovers the cluster after a loss of its quorum. When the faults have ended, all listed members
+//! must come to vote.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_a
 use crate::world::Event;
 use crate::world::member::Command as NodeCommand;
 
-/// The time for the cluster to become whole after the last fault. It may need a silence of five minutes and the backoff
-/// of several repairs.
+/// The time allowed for the cluster to recover after the last fault. It covers five minutes of
+/// waiting for a silent member, and the backoff of several repairs.
 const HEALING_MS: u64 = 1_200_000;
 /// How long after the last fault the operator gives up a cluster whose voters are all damaged.
 const RESTORE_MS: u64 = 60_000;
@@ -51,7 +51,8 @@ pub async fn run(sim: Sim) {
         } else if now >= led_at + OUTAGE_MS {
             recover(&sim).await;
         }
-        // As a job does that runs at each deployment. Nothing can protect data that is outside the list.
+        // Repeat `cluster init`, as a deployment job would. Skip it while an unlisted machine has
+        // data, which `init` cannot detect.
         let may_init = |w: &mut World| {
             (w.auto.truth.listed.0..OBSERVER).all(|h| w.auto.hosts[h].data.is_none())
         };
@@ -132,7 +133,8 @@ async fn recover(sim: &Sim) {
     let survey = Survey::take(list, &[], async |urls| sim.probe(OPERATOR, urls).await).await;
     let survivors: BTreeSet<usize> =
         survey.running().filter_map(|(url, ..)| host_at(url)).collect();
-    // Its data is damaged, blank or that of a removed member.
+    // Whether the machine runs no member because its data is damaged, blank or from a removed
+    // member.
     let is_given_up = |host: usize| {
         let status = survey.status(&sim.world().url(host));
         status.is_some_and(|status| {
@@ -157,7 +159,7 @@ async fn recover(sim: &Sim) {
         }
         Err(why) => sim.with(|w| {
             w.note_on(OPERATOR, || format!("does not recover: {why}"));
-            // One of the two ways that the message offers.
+            // Wiping the observer is one of the two remedies that the error suggests.
             if why.starts_with("observer is the most advanced") {
                 w.wipe(OBSERVER);
             }

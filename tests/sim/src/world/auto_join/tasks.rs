@@ -1,4 +1,4 @@
-//! An executor whose tasks are polled by the world's events. Not here: what the tasks do.
+//! An executor whose tasks are polled by the world's events.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub struct Tasks {
     world: Weak<RefCell<World>>,
     last: TaskId,
-    /// The task that is being polled is none.
+    /// All tasks. The slot of a task is `None` while the task is being polled.
     all: BTreeMap<TaskId, Option<Task>>,
     pub current: TaskId,
     /// The task of the last event. It is polled once the world is no longer borrowed.
@@ -71,7 +71,7 @@ impl Sim {
         while !self.world().is_over() {
             self.next_event();
         }
-        // They have handles of the world.
+        // Drop the tasks, because they hold references to the world.
         self.world().auto.tasks.all.clear();
         Rc::into_inner(self.0).expect("no task is left").into_inner()
     }

@@ -45,11 +45,11 @@ impl Traffic {
 /// The cost of all voters together.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// Messages and bytes that they send for each write, without framing.
+    /// The messages and bytes that the voters send per write, without framing.
     pub sent: (f64, f64),
-    /// The same that they receive.
+    /// The messages and bytes that the voters receive per write.
     pub received: (f64, f64),
-    /// The most applied entries that one of them had in memory, with `--snapshot-catchup-entries 1`.
+    /// The most applied entries that any voter kept in memory, with `--snapshot-catchup-entries 1`.
     pub retained: usize,
 }
 

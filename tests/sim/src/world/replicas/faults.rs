@@ -1,4 +1,4 @@
-//! The faults of replicas and their links. Not here: those of members, and partitions (`nemesis`).
+//! The faults of replicas and their links.
 
 use etch_node::replica::{Message, Sources};
 

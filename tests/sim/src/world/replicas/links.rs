@@ -1,5 +1,5 @@
-//! The connections between replicas and their sources, and the source's driver. Frames arrive in order, and wait while
-//! the network is cut or their receiver is paused. Not here: the replica's driver (`mod`).
+//! The connections between replicas and their sources, and the source's driver. Frames arrive in
+//! order, and wait while the network is cut or their receiver is paused.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,7 @@ pub enum Frame {
 #[derive(Default)]
 pub struct Link {
     pub ends: [Socket; 2],
-    /// The source's cluster and era at its welcome.
+    /// The source's cluster ID and era when it accepted the replica.
     pub cluster: u64,
     pub era: usize,
     /// The replica has accepted the welcome.

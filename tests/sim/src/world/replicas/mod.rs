@@ -1,6 +1,6 @@
-//! Read replicas. Each is one of the world's members in a role of its own, so it has their threads, clients and checks.
-//! Here: its driver, which finds a source, takes a copy and discards it. Not here: the connections and the source's
-//! driver (`links`), and the decisions, which are the server's own (`etch_node::replica`).
+//! Read replicas. Each is a simulated member with the role `Replica`, so it shares the members'
+//! threads, clients and checks. This module finds a source, and copies or discards the replica's
+//! database. The decisions come from `etch_node::replica`.
 
 pub mod cost;
 mod faults;
@@ -55,7 +55,7 @@ struct Driver {
     untried: VecDeque<usize>,
     /// This search has found that the cluster was replaced.
     is_replaced: bool,
-    /// A write through it has passed after the last fault.
+    /// Whether a write through this replica has succeeded since the last fault.
     has_written: bool,
 }
 
@@ -97,7 +97,8 @@ impl World {
         self.replicas.drivers.get_mut(&member).expect("it is a replica")
     }
 
-    /// Begins a search. Unlike the server, it asks one source at a time.
+    /// Starts a replica's search for a source to follow. Unlike the server, the simulator tries one
+    /// source at a time.
     pub(super) fn find_source(&mut self, member: usize) {
         let driver = self.driver(member);
         (driver.untried, driver.is_replaced) = (driver.sources.order().into(), false);
@@ -172,7 +173,7 @@ impl World {
     fn start_on_copy(&mut self, member: usize, link: usize, bytes: &[u8]) {
         let Link { cluster, era, .. } = self.replicas.links[link];
         let m = &mut self.members[member];
-        // The checkers know the era of a watch by the id.
+        // Take a new ID, because watches are assigned to a cluster incarnation by member ID.
         m.row.id = self.rng.number() << 16 | m.row.id & 0xffff;
         (m.disk, m.era) = (MemDisk::new(), era);
         m.handed.clear();
@@ -220,7 +221,8 @@ impl World {
         self.plan_search(member, pause.min(COPY_PAUSE_MAX));
     }
 
-    /// A linearizable read, once a second. The replica serves after the first, if its digest was compared.
+    /// Starts the replica's linearizable read, which runs once a second. The replica serves once a
+    /// read has succeeded and its state digest has been compared.
     pub(super) fn measure_lag(&mut self, member: usize) {
         self.tell(member, Command::Read(Caller::Lag));
     }
@@ -242,7 +244,7 @@ impl World {
             driver.has_written && self.members[member].era == self.members[leader].era
         };
         let (&member, _) = self.replicas.drivers.iter().find(|(m, d)| !is_done(**m, d))?;
-        // It lists the alarms, which needs neither a user nor space.
+        // An empty alarm request lists the alarms, which needs neither authentication nor quota.
         self.tell(member, Command::Propose(RequestKind::Alarm, Bytes::new(), Caller::ReplicaProbe));
         Some(format!("no write has passed through replica {member}"))
     }

@@ -1,7 +1,6 @@
-//! The invariants of the archive. Each revision that it offers restores to the keys that a live member had. Retention
-//! keeps what it must, and no cluster deletes another's objects. In the end the archive reaches the live state, and
-//! members report the moments that are lost. Not here: trial restores, which members run themselves and which only a wrong base may fail
-//! (`mod`, `wrong`).
+//! The invariants of the archive. Each revision that it offers restores to the keys that a live
+//! member had. Retention keeps what it must, and no cluster deletes another's objects. In the end
+//! the archive reaches the live state, and members report the moments that are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,19 +18,20 @@ use crate::world::healing::keys_at;
 
 /// The mean time between two checks.
 const CHECK_INTERVAL_MS: u64 = 8000;
-/// The time for the archive to reach a cluster that is whole again. It may need a backoff and a timeout for a gap.
+/// The time allowed for the archive to catch up with a recovered cluster. It covers a retry backoff
+/// and the timeout for a gap.
 const CATCH_UP_MS: u64 = 300_000;
 
-/// What the simulator has seen.
+/// The states of the cluster and the archive that were observed, as a reference for restores.
 #[derive(Default)]
 pub struct Seen {
     /// When a member first had each state: the cluster, the revision and the checksum of the keys.
     live: BTreeMap<(u64, i64, u32), u64>,
-    /// The last revision in `live` of each era.
+    /// The last revision recorded in `live`, for each era (incarnation of the cluster).
     recorded: BTreeMap<usize, i64>,
     /// For each timeline, the revisions that were restored, with the times at which they were written.
     restored: BTreeMap<u32, BTreeMap<i64, u64>>,
-    /// For each timeline, the last revision that it had at some times.
+    /// For each timeline, the last archived revision by time of observation.
     archived: BTreeMap<u32, BTreeMap<u64, i64>>,
     /// The newest timeline that has had a verified base.
     verified: u32,
@@ -40,7 +40,7 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// From now on, all objects are another cluster's.
+    /// Marks all existing objects as belonging to an earlier cluster, and resets the observations.
     pub fn retire(&mut self, bucket: &Bucket) {
         let names: BTreeSet<String> = bucket.objects.0.borrow().keys().cloned().collect();
         let last = names.iter().filter(|name| name.starts_with("timelines/")).count();
@@ -48,7 +48,8 @@ impl Seen {
     }
 }
 
-/// The order of the keys does not matter.
+/// Returns the checksum of one key-value pair. Callers add the checksums, so key order does not
+/// matter.
 fn checksum(key: &[u8], value: &[u8], numbers: [i64; 4]) -> u32 {
     crc32c::crc32c(&[key, value, numbers.map(i64::to_be_bytes).as_flattened()].concat())
 }
@@ -145,7 +146,8 @@ impl World {
         let Some(range) = self.own_ranges(&archive).pop() else { return false };
         let is_unfounded = self.backup().wrong.is_unfounded(&range.timeline);
         let Some(member) = self.running(0) else { return false };
-        // Against a wrong first base, a member that is alone needs the operator.
+        // A single member cannot resolve a dispute over a wrong first base snapshot without the
+        // operator.
         let is_settled = findings(&archive, &range.timeline).disputed().is_none()
             || is_unfounded && member.node.state().members().iter().count() == 1;
         (range.timeline.cluster, range.last().revision)
@@ -155,7 +157,7 @@ impl World {
             && restores(&archive, Moment::Latest, range.timeline.number).is_ok()
     }
 
-    /// Notes how far the newest timeline has come by now.
+    /// Records the last archived revision of the newest timeline, with the current time.
     pub(super) fn see_archived(&mut self) {
         let (now_ms, archive) = (self.now_ms() + self.backup().epoch_ms, self.backup().archive());
         let timelines = archive.timelines().expect("this store never fails");
@@ -183,12 +185,14 @@ impl World {
             return Ok(());
         }
         let timelines = archive.timelines().expect("this store never fails");
-        // A first base that vanishes before its trial looks like one that was never completed.
+        // A first base snapshot that vanishes before its trial restore looks like an upload that
+        // never completed.
         let is_tried = |number: u32| {
             timelines.iter().all(|t| t.number != number || findings(&archive, t).good.is_some())
         };
         for (number, restored) in seen.restored.iter().filter(|(number, _)| is_tried(**number)) {
-            // Nothing is left to show that the last segment has vanished together with its cluster.
+            // The loss of the last segment is undetectable if the cluster that wrote it is gone
+            // too.
             let end = ranges.iter().find(|range| range.timeline.number == *number);
             let offered = restored.range(..=end.map_or(i64::MAX, |range| range.last().revision));
             for (revision, _) in offered.filter(|(_, written_ms)| **written_ms > limit_ms) {
@@ -207,7 +211,8 @@ impl World {
         if *retention_ms == 0 { 0 } else { *epoch_ms + now_ms - *retention_ms }
     }
 
-    /// Restores the revisions that are new since the last check, or else all.
+    /// Restores and checks the revisions archived since the last check, or all revisions if
+    /// `is_thorough` is set.
     fn check_archive(&mut self, is_thorough: bool) {
         let Some(archive) = self.auto.backup.as_ref().map(Backup::archive) else { return };
         let ranges = self.own_ranges(&archive);
@@ -241,7 +246,8 @@ impl World {
         let first = checked.filter(|_| !is_thorough).map_or(oldest, |(last, _)| oldest.max(*last));
         let mut replay: Option<Replay<'_>> = None;
         for revision in first..=last.revision {
-            // Mostly on from the revision before, which is quicker.
+            // Usually continue the replay of the previous revision, which is faster than a new
+            // restore.
             let going = replay.take().filter(|_| !self.backup().rng.chance(50));
             let target = archive.locate(Moment::Revision(revision), Some(timeline.number));
             let state = target.and_then(|target| {
@@ -269,14 +275,16 @@ impl World {
         Ok(())
     }
 
-    /// A restore to a time has no later write, and all that were archived by then; or it refuses or warns.
+    /// Checks a restore to a random time. The result must have no later write, and all writes
+    /// archived by then, unless the restore refuses or warns.
     fn check_time(&mut self, archive: &Archive, range: &Range) -> Result<(), String> {
         let (now_ms, Backup { epoch_ms, rng, mishaps, .. }) = (self.now_ms(), self.backup());
         let (has_excuse, right) =
             (mishaps.has_jumps || mishaps.has_lost, *epoch_ms..=*epoch_ms + now_ms);
-        // Not by its revision: a verified base that is kept without its segments can have the same one.
+        // Do not look up the oldest base by revision: a verified base that is kept without its
+        // segments can have the same revision.
         let (from_ms, to_ms) = (oldest_base(archive, range).time_ms, range.last().time_ms);
-        // Nothing shows that a clock is wrong which has been so since its member's start.
+        // A clock that has been wrong since its member started is undetectable.
         if !right.contains(&to_ms) || !right.contains(&range.timeline.start.time_ms) {
             return Ok(());
         }
@@ -303,7 +311,7 @@ impl World {
         self.backup().wrong.check(archive, &timeline, state.base())?;
         let written_ms = self.first_seen(timeline.cluster, &state)?;
         let archived = self.backup().seen.archived.entry(timeline.number).or_default();
-        // The marks of two uploaders can overlap by a second.
+        // The timestamps of two uploaders can overlap by a second.
         match archived.range(..time_ms - 1000).next_back() {
             _ if written_ms > time_ms => {
                 Err(format!("the time {time_ms} has a write of {written_ms}"))

@@ -1,5 +1,4 @@
-//! A second cluster that is restored from the archive, and writes to it by mistake. Not here: the restore of a cluster
-//! that is lost (`mod`).
+//! A second cluster that is restored from the archive, and writes to it by mistake.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -20,7 +19,8 @@ use crate::world::auto_join::tasks::Sim;
 /// The time for an idle cluster to show that it is still there.
 const NOTICE_MS: u64 = 70_000;
 
-/// The copy must change no object of the first cluster, and not remain its `latest`.
+/// Checks that a restored second cluster deletes no object of the original, and that `latest`
+/// returns to the original's timeline.
 pub async fn check(sim: &Sim) {
     let archive = sim.world().backup().archive();
     let Some(number) = sim.world().run_copy() else { return };
@@ -77,7 +77,7 @@ impl World {
     }
 }
 
-/// The only member of the copy. It has no clients.
+/// The only member of the restored second cluster. It has no clients.
 struct Restored {
     database: Snapshot,
     now_ms: Cell<u64>,

@@ -1,5 +1,4 @@
-//! Clocks that jump, objects that vanish, and an uploader that falls behind. Not here: failing requests (`store`), the
-//! restored copy (`copy`), what restores must give meanwhile (`checks`).
+//! Clocks that jump, objects that vanish, and an uploader that falls behind.
 
 use std::collections::VecDeque;
 
@@ -15,7 +14,8 @@ const HOUR_MS: i64 = 3_600_000;
 const SLOW_MS: u64 = 40_000;
 const LOSS_MAX_MS: u64 = 12_000;
 
-/// The mishaps of a world. Only every fourth hundred of seeds has any.
+/// The unusual archive faults of a simulation. Only seeds 300 to 399, 700 to 799 and so on have
+/// any.
 #[derive(Default)]
 pub struct Mishaps {
     pub has_jumps: bool,
@@ -33,7 +33,7 @@ pub struct Mishaps {
 struct Slow {
     host: usize,
     since_ms: u64,
-    /// Its positions, each with the time at which it gets there.
+    /// The member's applied positions, each with the delayed time at which the archive sees it.
     positions: VecDeque<(u64, Position)>,
 }
 
@@ -58,7 +58,8 @@ impl Mishaps {
         self.slow.as_ref().is_some_and(|slow| slow.host == host)
     }
 
-    /// The position that the archive sees of a member that has this one.
+    /// Returns the applied position that the archive sees. For the slow member, this lags behind
+    /// `position`.
     pub fn delay(&mut self, host: usize, now_ms: u64, position: Position) -> Position {
         let Some(slow) = self.slow.as_mut().filter(|slow| slow.host == host) else {
             return position;
@@ -144,7 +145,8 @@ impl World {
         }
         let name = &names[rng.below(names.len() as u64) as usize];
         objects.borrow_mut().remove(name);
-        // Manifests repeat the description.
+        // Losing a timeline's description is harmless if the manifest of a base snapshot repeats
+        // it.
         mishaps.has_lost |=
             !with_base.iter().any(|number| *name == format!("timelines/{number:08}"));
         self.note_on(OPERATOR, || format!("archive: {name} vanishes"));

@@ -1,5 +1,5 @@
-//! Continuous backup in this world: every member runs the archive's uploader and maintainer against one faulty store.
-//! Not here: that store (`store`), the invariants (`checks`).
+//! Continuous backup in this world: every member runs the archive's uploader and maintainer against
+//! one faulty store.
 //!
 //! The archive's calls block. Each runs the rest of the world until it returns ([`Sim::block_on`]), so other members
 //! upload, and faults come, between any two calls.
@@ -44,12 +44,13 @@ pub struct Backup {
     seen: Seen,
     wrong: Wrong,
     mishaps: Mishaps,
-    /// Of the last member on each machine.
+    /// The archiving progress of the most recent member on each machine.
     progress: BTreeMap<usize, Arc<Shared>>,
     rng: Rng,
     /// The wall clock at the world's beginning.
     epoch_ms: u64,
-    /// The first founding of each world uses it, so that their clusters have the same ID.
+    /// The cluster token for the first cluster of each simulation, so that these clusters have the
+    /// same ID.
     token: u64,
     is_founded: bool,
     segment_bytes: usize,
@@ -83,14 +84,15 @@ impl Backup {
         self.rng.chance(250) && !self.mishaps.any()
     }
 
-    /// The cluster is gone after this time.
+    /// Ends a simulation that ran for `duration_ms`, and prepares the archive for the next cluster.
     pub fn end_world(&mut self, duration_ms: u64) {
         (self.epoch_ms, self.is_founded) = (self.epoch_ms + duration_ms, false);
         self.bucket.end_outage();
         self.seen.retire(&self.bucket);
     }
 
-    /// The token of a founding, unless it is random.
+    /// Returns the fixed cluster token for the first cluster of a simulation, and `None`
+    /// afterwards.
     pub fn token(&mut self) -> Option<u64> {
         (!std::mem::replace(&mut self.is_founded, true)).then_some(self.token)
     }
@@ -101,7 +103,7 @@ impl Backup {
     }
 }
 
-/// Starts the world's own tasks.
+/// Starts the tasks that inject archive faults and check the archive.
 pub fn start(sim: &Sim) {
     sim.spawn(store::outages(sim.clone()));
     sim.spawn(checks::run(sim.clone()));
@@ -130,7 +132,7 @@ impl World {
         self.auto.backup.as_mut().expect("only worlds with an archive get here")
     }
 
-    /// Of the members that run, by their machines.
+    /// Returns the machine index and archive metrics of each running member.
     fn archive_figures(&mut self) -> Vec<(usize, Figures)> {
         let all = self.backup().progress.clone().into_iter();
         all.filter_map(|(host, shared)| self.running(host).map(|_| (host, shared.figures())))
@@ -169,7 +171,7 @@ impl World {
         match target.and_then(|t| archive.restore(&t, true, &to, &mut |_: Step<'_>| Ok(()))) {
             Ok(_) => self.stats.count("archive: clusters restored"),
             Err(Error::Local(_)) if self.members[host].doom.is_some() => {}
-            // The operator sees that, and begins without it.
+            // The operator sees the error, and creates the cluster without a restore.
             Err(Error::Damaged(_)) if self.backup().mishaps.has_lost => return None,
             Err(error) => self.violation(format!("timeline {newest} is not restored: {error}")),
         }

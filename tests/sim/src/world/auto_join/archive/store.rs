@@ -1,5 +1,4 @@
-//! The object store. It fails, stalls, loses answers, and carries out requests after their timeout. Not here: what is in
-//! it.
+//! The object store. It fails, stalls, loses answers, and carries out requests after their timeout.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -103,11 +102,11 @@ enum Fault {
     Refused,
     Stalled,
     AnswerLost,
-    /// It times out, and is carried out later.
+    /// The request times out, but takes effect later.
     Late,
 }
 
-/// The store as one member reaches it.
+/// One member's client of the object store, which injects faults and delays.
 pub struct Faulty(pub(super) Source);
 
 impl Faulty {

@@ -1,5 +1,6 @@
-//! Bases that are wrong although their checksums hold, as from a page that etcd has written. Once a trial has seen one, it
-//! must neither be the good base nor be restored. Not here: the invariants of all archives (`checks`).
+//! Injects base snapshots with wrong content but valid checksums, as a corrupt page written by etcd
+//! would cause. After a trial restore has examined such a base, it must be neither verified nor
+//! restored.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,7 @@ use crate::world::World;
 /// The wrong bases of a world.
 #[derive(Default)]
 pub struct Wrong {
-    /// The member and the time of each.
+    /// The member ID and timestamp of each wrong base snapshot.
     bases: BTreeSet<(u64, u64)>,
     /// The timelines in which a wrong base may have had no earlier one to be compared with.
     unfounded: BTreeSet<u32>,
