@@ -20,15 +20,16 @@ fn location(dirs: &RunDirs) -> [String; 2] {
     [url, "--archive-unencrypted".into()]
 }
 
-/// Makes the archive's directory, and returns the flags of a member. The intervals are short, so that faults meet uploads
-/// and bases.
+/// Creates the archive directory, and returns a member's archive flags. The intervals are short, so
+/// that faults hit log uploads and base snapshots.
 pub fn prepare(dirs: &RunDirs) -> Result<Vec<String>, String> {
     std::fs::create_dir_all(dirs.dir.join("archive")).map_err(|e| format!("the archive: {e}"))?;
     let intervals = ["--archive-interval=100ms", "--archive-base-interval=2s"].map(String::from);
     Ok([location(dirs), intervals].concat())
 }
 
-/// Restores a revision as soon as the archive has it, and returns its hash. A trial of all bases must pass too.
+/// Restores a revision as soon as the archive has it, and returns its hash. `archive verify --all`
+/// must pass too.
 pub async fn restore(
     bench: &Bench,
     dirs: &RunDirs,

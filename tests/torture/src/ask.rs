@@ -1,26 +1,26 @@
-//! Requests, put together. Not here: which of them is made when (`traffic`, `kube`).
+//! Builders for key-value requests.
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::etcdserverpb::request_op::Request as Op;
 
-/// The end of the range of all keys that begin with this.
+/// Returns the range end that covers all keys with `prefix`.
 pub fn prefix_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
-    // Prefixes here end in plain letters or slashes.
+    // The last byte cannot overflow, because all prefixes here are ASCII.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
     end.into()
 }
 
-/// One key, or at a revision.
+/// Builds a read of one key at `revision`, or at the newest revision for 0.
 pub fn get(key: &str, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), revision, ..Default::default() }
 }
 
-/// All keys that begin with this.
+/// Builds a read of all keys with `prefix`.
 pub fn list(prefix: &str, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest { range_end: prefix_end(prefix), ..get(prefix, revision) }
 }
@@ -43,7 +43,8 @@ pub fn txn(compare: Vec<pb::Compare>, then: Vec<Op>, otherwise: Vec<Op>) -> pb::
     pb::TxnRequest { compare, success: ops(then), failure: ops(otherwise) }
 }
 
-/// Holds if the key was last changed at this revision; 0 if there is no such key.
+/// Builds a comparison that holds if the key's mod revision is `revision`. A missing key has
+/// revision 0.
 pub fn at_revision(key: &str, revision: i64) -> pb::Compare {
     let union = TargetUnion::ModRevision(revision);
     compare(key, CompareResult::Equal, CompareTarget::Mod, union)

@@ -1,5 +1,5 @@
-//! What all runs share, and the directories of one, with a small file system for a disk that is to be full. Not
-//! here: what happens in a run (`run`).
+//! The settings shared by all runs, and the directories of each run, including a small tmpfs for
+//! the full-disk fault.
 
 use std::ffi::CString;
 use std::fs;
@@ -10,22 +10,23 @@ use tokio::process::Command;
 
 use crate::plan::{Kind, Plan};
 
-/// A small disk: three segments of the log, the database, and little more.
+/// The tmpfs options for the full-disk fault: room for three WAL segments, the database, and little
+/// more.
 const SMALL_DISK: &str = "size=224m,mode=0700";
 
-/// What all runs share.
+/// The paths and settings shared by all runs.
 pub struct Bench {
-    /// The server's program.
+    /// The path of the etch binary.
     pub program: PathBuf,
-    /// A real etcd, for members that are not ours.
+    /// The path of the etcd binary, for mixed clusters.
     pub etcd: PathBuf,
-    /// The shim's library.
+    /// The path of the shim, the `LD_PRELOAD` library that injects disk and clock faults.
     pub library: PathBuf,
     /// Where runs make their directories.
     pub scratch: PathBuf,
-    /// The same, in memory, if there is such a place.
+    /// A scratch directory in `/dev/shm`, if available.
     pub memory: Option<PathBuf>,
-    /// Whether a directory stays even where nothing is wrong.
+    /// Whether to keep the directories of runs that pass.
     pub keep: bool,
     /// Flags of the server beside those of the plan.
     pub more_flags: Vec<String>,
@@ -46,25 +47,25 @@ impl Bench {
 
 /// The directories of one member.
 pub struct Home {
-    /// For its logs and the shim's page.
+    /// The directory for the server's logs and the shim's control file.
     pub dir: PathBuf,
-    /// Above its data.
+    /// The parent of the member's data directory.
     pub base: PathBuf,
 }
 
-/// A run's directories; unmounts what was mounted when it goes.
+/// The directories of a run. Dropping this value unmounts the run's tmpfs.
 pub struct RunDirs {
-    /// For all that is to be read by people.
+    /// The directory for logs and reports.
     pub dir: PathBuf,
-    /// Above all data, which may be elsewhere.
+    /// The root of all data directories, which may be on another file system.
     base: PathBuf,
-    /// The small file system.
+    /// The mount point of the tmpfs for the full-disk fault.
     mounted: Option<PathBuf>,
     alone: bool,
 }
 
 impl RunDirs {
-    /// Makes them anew.
+    /// Creates empty directories for a run.
     pub fn make(bench: &Bench, plan: &Plan) -> Result<Self, String> {
         let name = format!("run-{}", plan.seed);
         let dir = bench.scratch.join(&name);
@@ -82,14 +83,15 @@ impl RunDirs {
         if plan.has(Kind::FullDisk) {
             let disk = place.home(&format!("m{}", plan.victim))?.base;
             let options = CString::new(SMALL_DISK).map_err(|e| e.to_string())?;
-            // Without the right to mount, the shim says that the disk is full.
+            // If mounting is not permitted, the shim injects `ENOSPC` instead.
             let small = mount("tmpfs", &disk, "tmpfs", MountFlags::empty(), options.as_c_str());
             place.mounted = small.is_ok().then_some(disk);
         }
         Ok(place)
     }
 
-    /// The directories of the member with this name. One that is alone has the run's.
+    /// Creates and returns the directories of a member. A single member uses the run's own
+    /// directories.
     pub fn home(&self, name: &str) -> Result<Home, String> {
         let of = |dir: &Path| if self.alone { dir.to_owned() } else { dir.join(name) };
         let home = Home { dir: of(&self.dir), base: of(&self.base) };
@@ -99,15 +101,15 @@ impl RunDirs {
         Ok(home)
     }
 
-    /// Whether the disk that is to be full is a small file system.
+    /// Whether the full-disk fault uses a small tmpfs rather than injected errors.
     pub fn is_small(&self) -> bool {
         self.mounted.is_some()
     }
 
-    /// Removes everything.
+    /// Unmounts the tmpfs, and removes the run's directories.
     pub fn remove(&mut self) {
         self.unmount();
-        // What cannot be removed is in a directory for temporary files.
+        // Errors are ignored, because these are temporary directories.
         let _ = fs::remove_dir_all(&self.base);
         let _ = fs::remove_dir_all(&self.dir);
     }
@@ -118,7 +120,7 @@ impl RunDirs {
         }
     }
 
-    /// Copies data that lies elsewhere to the run's directory.
+    /// Moves the members' data next to the run's report, for inspection.
     pub fn gather(&mut self) {
         if let Err(e) = copy(&self.base, &self.dir) {
             eprintln!("{}: {e}", self.dir.display());

@@ -1,5 +1,4 @@
-//! One client: a connection of a real gRPC library, requests with a time limit, and what came of them in
-//! the record. Not here: what is asked (`traffic`), and watches (`watcher`).
+//! A gRPC client that sends requests with a timeout, and records their outcomes in the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +19,17 @@ use tonic_prost::ProstCodec;
 
 use crate::world::World;
 
-/// Larger than any answer of a run.
+/// The maximum response size, which is larger than any response in a run.
 const MESSAGE_MAX: usize = 512 << 20;
 
-/// A connection.
+/// A gRPC connection and its auth token.
 pub struct Link {
     grpc: Grpc<Channel>,
     token: Option<AsciiMetadataValue>,
 }
 
 impl Link {
-    /// Connects, or says why not, within the limit.
+    /// Connects to `endpoint` with the timeout `limit`.
     pub async fn connect(world: &World, endpoint: &str, limit: Duration) -> Result<Link, String> {
         let endpoint = Endpoint::from_shared(endpoint.to_owned())
             .map_err(|e| e.to_string())?
@@ -98,7 +97,8 @@ impl Link {
         .await
     }
 
-    /// A call with streams both ways, begun with a first request: a server may wait for it with its own head.
+    /// Opens a bidirectional stream and sends `first` at once, because a server may withhold its
+    /// response headers until the first request.
     pub async fn stream<Q, A>(
         &mut self,
         path: &'static str,
@@ -134,16 +134,17 @@ async fn timed<T>(
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("the client's time limit")))
 }
 
-/// A client that records.
+/// A client that records its requests in the history.
 pub struct Client {
-    /// What it shares with the others.
+    /// The state shared by all clients of the run.
     pub world: Arc<World>,
-    /// Its draws.
+    /// The client's random number generator.
     pub rng: Rng,
-    /// The one member that it asks; without, each new connection is to any of them.
+    /// The host to which this client is pinned. With `None`, each new connection picks a random
+    /// host.
     pub home: Option<usize>,
     number: u32,
-    /// A connection, and whose it is.
+    /// The open connection, and the index of its host.
     open: Option<(Link, usize)>,
 }
 
@@ -154,7 +155,7 @@ impl Client {
         Self { world: Arc::clone(world), rng, home: None, number, open: None }
     }
 
-    /// Asks, with the run's time limit; see [`Client::ask_within`].
+    /// Sends a request with the run's default timeout. See [`Client::ask_within`].
     pub async fn ask(&mut self, request: Request) -> Option<Response> {
         self.ask_within(request, self.world.limit).await
     }
@@ -170,7 +171,8 @@ impl Client {
         Some((Link::connect(&self.world, self.world.entry(host), limit).await.ok()?, host))
     }
 
-    /// Asks, and records how it ended. `None` if there is no answer, or no connection: then nothing was asked.
+    /// Sends a request and records its outcome. Returns `None` on any failure. If connecting fails,
+    /// nothing is recorded.
     pub async fn ask_within(&mut self, request: Request, limit: Duration) -> Option<Response> {
         let (mut link, host) = match self.open.take() {
             Some(open) => open,
@@ -208,7 +210,7 @@ impl Client {
         self.open = keeps_link.then_some((link, host));
         let member = match self.world.front.get() {
             None if !self.world.has_replicas() => self.world.answered_by(host, process),
-            // It may come from the cache, with the header of an earlier answer.
+            // The proxy may serve this read from its cache, with the header of an earlier response.
             Some(_) if matches!(&request, Request::Range(q) if q.serializable && q.revision == 0) => {
                 self.world.unique()
             }
@@ -219,7 +221,8 @@ impl Client {
     }
 }
 
-/// Sends a request by the call of its kind. A range may be asked for as a stream.
+/// Sends a request with the matching RPC. If `stream` is set, a range uses `RangeStream` where
+/// possible.
 async fn send(
     link: &mut Link,
     request: Request,
@@ -262,7 +265,7 @@ async fn send(
     })
 }
 
-/// Streams of ranges have no order of their own, and no filters.
+/// Whether `RangeStream` supports this request. It allows neither sorting nor revision filters.
 fn can_stream(q: &pb::RangeRequest) -> bool {
     let bounds =
         [q.min_mod_revision, q.max_mod_revision, q.min_create_revision, q.max_create_revision];

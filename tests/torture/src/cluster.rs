@@ -1,5 +1,4 @@
-//! The members of a run, be it one or several: made, started, looked at, replaced and ended. Not here: one process
-//! (`process`), what is done to them (`faults`, `cluster_faults`).
+//! Creates, starts, inspects, replaces and stops the members of a run.
 
 use std::fs;
 use std::sync::Arc;
@@ -19,21 +18,21 @@ use crate::shim::{Counters, Shim};
 use crate::world::World;
 use crate::{archive, proxy, replicas, settle};
 
-/// All members, and what they are made of.
+/// The members and read replicas of a run, with their configuration.
 pub struct Cluster<'a> {
     bench: &'a Bench,
     /// The plan of the run.
     pub plan: &'a Plan,
     dirs: &'a RunDirs,
-    /// What is between them.
+    /// The network between the members.
     pub network: &'a mut Network,
-    /// Whose clients they serve.
+    /// The state shared with the run's clients.
     pub world: Arc<World>,
-    /// Those that belong to the cluster, by host.
+    /// The current members, indexed by host.
     pub members: Vec<Server>,
     /// The read replicas.
     pub replicas: Vec<Server>,
-    /// Those that were removed.
+    /// The members that were removed or wiped.
     former: Vec<Server>,
 }
 
@@ -88,7 +87,7 @@ impl<'a> Cluster<'a> {
         Ok(Server::new(setup, &self.world))
     }
 
-    /// Whether the member there is an etch, whose disk and clock can be broken.
+    /// Whether the member on `host` runs etch, and so supports disk and clock faults.
     pub fn is_own(&self, host: usize) -> bool {
         !self.plan.etcds.contains(&host)
     }
@@ -126,10 +125,10 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// What the replicas say of themselves. Then they are stopped.
+    /// Reads each replica's keys and hash, and then stops the replica.
     pub async fn finish_replicas(&mut self) -> Result<Vec<Observation>, String> {
         let mut seen = Vec::new();
-        // The last one follows the others.
+        // Go in reverse, because the last replica replicates from the other replicas.
         for replica in self.replicas.iter_mut().rev() {
             replica.serves().await?;
             seen.push(settle::observe(&self.world, replica.setup().host.number).await?);
@@ -138,7 +137,7 @@ impl<'a> Cluster<'a> {
         Ok(seen)
     }
 
-    /// An operator who asks all hosts but one.
+    /// Returns an admin client that uses all hosts except `but`.
     pub fn operator(&self, but: Option<usize>) -> Operator<'_> {
         let hosts = self.network.hosts.iter().filter(|host| Some(host.number) != but);
         Operator { world: &self.world, endpoints: hosts.map(|host| &*host.client_url).collect() }
@@ -179,7 +178,7 @@ impl<'a> Cluster<'a> {
         archive::restore(self.bench, self.dirs, &self.world, revision).await.map(Some)
     }
 
-    /// Starts those that do not run, and waits until all serve. Nothing is wrong with their disks any more.
+    /// Clears all disk faults, starts the stopped members, and waits until all members serve.
     pub async fn revive(&mut self) -> Result<(), String> {
         for server in &mut self.members {
             if let Some(shim) = server.shim() {
@@ -215,7 +214,7 @@ impl<'a> Cluster<'a> {
         let all = members.iter().flat_map(entry).collect::<Vec<_>>().join(",");
         let server = self.make(host, name, all, true)?;
         let mut old = std::mem::replace(&mut self.members[host], server);
-        // It ends by itself where it hears of its removal.
+        // The old member exits by itself if it learns of its removal.
         if !old.await_end(Duration::from_millis(300), Expected::Removed).await? {
             old.kill().await?;
         }
@@ -227,7 +226,8 @@ impl<'a> Cluster<'a> {
         self.members[host].serves().await
     }
 
-    /// What all members say of themselves. They must agree about who belongs to the cluster, and all have a vote.
+    /// Reads each member's keys and hash. Fails unless every member lists exactly the current
+    /// members, all as voters.
     pub async fn observe(&self) -> Result<Vec<Observation>, String> {
         let mut seen = Vec::new();
         for host in 0..self.members.len() {
@@ -253,7 +253,8 @@ impl<'a> Cluster<'a> {
         self.end(&all, Signal::KILL, Expected::Killed).await
     }
 
-    /// SIGTERM for one after the other, and their ends in order: a leader hands over to a member that is still there.
+    /// Stops the members with SIGTERM one at a time, so that a leader can hand over to a running
+    /// member.
     pub async fn terminate(&mut self) -> Result<(), String> {
         for server in &mut self.members {
             server.terminate().await?;
@@ -261,18 +262,18 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Ends those that still run, and makes all links whole.
+    /// Kills all remaining processes, and removes the members' partitions.
     pub async fn close(&mut self) {
         for server in self.members.iter_mut().chain(&mut self.replicas) {
             if server.is_running() {
-                // One that cannot be killed is seen by the next run, which does not get its port.
+                // If the kill fails, the next run reports that its port is taken.
                 let _ = server.kill().await;
             }
         }
         let _ = self.network.heal().await;
     }
 
-    /// Sends a signal to some, and waits for their ends.
+    /// Sends a signal to the members on `hosts`, and waits for them to exit.
     pub async fn end(
         &mut self,
         hosts: &[usize],
@@ -288,7 +289,8 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// The logs of those that belong to the cluster and have ended in order, and of those that were removed.
+    /// Reads the WALs of the current members, which must have stopped gracefully, and of the former
+    /// members.
     pub fn logs(&self) -> Result<(Vec<Log>, Vec<Log>), String> {
         let read = |server: &Server, in_order| {
             let setup = server.setup();
@@ -299,12 +301,14 @@ impl<'a> Cluster<'a> {
         Ok((current.collect::<Result<_, _>>()?, former.collect::<Result<_, _>>()?))
     }
 
-    /// What the files' own checks find.
+    /// Runs `bbolt check` on each database, and checks that no member has set its data aside.
+    /// Returns the problems.
     pub async fn check_files(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         for server in &self.members {
             wrong.extend(settle::check_file(server).await);
-            // No fault damages what was synced.
+            // No fault damages synced data, so no member should have moved its data to
+            // `member.old`.
             if server.setup().data_dir.join("member.old").exists() {
                 wrong.push(format!("{} has set intact data aside", server.setup().name));
             }
@@ -317,7 +321,7 @@ impl<'a> Cluster<'a> {
         self.members.iter().chain(&self.former).map(Server::starts).sum()
     }
 
-    /// What all shims have counted.
+    /// Returns the sum of all members' fault injection counters.
     pub fn counters(&self) -> Counters {
         let shims = self.members.iter().chain(&self.former).filter_map(Server::shim);
         shims.filter_map(|shim| shim.counters().ok()).sum()

@@ -1,5 +1,5 @@
-//! Faults of a cluster, step by step, while the clients continue: links that are cut, several members at once, changes
-//! of who belongs to it and who leads. Not here: the choice of faults (`plan`), those of one member (`faults`).
+//! Injects cluster faults under load: partitions, failures of several members, membership changes
+//! and leadership transfers.
 
 use std::time::Duration;
 
@@ -14,25 +14,26 @@ use crate::plan::{Kind, SHORT_LOG, choose};
 use crate::process::Expected;
 use crate::shim::{Action, DiskFault, Loss, Moment, calls, files};
 
-/// How long the troubles of one member last, in percent of what they do where it is alone.
+/// The duration of a single-member fault in a cluster, in percent of its duration in a
+/// single-member run.
 const PACE: u64 = 30;
 
-/// Makes the faults of a cluster.
+/// Injects faults into a cluster.
 pub struct ClusterFaults<'c, 'a> {
     /// The members.
     pub cluster: &'c mut Cluster<'a>,
-    /// The draws.
+    /// The random number generator for the faults.
     pub rng: Rng,
     /// What was done, for the report.
     pub notes: Vec<String>,
-    /// The host whose disk may break, and whether that is a small file system.
+    /// The host that gets disk faults, and whether its data is on a small tmpfs.
     pub victim: (usize, bool),
-    /// By how much steady clocks have leapt, all told.
+    /// The sum of all jumps of monotonic clocks.
     pub leapt: Duration,
 }
 
 impl ClusterFaults<'_, '_> {
-    /// Makes all faults, one after the other; then everything is well again.
+    /// Injects the faults one after another, and then heals the cluster.
     pub async fn all(&mut self, kinds: &[Kind]) -> Result<(), String> {
         for kind in kinds {
             self.make(*kind).await?;
@@ -40,7 +41,7 @@ impl ClusterFaults<'_, '_> {
         self.heal().await
     }
 
-    /// Makes one fault, from its beginning to its end.
+    /// Injects one fault, and waits until it is over.
     async fn make(&mut self, kind: Kind) -> Result<(), String> {
         self.cluster.revive().await?;
         let several = self.rng.percent(50);
@@ -58,7 +59,7 @@ impl ClusterFaults<'_, '_> {
         }
     }
 
-    /// Nothing is cut or broken any more, and all members serve.
+    /// Removes all partitions and disk faults, and waits until all members serve.
     async fn heal(&mut self) -> Result<(), String> {
         let began = Instant::now();
         self.cluster.network.heal().await?;
@@ -84,18 +85,18 @@ impl ClusterFaults<'_, '_> {
         self.rng.between(0, last) as usize
     }
 
-    /// Any member, and the leader more often than others.
+    /// Picks a random member, with a bias toward the leader.
     async fn target(&mut self) -> usize {
         let any = self.any();
         let leader = if self.rng.percent(50) { self.cluster.leader().await } else { None };
         leader.unwrap_or(any)
     }
 
-    /// A fault of a single member, as it has them where it is alone.
+    /// Injects a single-member fault into one member of the cluster.
     async fn of_one(&mut self, kind: Kind) -> Result<(), String> {
         let (victim, small_disk) = self.victim;
         let mut host = self.target().await;
-        // What comes from its disk or clock, an etcd cannot have.
+        // Disk and clock faults cannot be injected into etcd, so use the designated etch member.
         if kind == Kind::FullDisk || (kind.needs_shim() && !self.cluster.is_own(host)) {
             host = victim;
         }
@@ -124,7 +125,8 @@ impl ClusterFaults<'_, '_> {
             sleep(Duration::from_millis(ms)).await;
             self.note(format!("{} for {ms} ms", cut.name));
             if self.rng.percent(25) {
-                // It starts again while it cannot ask what was committed meanwhile.
+                // Restart a member during the partition, when it may be unable to learn the commit
+                // index.
                 let host = self.any();
                 self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?;
                 self.cluster.members[host].launch()?;
@@ -137,7 +139,7 @@ impl ClusterFaults<'_, '_> {
         Ok(())
     }
 
-    /// Keeps a member away until the others have dropped what it lacks from their logs: it needs a snapshot.
+    /// Kills, pauses or isolates a member until it is so far behind that it needs a snapshot.
     async fn fall_behind(&mut self) -> Result<(), String> {
         let host = self.target().await;
         let way = self.rng.between(0, 2);
@@ -149,7 +151,7 @@ impl ClusterFaults<'_, '_> {
                 self.cluster.network.cut(&partition::both(&[host], &others)).await?;
             }
         }
-        // Each revision is an entry of the log at least.
+        // Each revision takes at least one log entry, so revisions are a lower bound on the lag.
         let (from, until) = (self.cluster.world.newest(), Instant::now() + Duration::from_secs(4));
         let ahead = |newest: i64| newest - from;
         while ahead(self.cluster.world.newest()) < SHORT_LOG * 2 && Instant::now() < until {
@@ -163,7 +165,7 @@ impl ClusterFaults<'_, '_> {
             _ => self.cluster.network.heal().await?,
         }
         if self.rng.percent(40) {
-            // While it takes the snapshot, perhaps.
+            // Try to kill the member while it installs the snapshot.
             self.ms(0, 250).await;
             self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?;
             self.cluster.members[host].launch()?;
@@ -221,7 +223,7 @@ impl ClusterFaults<'_, '_> {
         Ok(())
     }
 
-    /// A minority, a majority, or all.
+    /// Picks a random minority, a majority, or all of the members.
     fn several(&mut self) -> Vec<usize> {
         let members = self.members();
         let count = self.rng.pick(&[members / 2, members / 2 + 1, members, members]);
@@ -253,9 +255,9 @@ impl ClusterFaults<'_, '_> {
         Ok(())
     }
 
-    /// The power fails for a majority or for all, and what they have not flushed is lost in part. The leader goes last:
-    /// with what followers have acknowledged until then, it may have acknowledged writes to clients. It may also come
-    /// back last, when the others have gone on without it.
+    /// Cuts the power of a majority or of all members, which lose some unsynced writes. The leader
+    /// fails last, so it may still acknowledge writes based on the followers' last responses. It
+    /// may also restart last, after the others have moved on.
     async fn power_cut(&mut self) -> Result<(), String> {
         self.ms(0, 200).await;
         let leader = self.cluster.leader().await;
@@ -273,7 +275,7 @@ impl ClusterFaults<'_, '_> {
         for host in &hosts {
             let member = &mut self.cluster.members[*host];
             if !member.await_end(Duration::from_millis(500), Expected::Killed).await? {
-                // It had nothing to write: then it has nothing to lose.
+                // The crash did not trigger, because the member made no matching disk call.
                 member.kill().await?;
             }
             if let Some(shim) = member.shim() {
@@ -293,7 +295,8 @@ impl ClusterFaults<'_, '_> {
         self.cluster.revive().await
     }
 
-    /// The end of a process at its next write or flush, with what it has not flushed.
+    /// Returns a fault that crashes the process at its next disk call or sync, and loses unsynced
+    /// writes.
     fn no_power(&mut self) -> DiskFault {
         let moment = self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
         DiskFault {

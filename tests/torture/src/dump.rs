@@ -1,5 +1,4 @@
-//! What is left of a run that went wrong, or is to be looked at: the report and the whole history as text, for people. Not here: what is
-//! wrong (the judges: `etch_sim::judge`).
+//! Writes the report and history of a failed or kept run as text.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};

@@ -1,6 +1,5 @@
-//! Carries out the faults of one member, step by step, while the clients continue. After a fault the server can be
-//! down; the next step starts it. Not here: the choice of faults (`plan`), failing system calls (`shim`), faults of
-//! several members (`cluster_faults`).
+//! Carries out the faults of one member, step by step, while the clients continue. After a fault
+//! the server can be down; the next step starts it.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -15,7 +14,7 @@ use crate::plan::Kind;
 use crate::process::{Expected, NotServing, Server};
 use crate::shim::{Action, DiskFault, Loss, Moment, Shim, calls, files};
 
-/// Errors of the disk, by number.
+/// Linux `errno` values.
 const EIO: u64 = 5;
 const ENOSPC: u64 = 28;
 
@@ -23,20 +22,20 @@ const ENOSPC: u64 = 28;
 pub struct Saboteur<'a> {
     /// The server.
     pub server: &'a mut Server,
-    /// The draws.
+    /// The random number generator for the faults.
     pub rng: Rng,
     /// What was done, for the report.
     pub notes: Vec<String>,
-    /// The true file system's room is bounded: where the data directory is one of its own.
+    /// Whether the data directory is on a small tmpfs that can really be filled.
     pub small_disk: bool,
-    /// By how much the process's steady clock has leapt, all told.
+    /// The sum of all jumps of the process's monotonic clock.
     pub leapt: Duration,
-    /// How long troubles last, in percent: shorter where others go on meanwhile.
+    /// Scales the duration of faults, in percent. Faults are shorter in a cluster.
     pub pace: u64,
 }
 
 impl Saboteur<'_> {
-    /// Makes all faults, one after the other.
+    /// Injects the faults one after another.
     pub async fn all(&mut self, kinds: &[Kind]) -> Result<(), String> {
         for kind in kinds {
             self.make(*kind).await?;
@@ -44,7 +43,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    /// Makes one fault, from its beginning to its end.
+    /// Injects one fault.
     pub async fn make(&mut self, kind: Kind) -> Result<(), String> {
         match kind {
             Kind::Kill => self.kill().await,
@@ -113,7 +112,7 @@ impl Saboteur<'_> {
             self.restart_if_down().await?;
             self.server.kill().await?;
             if self.rng.percent(30) {
-                // Some die while they are still starting.
+                // Sometimes kill the server again during its startup.
                 self.server.launch()?;
                 self.ms(0, 150).await;
                 self.server.kill().await?;
@@ -154,7 +153,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    /// Fills the disk: by a file beside the data where the file system is small, else by the shim's word.
+    /// Fills the disk with a ballast file if it is a small tmpfs, and otherwise injects `ENOSPC`.
     async fn full_disk(&mut self) -> Result<(), String> {
         self.restart_if_down().await?;
         if self.small_disk {
@@ -174,14 +173,15 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    /// Lets the server go on with its trouble for a while; it may end, as expected.
+    /// Lets the server run with its fault for a while, and returns whether it exited. An exit must
+    /// match `expected`.
     async fn outlive(&mut self, ms: u64, expected: Expected) -> Result<bool, String> {
         let ended = self.server.await_end(self.span(ms), expected).await?;
         self.note(if ended { "it ended".into() } else { "it went on".into() });
         Ok(ended)
     }
 
-    /// Starts while the trouble lasts: it serves, or says why not and ends.
+    /// Starts the server while the fault is active. It must either serve, or exit as `expected`.
     async fn start_with_trouble(&mut self, expected: Expected) -> Result<(), String> {
         self.server.launch()?;
         match self.server.wait_serving().await {
@@ -227,7 +227,7 @@ impl Saboteur<'_> {
             calls::ANY,
         ]);
         let lasting = self.rng.percent(50);
-        // What a failed flush has not saved, the machine may lose when it ends.
+        // Writes whose sync failed may be lost when the process ends.
         let loss = self.rng.pick(&[Loss::None, Loss::All, Loss::Sectors, Loss::Suffix]);
         let fault = self.fault(Action::Fail(EIO));
         let after = self.rng.between(0, 60);
@@ -246,7 +246,8 @@ impl Saboteur<'_> {
         self.meet_the_last(expected).await
     }
 
-    /// A call that failed just before the trouble was over may still end the server, as expected.
+    /// Waits until the server serves or exits. A call that failed just before the fault was cleared
+    /// may still make it exit.
     async fn meet_the_last(&mut self, expected: Expected) -> Result<(), String> {
         let server = &mut *self.server;
         if server.is_running() && matches!(server.wait_serving().await, Err(NotServing::Ended)) {
@@ -270,7 +271,7 @@ impl Saboteur<'_> {
     async fn clock(&mut self) -> Result<(), String> {
         self.restart_if_down().await?;
         let (mut wall, mut steady) = (0, 0);
-        // The wall clock alone must matter to nothing.
+        // Half of the runs move only the wall clock, which must have no effect.
         let kinds = if self.rng.percent(50) { 1 } else { 3 };
         for _ in 0..self.rng.between(2, 5) {
             match self.rng.between(0, kinds) {
@@ -292,7 +293,8 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    /// Ends the process at calls to its storage; with `lose`, as a power cut would.
+    /// Crashes the process at random disk calls. With `lose`, unsynced writes are lost as in a
+    /// power cut.
     async fn crash_points(&mut self, lose: bool) -> Result<(), String> {
         for _ in 0..self.rng.between(1, 3) {
             self.restart_if_down().await?;
@@ -341,7 +343,7 @@ impl Saboteur<'_> {
         DiskFault { files: which, calls: of, after, times: 1, loss, ..fault }
     }
 
-    /// Once more, a few calls into the start.
+    /// Crashes the process again, a few disk calls into its startup.
     async fn crash_in_recovery(&mut self, lose: bool) -> Result<(), String> {
         self.sweep()?;
         let after = self.rng.between(0, 12);
@@ -356,18 +358,19 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    /// What the shim has kept to bring names back is of no use to another life.
+    /// Removes the files that the shim kept to undo directory changes. The next process does not
+    /// need them.
     fn sweep(&self) -> Result<(), String> {
         self.shim()?.sweep().map_err(|e| e.to_string())
     }
 }
 
-/// The file that takes up all room, beside a server's data.
+/// Returns the path of the file that fills the server's disk.
 pub fn ballast(server: &Server) -> PathBuf {
     server.setup().data_dir.with_file_name("ballast")
 }
 
-/// Writes until there is no room, then gives back `spare` bytes. Says how much it holds.
+/// Grows a file until the disk is full, and then frees `spare` bytes. Returns the file's size.
 fn fill(path: &std::path::Path, spare: u64) -> std::io::Result<u64> {
     let mut file = OpenOptions::new().create(true).append(true).open(path)?;
     let mut piece = 1 << 20;

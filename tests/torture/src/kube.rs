@@ -1,5 +1,5 @@
-//! Traffic as Kubernetes makes it: create where there is none, update and delete by the revision last seen, list
-//! in pages at one revision. Its watches from there are `watcher`'s.
+//! A Kubernetes-style workload: create if absent, update and delete by mod revision, and paginated
+//! lists at one revision.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,12 +11,12 @@ use etch_sim::history::{Request, Response};
 use crate::ask;
 use crate::client::Client;
 
-/// What all keys begin with.
+/// The prefix of all keys in this workload.
 pub const PREFIX: &str = "/registry/pods/";
-/// About as many objects are kept.
+/// The approximate number of objects that the workload maintains.
 const OBJECTS: usize = 10;
 
-/// What was last read: keys with the revision of their last change.
+/// The revision of the last list, and the last known mod revision of each key.
 #[derive(Clone, Default)]
 pub struct Cache(Arc<Mutex<(i64, BTreeMap<String, i64>)>>);
 
@@ -126,7 +126,7 @@ async fn write(client: &mut Client, cache: &Cache) -> bool {
     let revision = done.header.as_ref().map_or(0, |h| h.revision);
     cache.with(|(_, objects)| match (done.succeeded, removes) {
         (true, false) => drop(objects.insert(key, revision)),
-        // Gone, or changed by another client: the next list says what it is.
+        // The key was deleted, or changed by another client. The next list refreshes the cache.
         _ => drop(objects.remove(&key)),
     });
     true

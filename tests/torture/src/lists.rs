@@ -1,7 +1,6 @@
-//! Lists that only grow: each client appends elements to some of a few keys and reads the others, in one transaction that
-//! fails if a list has changed since it was read. Whatever order the store gives them, every list that anybody
-//! reads is a beginning of the last one: this needs neither the log nor a model of the store. Not here: the other
-//! judges (`etch_sim::judge`), which see all of it too.
+//! An append-only list workload. Each transaction appends to some lists and reads the others, and
+//! fails if a list that it appends to has changed. Every value that is read must be a prefix of the
+//! final list. This check needs neither the log nor a model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +24,7 @@ fn name(nth: usize) -> String {
     format!("{PREFIX}{nth}")
 }
 
-/// A list with one more element. No element is in two lists, nor twice in one.
+/// Returns `list` with `element` appended.
 pub fn grown(list: &[u8], element: u64) -> Bytes {
     let mut list = list.to_vec();
     if !list.is_empty() {
@@ -109,7 +108,8 @@ fn seen(history: &History) -> Vec<(Bytes, Bytes)> {
     all
 }
 
-/// What is wrong with the lists of a run: one that is no beginning of the longest, or an element that is there twice.
+/// Returns the violations: a list that is not a prefix of its longest version, or has a duplicate
+/// element.
 pub fn judge(history: &History) -> Vec<String> {
     let mut lists: BTreeMap<Bytes, BTreeSet<Bytes>> = BTreeMap::new();
     for (key, value) in seen(history) {

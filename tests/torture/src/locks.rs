@@ -1,9 +1,8 @@
-//! A lock as etcd's clients make it, a key under a lease in a queue of keys, and what it is for: read, change and write a
-//! list that several clients share. A holder may be late: its lease has ended, and another one holds the lock. So the
-//! lock alone keeps nothing together, and this is shown: the same changes made without a look at the token lose
-//! elements. With the token, which is the revision that made the holder's key, none may be lost: where the
-//! list is outside of the store, it refuses tokens older than the newest it has seen; where it is a key of the store,
-//! the write compares the token. Not here: the queue's requests (`etch_api::lock_queue`).
+//! A workload that guards read-modify-write updates of shared lists with etcd's lease-based lock. A
+//! slow holder can lose its lease while it still writes, so the lock alone loses updates, and the
+//! workload counts them. With a fencing token (the create revision of the holder's key), no update
+//! may be lost. A list outside the store rejects stale tokens, and a list in the store is written
+//! by a transaction that compares the token.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,26 +22,26 @@ use crate::lists::{self, grown};
 use crate::world::lock;
 
 const LOCK: &[u8] = b"key-lock";
-/// Seconds; the shortest that a server allows.
+/// The TTL of a lock's lease in seconds. The server raises it to its minimum.
 const TTL: i64 = 1;
-/// Those who have waited for one holder this long take it for dead, and end its lease.
+/// After waiting this long for the same holder, a client revokes that holder's lease.
 const PATIENCE: Duration = Duration::from_millis(150);
 
 /// A list outside of the store.
 #[derive(Debug, Default)]
 struct Guarded {
-    /// The newest token that was shown.
+    /// The highest fencing token seen so far.
     token: i64,
     list: Vec<u64>,
-    /// What was written, for certain.
+    /// All elements whose write was accepted.
     written: Vec<u64>,
 }
 
-/// What the lock is for, and the tokens that were given.
+/// The lists that the lock protects, and the fencing tokens issued so far.
 #[derive(Debug, Default)]
 pub struct Shared {
     fenced: Mutex<Guarded>,
-    /// The same without a look at the token.
+    /// A list that is updated without checking the fencing token.
     bare: Mutex<Guarded>,
     tokens: Mutex<BTreeSet<i64>>,
     wrong: Mutex<Vec<String>>,
@@ -73,7 +72,7 @@ impl Shared {
         }
     }
 
-    /// Reads the list under a token, unless there was a newer one.
+    /// Reads the fenced list, or returns `None` if `token` is stale.
     fn read(&self, token: i64) -> Option<Vec<u64>> {
         let mut fenced = lock(&self.fenced);
         fenced.allows(token).then(|| fenced.list.clone())
@@ -88,7 +87,7 @@ impl Shared {
         allowed
     }
 
-    /// What is wrong: an element that was written under a token and is gone.
+    /// Returns the violations: duplicate fencing tokens, and lost elements of the fenced list.
     pub fn judge(&self) -> Vec<String> {
         let mut wrong = std::mem::take(&mut *lock(&self.wrong));
         let lost = lock(&self.fenced).lost();
@@ -98,7 +97,7 @@ impl Shared {
         wrong
     }
 
-    /// How often the lock was held, and what would have been lost without a look at the token.
+    /// Summarizes how often the lock was held, and how many updates were lost without fencing.
     pub fn note(&self) -> Option<String> {
         let (held, lost) = (lock(&self.tokens).len(), lock(&self.bare).lost());
         let written = lock(&self.fenced).written.len();
@@ -123,7 +122,7 @@ pub async fn run(mut client: Client, shared: Arc<Shared>) {
         if let Some(held) = take(&mut client).await {
             shared.held(held.token);
             change(&mut client, &held, &shared).await;
-            // Some forget about it.
+            // Sometimes the holder does not release the lock.
             if client.rng.percent(85) {
                 end(&mut client, held.lease).await;
             }
@@ -136,7 +135,8 @@ async fn end(client: &mut Client, id: i64) {
     client.ask(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })).await;
 }
 
-/// Enters the queue, and waits until it is first. None if it does not come to that.
+/// Acquires the lock. Returns `None` if joining the queue fails, the lease is lost, or the load
+/// ends.
 async fn take(client: &mut Client) -> Option<Held> {
     let lease = i64::try_from(client.world.unique()).unwrap_or(1);
     client.ask(Request::LeaseGrant(pb::LeaseGrantRequest { ttl: TTL, id: lease })).await?;
@@ -157,7 +157,7 @@ async fn take(client: &mut Client) -> Option<Held> {
             continue;
         };
         let Some(holder) = older.kvs.first() else {
-            // Its own key last: it is first only if the key is still there.
+            // No older key exists. The client holds the lock only if its own key still exists.
             let Some(Response::Range(own)) = client.ask(Request::Range(whole)).await else {
                 continue;
             };
@@ -173,7 +173,7 @@ async fn take(client: &mut Client) -> Option<Held> {
     None
 }
 
-/// Adds an element to each of the lists. Some are late with it.
+/// Appends an element to each list, sometimes after a delay that can cost the lock.
 async fn change(client: &mut Client, held: &Held, shared: &Shared) {
     let element = client.world.unique();
     let key = format!("{}lock", lists::PREFIX);
@@ -204,7 +204,7 @@ async fn change(client: &mut Client, held: &Held, shared: &Shared) {
 mod tests {
     use super::*;
 
-    /// Two holders, of which the first is late: it writes when the second has written.
+    /// Simulates two lock holders, where the first writes only after the second has written.
     fn overlap(first: i64, second: i64) -> Shared {
         let shared = Shared::default();
         shared.held(first);

@@ -1,5 +1,5 @@
-//! The log as it truly came about: read back from the files of all members, which must agree about each entry that
-//! any of them knows to be committed. Not here: the format (`etch_disk::wal`), what entries say (the judges).
+//! Reconstructs the committed log from the WALs of all members, which must agree on every committed
+//! entry.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,14 +27,15 @@ pub struct Log {
     entries: BTreeMap<u64, Held>,
     /// The last index that it has an entry or a snapshot of.
     last: u64,
-    /// Up to here nothing changes any more.
+    /// The highest commit index in the WAL.
     committed: u64,
     /// How many snapshots came from a leader.
     pub installed: usize,
 }
 
 impl Log {
-    /// Reads a member's files. Where its process has ended `in_order`, nothing may be torn.
+    /// Reads a member's WAL. If the process stopped gracefully (`in_order`), a torn tail is an
+    /// error.
     pub fn read(name: &str, data_dir: &Path, in_order: bool) -> Result<Log, String> {
         let dir = data_dir.join("member").join("wal");
         let mut log = Log { name: name.into(), ..Log::default() };
@@ -66,7 +67,7 @@ impl Log {
         Ok(())
     }
 
-    /// An entry takes the place of all from its index on.
+    /// Appends an entry, replacing all entries from its index on.
     fn entry(&mut self, entry: raftpb::Entry) {
         let index = entry.index.unwrap_or(0);
         let is_change = entry.r#type() != EntryType::EntryNormal;
@@ -78,14 +79,14 @@ impl Log {
     }
 
     fn state(&mut self, commit: u64) {
-        // It may speak of a snapshot whose note follows.
+        // A commit index beyond the log may refer to a snapshot whose record comes later.
         if commit <= self.last {
             self.committed = self.committed.max(commit);
         }
     }
 
-    /// A snapshot of its own ends at an entry that it has. A leader's takes the place of the whole log: what was not
-    /// committed may have been something else.
+    /// Handles a snapshot record. A local snapshot matches an existing entry. A snapshot from the
+    /// leader discards the uncommitted entries, which may conflict with it.
     fn snapshot(&mut self, index: u64, term: u64) {
         if index == 0 || self.entries.get(&index).is_some_and(|held| held.term == term) {
             return;
@@ -96,8 +97,7 @@ impl Log {
     }
 }
 
-/// The log of a cluster whose members have ended: `current` those that were in it at last, `former` those that were
-/// removed.
+/// Merges the WALs of the `current` and the removed (`former`) members into the committed log.
 pub fn merge(current: &[Log], former: &[Log]) -> Result<Vec<LogEntry>, String> {
     let committed = current.iter().chain(former).map(|log| log.committed).max().unwrap_or(0);
     let mut all: BTreeMap<u64, (&str, &Held)> = BTreeMap::new();
@@ -115,7 +115,8 @@ pub fn merge(current: &[Log], former: &[Log]) -> Result<Vec<LogEntry>, String> {
             }
         }
     }
-    // The last may be committed without a note of it: then all have it.
+    // The last entries may be committed although no WAL records their commit index. Include those
+    // that all members have.
     let first = current.first().ok_or("there is no log")?;
     for (index, held) in first.entries.range(committed + 1..) {
         if current.iter().any(|log| log.entries.get(index) != Some(held)) {

@@ -1,7 +1,8 @@
-//! Real `etch`, one or several members, under load from real gRPC clients, with faults of processes, disks, clocks and
-//! networks, judged by what the clients saw and what the logs say. Bounded, and on networks of its own.
+//! Torture tests: runs real `etch` processes under gRPC load while injecting process, disk, clock
+//! and network faults. Checks what the clients saw against the members' WALs. Runs are bounded in
+//! time, and use private networks or loopback.
 //!
-//! Here: how it is called, and how many runs are made. One run is `run`. Not here: the judges (`etch_sim`).
+//! This file schedules the runs. The module `run` executes a single run.
 
 #![forbid(unsafe_code)]
 
@@ -49,7 +50,7 @@ use plan::Plan;
 use summary::Summary;
 use tokio::task::JoinSet;
 
-/// A run with too little load before its fault is made again, so often.
+/// The maximum number of attempts at a run that has too little load before its first fault.
 const TRIES: u32 = 5;
 
 fn main() -> ExitCode {
@@ -89,10 +90,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Makes all runs. False if something is wrong.
+/// Executes all runs, and returns whether they passed.
 async fn all(options: Options) -> Result<bool, String> {
     let scratch = sandbox::scratch()?;
-    // Not every system has such a place.
+    // Not every system has `/dev/shm`.
     let memory = tempfile::TempDir::with_prefix_in("etch-torture-", "/dev/shm").ok();
     let bench = Arc::new(Bench {
         program: options.etch.clone(),
@@ -118,7 +119,7 @@ async fn all(options: Options) -> Result<bool, String> {
     print!("{summary}");
     println!("{:.0} s", began.elapsed().as_secs_f64());
     if (summary.violations() == 0 || options.canary) && !options.keep {
-        // Temporary, all of it.
+        // Errors are ignored, because this is a temporary directory.
         let _ = fs::remove_dir_all(&scratch);
     }
     if options.canary {
@@ -132,7 +133,7 @@ async fn all(options: Options) -> Result<bool, String> {
     Ok(failed == 0 && passed > 0)
 }
 
-/// Makes one run after the other until there are no more, or no more time.
+/// Executes runs one after another until the run count or the time limit is reached.
 async fn work(
     bench: Arc<Bench>,
     options: Arc<Options>,
@@ -155,7 +156,8 @@ async fn work(
             summary::print(&plan, &report, &options);
             summary.count(&plan, &report);
             if !report.violations.is_empty() {
-                // Something of the run may still be there.
+                // Use a new network, because the failed run may have left processes or partitions
+                // behind.
                 let old = std::mem::replace(&mut network, Network::new(members, replicas).await?);
                 old.close().await?;
                 break;

@@ -1,6 +1,5 @@
-//! What an operator asks a cluster: who leads, who belongs to it; to remove, add and promote members, and to lead
-//! elsewhere. Each is tried until it is done, for a cluster under faults may not answer. Not here: when that is
-//! done (`cluster`).
+//! Admin requests: finding the leader, listing and changing members, and transferring leadership.
+//! Membership requests are retried, because a cluster under faults may not respond.
 
 use std::time::Duration;
 
@@ -13,16 +12,16 @@ use tonic::Status;
 use crate::client::Link;
 use crate::world::World;
 
-/// One request.
+/// The timeout of one request.
 const LIMIT: Duration = Duration::from_secs(2);
-/// All tries of a change.
+/// The timeout for all retries of a request together.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The members that can be asked, by their endpoints.
+/// An admin client for a set of members.
 pub struct Operator<'a> {
-    /// Where they are.
+    /// The members' client URLs.
     pub endpoints: Vec<&'a str>,
-    /// For its tokens.
+    /// The run's shared state, which provides auth tokens.
     pub world: &'a World,
 }
 
@@ -100,7 +99,8 @@ impl Operator<'_> {
         .await
     }
 
-    /// Adds a member, as a learner or with a vote. All members, the new one without a name among them.
+    /// Adds a learner or a voter. Returns all members, including the new one, which has no name
+    /// yet.
     pub async fn add(&self, url: &str, is_learner: bool) -> Result<Vec<pb::Member>, String> {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner };
         let there = [Error::PeerUrlExist.message(), Error::MemberExist.message()];

@@ -1,7 +1,8 @@
-//! The hosts that members run on, and the links between them, each of which can be cut in one direction. Inside of a
-//! sandbox each host is a network namespace, and this process routes between them: an nftables rule drops the packets
-//! of a link that is cut, so that connections stall as they do when a cable is pulled. Without a sandbox or without
-//! nftables all are on loopback, and members talk through relays. Not here: which links are cut when (`partition`).
+//! The hosts that members run on, and the links between them, each of which can be cut in one
+//! direction. Inside of a sandbox each host is a network namespace, and this process routes between
+//! them: an nftables rule drops the packets of a link that is cut, so that connections stall as
+//! they do when a cable is pulled. Without a sandbox or without nftables all are on loopback, and
+//! members talk through relays.
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -14,12 +15,12 @@ use tokio::process::Command;
 use crate::relay::Relays;
 use crate::sandbox;
 
-/// All that one host sends to another.
+/// One direction of the link between two hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The number of the host that sends.
     pub from: usize,
-    /// The number of the other one.
+    /// The number of the host that receives.
     pub to: usize,
 }
 
@@ -28,42 +29,43 @@ pub struct Route {
 pub struct Host {
     /// Its number, from 0 on.
     pub number: usize,
-    /// Its network namespace, if not ours.
+    /// The host's network namespace, or `None` on loopback.
     pub namespace: Option<String>,
-    /// Where its member serves clients.
+    /// The URL on which the member serves clients.
     pub client_url: String,
-    /// Where it listens to other members.
+    /// The URL on which the member listens for peers.
     pub peer_url: String,
-    /// Where others are told to find it.
+    /// The advertised peer URL, which may be that of a relay.
     pub advertised: String,
 }
 
 /// How links are cut.
 enum Links {
-    /// There are none.
+    /// A single member has no links.
     None,
     /// By rules in the network's own table of nftables.
     Rules,
-    /// By relays that hold back what they get.
+    /// TCP relays hold back the data of a cut link.
     Relays(Relays),
 }
 
 /// The hosts of a run's members.
 pub struct Network {
-    /// In the order of their numbers.
+    /// The members' hosts, ordered by host number.
     pub hosts: Vec<Host>,
-    /// Those of read replicas. Their numbers follow.
+    /// The read replicas' hosts, numbered after those of the members.
     pub replicas: Vec<Host>,
     links: Links,
     nth: u8,
 }
 
-/// Tells apart what is there at the same time.
+/// The next network number, which keeps the addresses and device names of concurrent runs apart.
 static NEXT_NETWORK: AtomicU8 = AtomicU8::new(0);
 
-/// Of the range for tests of networks (RFC 2544). Nothing of it leaves the sandbox, which has no way out.
+/// Returns an address in the benchmarking range (RFC 2544). The sandbox has no route to the
+/// outside.
 fn address(nth: u8, host: usize, is_member: bool) -> String {
-    // Four addresses for each link: its own, this end, the member's, and the one of all.
+    // Each link is a /30 subnet: network, router, member and broadcast address.
     format!("198.18.{nth}.{}", host * 4 + 1 + usize::from(is_member))
 }
 
@@ -143,7 +145,7 @@ impl Network {
         Ok(Network { hosts, replicas: Vec::new(), links: Links::Rules, nth })
     }
 
-    /// Takes all hosts away.
+    /// Deletes the network namespaces, their devices and the nftables table.
     pub async fn close(self) -> Result<(), String> {
         if matches!(self.links, Links::Rules) {
             nft(&format!("delete table {}\n", table(self.nth))).await?;
@@ -157,7 +159,7 @@ impl Network {
         batch("ip", &["-batch", "-"], &gone).await
     }
 
-    /// From now on, these links lose everything.
+    /// Blocks all traffic on these links.
     pub async fn cut(&mut self, links: &[Route]) -> Result<(), String> {
         match &mut self.links {
             Links::None => Ok(()),
@@ -169,7 +171,7 @@ impl Network {
         }
     }
 
-    /// From now on, all links are whole.
+    /// Restores all links that `cut` has blocked.
     pub async fn heal(&mut self) -> Result<(), String> {
         match &mut self.links {
             Links::None => Ok(()),
@@ -181,7 +183,8 @@ impl Network {
         }
     }
 
-    /// For cuts that begin and end apart from the members'. Relays cannot tell which replica has connected.
+    /// Returns the nftables chain that partitions replicas independently of members. Returns `None`
+    /// with relays, which cannot identify a replica.
     pub fn replica_chain(&self) -> Option<Chain> {
         matches!(self.links, Links::Rules).then_some(Chain { nth: self.nth, name: REPLICAS })
     }
@@ -211,7 +214,7 @@ impl Chain {
         nft(&links.iter().map(rule).collect::<String>()).await
     }
 
-    /// Removes its rules.
+    /// Removes the chain's rules, which restores its links.
     pub async fn heal(self) -> Result<(), String> {
         nft(&format!("flush chain {} {}\n", table(self.nth), self.name)).await
     }
@@ -240,7 +243,8 @@ async fn batch(program: &str, arguments: &[&str], commands: &str) -> Result<(), 
     }
 }
 
-/// Ports below those that the kernel gives to clients: one of those could take ours between two starts.
+/// The offset of the next port to try. Ports are below the ephemeral range, so that no client
+/// socket takes one while a member restarts.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
 /// A free port that was not returned before.

@@ -1,4 +1,4 @@
-//! How the program is called. Not here: what its options do.
+//! Command-line parsing.
 
 use std::path::PathBuf;
 
@@ -27,26 +27,26 @@ cargo xtask torture [OPTIONS]
   --keep         leave the directories, also where nothing is wrong
 ";
 
-/// What was asked for.
+/// The command-line options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// How many runs.
     pub runs: u64,
-    /// The first one's seed.
+    /// The seed of the first run.
     pub seed: u64,
-    /// When no further run begins.
+    /// No run starts after this many seconds.
     pub seconds: Option<u64>,
-    /// What all runs have in common.
+    /// The cluster setup and fault selection for all runs.
     pub wish: Wish,
     /// Runs at a time.
     pub jobs: u64,
-    /// The server.
+    /// The path of the etch binary.
     pub etch: PathBuf,
-    /// A real etcd.
+    /// The path of the etcd binary.
     pub etcd: PathBuf,
-    /// Whether directories stay.
+    /// Whether to keep the directories of runs that pass.
     pub keep: bool,
-    /// Whether the server is one that must be found out.
+    /// Whether to run the server without fsync, to verify that the checks detect lost writes.
     pub canary: bool,
 }
 
@@ -105,7 +105,7 @@ impl Options {
         Ok(())
     }
 
-    /// Whether the options go together.
+    /// Validates the combination of options, and fills in dependent defaults.
     fn check(&mut self) -> Result<(), String> {
         if self.canary {
             let alone = self.wish.members == 1;
@@ -156,7 +156,7 @@ impl Options {
         Ok(())
     }
 
-    /// The arguments that make a run of this kind again, but for its seed and program.
+    /// Returns the arguments that reproduce a run, except for the seed and the binaries.
     pub fn again(&self) -> String {
         let mut again = String::new();
         if self.wish.members > 1 {

@@ -1,21 +1,20 @@
-//! Ways to take a network apart: which links are cut, in which direction. Not here: cutting them (`network`), for how
-//! long (`cluster_faults`).
+//! Generates random network partitions.
 
 use etch_sim::rng::Rng;
 
 use crate::network::Route;
 use crate::plan::choose;
 
-/// Links that are cut together, and what that is called.
+/// A set of links that are cut together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// For the report.
+    /// A description for the report.
     pub name: String,
-    /// What is lost.
+    /// The directed links that are cut.
     pub routes: Vec<Route>,
 }
 
-/// Everything from each of `from` to each of `to`.
+/// Returns the links from each host in `from` to each host in `to`.
 fn routes(from: &[usize], to: &[usize]) -> Vec<Route> {
     let mut all = Vec::new();
     for &from in from {
@@ -24,7 +23,7 @@ fn routes(from: &[usize], to: &[usize]) -> Vec<Route> {
     all
 }
 
-/// Everything between some and others.
+/// Returns the links between the groups `a` and `b`, in both directions.
 pub fn both(a: &[usize], b: &[usize]) -> Vec<Route> {
     [routes(a, b), routes(b, a)].concat()
 }
@@ -42,7 +41,8 @@ pub fn draw(rng: &mut Rng, members: usize, leader: Option<usize>) -> Partition {
         5 => (format!("{one} and {next} apart"), both(&[one], &[next])),
         6 => (format!("{next} does not hear {one}"), routes(&[one], &[next])),
         7 => {
-            // Two halves that only one member hears, and each has a majority with it.
+            // Two halves that are connected only through one member. Each half forms a majority
+            // with that member.
             let others: Vec<usize> = all.iter().copied().filter(|host| *host != one).collect();
             let (left, right) = others.split_at(others.len() / 2);
             (format!("{left:?} and {right:?} joined by {one}"), both(left, right))

@@ -1,16 +1,15 @@
-//! What a run is to be: its traffic, its faults, the server's flags; all drawn from the seed. Not here: how it is
-//! done (`run`, `faults`, `traffic`).
+//! The plan of a run: its workload, faults and server flags, all derived from the seed.
 
 use std::fmt;
 
 use etch_sim::rng::Rng;
 
-/// What the clients do.
+/// The clients' workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
     /// Reads, puts and transactions.
     Put,
-    /// The same with deletes, leases and comparisons.
+    /// Like `Put`, with deletes, leases and comparisons added.
     PutDeleteLease,
     /// Create, update and delete by revision; list and watch from there.
     Kubernetes,
@@ -20,7 +19,7 @@ pub enum Profile {
     Large,
     /// Elements appended to lists, by transactions over several keys.
     Append,
-    /// A lock, whose holders may be late.
+    /// A distributed lock, whose holders may write after losing their lease.
     Lock,
 }
 
@@ -50,10 +49,10 @@ impl fmt::Display for Profile {
     }
 }
 
-/// What goes wrong.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// kill -9, again and again, also while it is starting.
+    /// Repeated SIGKILL, also during startup.
     Kill,
     /// SIGSTOP, and SIGCONT later.
     Pause,
@@ -63,7 +62,7 @@ pub enum Kind {
     FullDisk,
     /// Writes and flushes that take long.
     SlowDisk,
-    /// EIO.
+    /// Disk calls fail with `EIO`.
     FailingDisk,
     /// Writes that come up short.
     ShortWrites,
@@ -71,22 +70,23 @@ pub enum Kind {
     Clock,
     /// The process ends at a call to storage.
     CrashPoint,
-    /// The same, and what was not flushed is lost in part.
+    /// The process crashes at a disk call, and loses some unsynced writes.
     LostWrites,
     /// No power for several members at the same moment, and what was not flushed is lost in part.
     PowerCut,
-    /// Links between members that lose everything.
+    /// Some links between members drop all traffic.
     Partition,
-    /// A member that is cut off until the others have dropped what it lacks from their logs.
+    /// A member falls so far behind that it needs a snapshot.
     Snapshot,
-    /// A member that is removed, and another one that begins without data. With `--auto-join` it does that itself.
+    /// A member is replaced by an empty one. With `--auto-join`, its disk is wiped and it rejoins
+    /// by itself.
     Replace,
     /// Leadership is moved on request.
     Transfer,
 }
 
 impl Kind {
-    /// Those of a member that is alone, and how often each is drawn.
+    /// The faults of a single-member run, with their weights.
     pub const ALONE: &[(Kind, u64)] = &[
         (Kind::Kill, 4),
         (Kind::Pause, 3),
@@ -99,7 +99,7 @@ impl Kind {
         (Kind::CrashPoint, 5),
         (Kind::LostWrites, 8),
     ];
-    /// Those of a cluster.
+    /// The faults of a cluster, with their weights.
     pub const CLUSTER: &[(Kind, u64)] = &[
         (Kind::Kill, 5),
         (Kind::Pause, 4),
@@ -144,7 +144,8 @@ impl Kind {
         }
     }
 
-    /// Whether it comes to pass whatever the server does, without a new process.
+    /// Whether this fault always takes effect, even if no process restarts and the shim hits no
+    /// call.
     pub fn is_certain(self) -> bool {
         matches!(
             self,
@@ -162,7 +163,7 @@ impl Kind {
         matches!(self, Kind::LostWrites | Kind::PowerCut | Kind::FailingDisk)
     }
 
-    /// Whether it is done by the shim.
+    /// Whether the `LD_PRELOAD` shim injects this fault.
     pub fn needs_shim(self) -> bool {
         matches!(
             self,
@@ -181,8 +182,8 @@ impl Kind {
         self.needs_shim() || self == Kind::FullDisk
     }
 
-    /// Whether both can be in one run: a full disk has a file system of its own, without the shim, and its member
-    /// stays.
+    /// Whether two faults can be in the same run. A full disk uses a dedicated tmpfs without the
+    /// shim, and its member must not be replaced.
     fn goes_with(self, other: Kind) -> bool {
         let apart =
             |a: Kind, b: Kind| a == Kind::FullDisk && (b.needs_shim() || b == Kind::Replace);
@@ -190,18 +191,18 @@ impl Kind {
     }
 }
 
-/// What a run is asked to be.
+/// The parts of a run's plan that the command line fixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wish {
     /// How many members.
     pub members: usize,
-    /// How many of them are real etcds.
+    /// The number of members that run etcd.
     pub etcds: usize,
-    /// The one fault.
+    /// The only fault to inject, or `None` for random faults.
     pub fault: Option<Kind>,
     /// Whether the members run with `--auto-join`.
     pub auto_join: bool,
-    /// Whether they back up continuously.
+    /// Whether the members back up continuously to an archive.
     pub archive: bool,
     /// Whether clients log in, and go through a gRPC proxy.
     pub proxy: bool,
@@ -222,10 +223,10 @@ impl Wish {
     };
 }
 
-/// One run.
+/// The workload, faults and configuration of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What it was drawn from.
+    /// The seed from which the plan was derived.
     pub seed: u64,
     /// The traffic.
     pub profile: Profile,
@@ -235,23 +236,23 @@ pub struct Plan {
     pub flags: Vec<String>,
     /// How many clients read and write.
     pub clients: u64,
-    /// How many watch.
+    /// The number of watch clients.
     pub watchers: u64,
     /// Whether the data directory is in memory, where flushes cost nothing, or on the disk.
     pub in_memory: bool,
     /// How many members.
     pub members: usize,
-    /// The hosts of those that are real etcds.
+    /// The hosts that run etcd.
     pub etcds: Vec<usize>,
     /// The host whose disk is full, or breaks.
     pub victim: usize,
     /// Whether the members run with `--auto-join`.
     pub auto_join: bool,
-    /// Whether they back up continuously.
+    /// Whether the members back up continuously to an archive.
     pub archive: bool,
     /// Whether clients log in, and go through a gRPC proxy.
     pub proxy: bool,
-    /// The rest of the draws.
+    /// The generator for the run's remaining random choices.
     pub rng: Rng,
 }
 
@@ -297,7 +298,7 @@ impl Plan {
         }
     }
 
-    /// Whether there is a fault of this kind in it.
+    /// Whether the plan has a fault of this kind.
     pub fn has(&self, kind: Kind) -> bool {
         self.faults.contains(&kind)
     }
@@ -324,7 +325,8 @@ fn faults(rng: &mut Rng, members: usize, all_etcd: bool) -> Vec<Kind> {
     let mut all = Kind::all(members).to_vec();
     all.retain(|(kind, _)| !(all_etcd && kind.needs_libc()));
     let mut faults = vec![rng.weighted(&all)];
-    // The faults of a cluster are shorter, and there is more that comes of two.
+    // Cluster runs get a second fault more often: their faults are shorter, and combinations reveal
+    // more.
     let more = if members == 1 { 35 } else { 70 };
     if rng.percent(more) {
         let second = rng.weighted(&all);
@@ -335,7 +337,8 @@ fn faults(rng: &mut Rng, members: usize, all_etcd: bool) -> Vec<Kind> {
     faults
 }
 
-/// All segments of the log are kept, since the judges read it from its first entry on.
+/// Returns random server flags. All WAL segments are kept, because the checkers read the log from
+/// its first entry.
 fn flags(rng: &mut Rng) -> Vec<String> {
     let snapshot = rng.pick(&[50, 100, 1000, 10_000]);
     let catchup = rng.pick(&[10, 100, 5000]);
@@ -354,8 +357,8 @@ fn flags(rng: &mut Rng) -> Vec<String> {
     ]
 }
 
-/// A member that lacks more entries needs a snapshot, by the flags below: the log has ten times as many as they say for
-/// one that has just gone.
+/// With the snapshot flags below, a member that lacks more entries than this needs a snapshot. The
+/// leader keeps ten times `--snapshot-catchup-entries` for a member that has just gone away.
 pub const SHORT_LOG: i64 = 100;
 
 fn cluster_flags(rng: &mut Rng, faults: &[Kind], auto_join: bool, flags: &mut Vec<String>) {

@@ -1,5 +1,4 @@
-//! The server as a process: started, probed, signalled, and how it ended compared with how it should have. Not
-//! here: when any of that happens (`faults`, `run`).
+//! Starts, probes and signals a server process, and checks that it exits as expected.
 
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
@@ -27,26 +26,26 @@ const STOP: Duration = Duration::from_secs(15);
 /// How a process was expected to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// By SIGKILL, ours or the shim's.
+    /// Killed by SIGKILL from the test or from the shim.
     Killed,
-    /// In order, after SIGTERM.
+    /// A graceful shutdown after SIGTERM.
     Orderly,
-    /// By itself with code 1 and a message, since its disk does not do what it should.
+    /// Exits with code 1 and an error message after a disk failure.
     Failed,
-    /// Either of the last two: a power cut where the disk had failed already.
+    /// Either `Failed` or `Killed`, for a power cut after a disk failure.
     FailedOrKilled,
-    /// By itself, since the cluster has removed its member.
+    /// Exits because its member was removed from the cluster.
     Removed,
-    /// Not at all.
+    /// The process must not exit.
     Never,
 }
 
-/// Why a start did not end in serving.
+/// Why a started server does not serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotServing {
-    /// It has ended instead.
+    /// The process has exited.
     Ended,
-    /// It takes too long.
+    /// The start timed out.
     TooLong,
 }
 
@@ -54,55 +53,55 @@ pub enum NotServing {
 pub struct Setup {
     /// The program.
     pub program: PathBuf,
-    /// Its flags beside those that say where it is and with whom.
+    /// Additional flags, besides the name, data directory, URLs and initial cluster.
     pub flags: Vec<String>,
     /// The member's name.
     pub name: String,
-    /// Where it listens.
+    /// The host on which the server runs.
     pub host: Host,
     /// The members of the cluster, as `--initial-cluster` has them.
     pub cluster: String,
-    /// Whether the cluster is there already.
+    /// Whether the server joins an existing cluster.
     pub joins: bool,
-    /// For its logs.
+    /// The directory for the server's log files.
     pub dir: PathBuf,
-    /// For its data.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// What is between it and its disk.
+    /// The `LD_PRELOAD` library that injects disk and clock faults, if used.
     pub shim: Option<Shim>,
 }
 
-/// A member's server, over all its lives.
+/// A member's server process, across restarts.
 pub struct Server {
     setup: Setup,
     world: Arc<World>,
     child: Option<Child>,
     starts: u32,
-    /// Its disk was broken at some time: then it may end by itself, and say why.
+    /// Whether a disk fault was ever injected, which allows the process to exit with an error.
     pub is_troubled: bool,
-    /// What was wrong with how it ended, or did not.
+    /// Descriptions of unexpected exits and of failures to exit.
     pub complaints: Vec<String>,
 }
 
 impl Server {
-    /// A server that is not started yet, for the clients of a world.
+    /// Creates a server without starting it.
     pub fn new(setup: Setup, world: &Arc<World>) -> Self {
         let world = Arc::clone(world);
         let (child, complaints) = (None, Vec::new());
         Self { setup, world, child, starts: 0, is_troubled: false, complaints }
     }
 
-    /// What it is started with.
+    /// Returns the server's configuration.
     pub fn setup(&self) -> &Setup {
         &self.setup
     }
 
-    /// What is between it and its disk.
+    /// Returns the server's fault injection library, if used.
     pub fn shim(&self) -> Option<&Shim> {
         self.setup.shim.as_ref()
     }
 
-    /// How often it was started.
+    /// Returns how often the process was started.
     pub fn starts(&self) -> u32 {
         self.starts
     }
@@ -155,13 +154,13 @@ impl Server {
         command
     }
 
-    /// Starts it and waits until it serves.
+    /// Starts the server, and waits until it serves.
     pub async fn start(&mut self) -> Result<(), String> {
         self.launch()?;
         self.serves().await
     }
 
-    /// Waits until it serves, and says what is in its log if it does not.
+    /// Waits until the server serves. Otherwise the error includes the end of its log.
     pub async fn serves(&mut self) -> Result<(), String> {
         let serving = self.wait_serving().await;
         let why = |why| {
@@ -178,7 +177,7 @@ impl Server {
         }
     }
 
-    /// Waits until it answers a linearizable read.
+    /// Waits until the server answers a linearizable read.
     pub async fn wait_serving(&mut self) -> Result<(), NotServing> {
         let until = Instant::now() + SERVE;
         loop {
@@ -214,7 +213,7 @@ impl Server {
         self.child.is_some() && self.ended().is_none()
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status, if the process has exited.
     fn ended(&mut self) -> Option<ExitStatus> {
         self.child.as_mut().and_then(|c| c.try_wait().ok().flatten())
     }
@@ -226,19 +225,20 @@ impl Server {
         kill_process(pid, signal).map_err(|e| format!("signal: {e}"))
     }
 
-    /// kill -9, and its end.
+    /// Sends SIGKILL, and waits for the process to exit.
     pub async fn kill(&mut self) -> Result<(), String> {
         self.signal(Signal::KILL)?;
         self.await_end(STOP, Expected::Killed).await.map(drop)
     }
 
-    /// SIGTERM, and its end in order.
+    /// Sends SIGTERM, and waits for a graceful exit.
     pub async fn terminate(&mut self) -> Result<(), String> {
         self.signal(Signal::TERM)?;
         self.ends(Expected::Orderly).await
     }
 
-    /// Waits for its end after a signal.
+    /// Waits for the process to exit after a signal. On a timeout, records a complaint and kills
+    /// the process.
     pub async fn ends(&mut self, expected: Expected) -> Result<(), String> {
         if self.await_end(STOP, expected).await? {
             return Ok(());
@@ -247,7 +247,8 @@ impl Server {
         self.kill().await
     }
 
-    /// Waits for its end and compares it with what was expected. False if it goes on.
+    /// Waits up to `limit` for the process to exit, and checks the exit against `expected`. Returns
+    /// false if the process still runs.
     pub async fn await_end(&mut self, limit: Duration, expected: Expected) -> Result<bool, String> {
         let Some(child) = self.child.as_mut() else { return Ok(true) };
         let status = match timeout(limit, child.wait()).await {
@@ -300,7 +301,7 @@ impl Server {
         last.iter().map(short).collect::<Vec<_>>().join("\n")
     }
 
-    /// Lines of any life's log that tell of a panic.
+    /// Returns the lines that report a panic, from the logs of all starts.
     pub fn panics(&self) -> Vec<String> {
         let mut found = Vec::new();
         for start in 1..=self.starts {

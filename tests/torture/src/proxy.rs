@@ -1,4 +1,4 @@
-//! `--proxy`: users, and a gRPC proxy through which all clients and watchers go. Not here: the clients.
+//! `--proxy`: users, and a gRPC proxy through which all clients and watchers go.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use crate::world::World;
 const USERS: [&str; 3] = ["root", "ann", "bob"];
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// Where clients go, and their tokens.
+/// The proxy's endpoint and the clients' auth tokens.
 pub struct Front {
     /// The proxy's URL.
     pub endpoint: String,
-    /// One for each user.
+    /// One auth token per user.
     pub tokens: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ pub fn member_flags(dir: &Path) -> Result<[String; 2], String> {
 }
 
 impl Proxy {
-    /// Starts it before these members, and enables authentication through it.
+    /// Starts the proxy in front of `members`, and enables authentication through it.
     pub async fn start(
         etch: &Path,
         dir: &Path,
@@ -79,7 +79,7 @@ impl Proxy {
         Ok(Self { child, log })
     }
 
-    /// Fails if it has ended or panicked.
+    /// Fails if the proxy has exited or panicked.
     pub fn check(mut self) -> Result<(), String> {
         let log = fs::read_to_string(&self.log).map_err(|e| e.to_string())?;
         match self.child.try_wait() {
@@ -89,7 +89,8 @@ impl Proxy {
     }
 }
 
-/// Returns their tokens. All are administrators, as the checkers know no permissions.
+/// Creates the users, enables auth and returns their tokens. All users have the root role, because
+/// the checkers do not model permissions.
 async fn add_users(endpoint: &str, world: &World) -> Option<Vec<String>> {
     // These refusals show that an earlier attempt has done the step.
     let done = |result: Result<(), tonic::Status>| match result {

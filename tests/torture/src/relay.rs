@@ -1,7 +1,6 @@
-//! Relays between members on loopback, where there can be no network of their own: each member is known to the others by
-//! the address of its relay. A connection says in its first request who has opened it. What is sent over a link that is
-//! cut waits here, and goes on once it is whole, as packets do that are sent again. Not here: networks of
-//! the kernel (`network`).
+//! TCP relays that simulate partitions on loopback when network namespaces are unavailable. Each
+//! member advertises its relay's address. A connection's first request identifies the sender. Data
+//! on a cut link is held until the link is restored, like retransmitted packets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,19 +14,19 @@ use tokio::task::JoinSet;
 
 use crate::network::{Host, Route};
 
-/// A request's head is not longer.
+/// The maximum size of a request's HTTP headers.
 const HEAD_MAX: usize = 64 << 10;
 /// The header by which members tell each other where they are.
 const SENDER: &str = "x-peerurls:";
 
-/// All relays of one network; they end with it.
+/// The relays of one network. They stop when this value is dropped.
 pub struct Relays {
     cut: watch::Sender<Vec<Route>>,
     _tasks: JoinSet<()>,
 }
 
 impl Relays {
-    /// A relay before each host, which is advertised from now on.
+    /// Starts a relay in front of each host, and makes it the host's advertised peer URL.
     pub async fn start(hosts: &mut [Host]) -> Result<Relays, String> {
         let cut = watch::Sender::new(Vec::new());
         let mut tasks = JoinSet::new();
@@ -54,7 +53,7 @@ impl Relays {
         self.cut.send_modify(|cut| cut.extend(links));
     }
 
-    /// From now on, all links are whole.
+    /// Restores all links.
     pub fn heal(&self) {
         self.cut.send_replace(Vec::new());
     }
@@ -77,7 +76,7 @@ impl Relay {
                     let Ok((from, _)) = accepted else { return };
                     let relay = self.clone();
                     connections.spawn(async move {
-                        // A connection that breaks is the members' to open again.
+                        // Errors are ignored, because members reconnect by themselves.
                         let _ = relay.connect(from).await;
                     });
                 }
@@ -86,7 +85,7 @@ impl Relay {
         }
     }
 
-    /// One connection, from its first request to its end.
+    /// Relays one connection until it closes.
     async fn connect(self, mut from: TcpStream) -> io::Result<()> {
         let mut head = Vec::new();
         while !head.windows(4).any(|end| end == b"\r\n\r\n") && head.len() < HEAD_MAX {
@@ -102,7 +101,7 @@ impl Relay {
         let mut to = TcpStream::connect(&self.target).await?;
         to.write_all(&head).await?;
         let ((from_read, from_write), (to_read, to_write)) = (from.into_split(), to.into_split());
-        // Either end closes both.
+        // When either side closes, close both connections.
         tokio::select! {
             done = copy(from_read, to_write, there) => done,
             done = copy(to_read, from_write, back) => done,
@@ -110,7 +109,7 @@ impl Relay {
     }
 }
 
-/// Who has opened a connection, by the head of its first request.
+/// Returns the sender's peer URL from the headers of a connection's first request.
 fn sender(head: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(head).ok()?;
     let is_it =
@@ -118,7 +117,8 @@ fn sender(head: &[u8]) -> Option<&str> {
     Some(text.lines().find(is_it)?[SENDER.len()..].trim())
 }
 
-/// One direction of a connection. Where a request does not say who sends it, as those for versions do not, it passes.
+/// One direction of a connection. Traffic from an unidentified sender, such as a version request,
+/// is never blocked.
 struct Direction {
     from: Option<usize>,
     to: Option<usize>,
@@ -132,7 +132,7 @@ impl Direction {
             (Some(from), Some(to)) => !cut.contains(&Route { from, to }),
             _ => true,
         };
-        // The sender goes when all is over.
+        // This fails only when the relays are dropped.
         let _ = self.cut.wait_for(open).await;
     }
 }

@@ -1,5 +1,4 @@
-//! `--replicas`: read replicas that serve all clients, and their faults. Not here: the members' faults, which happen at
-//! the same time (`cluster_faults`).
+//! `--replicas`: read replicas that serve all clients, and their faults.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,13 +24,13 @@ pub fn flags(plan: &Plan, network: &Network, nth: usize) -> Vec<String> {
 
 /// Makes the faults of the replicas.
 pub struct ReplicaFaults<'a> {
-    /// All of them.
+    /// All read replicas.
     pub replicas: &'a mut [Server],
-    /// Cuts their links, if the network can.
+    /// The nftables chain for partitioning replicas, if available.
     pub chain: Option<Chain>,
     /// The number of members and replicas.
     pub hosts: usize,
-    /// The draws.
+    /// The random number generator for the faults.
     pub rng: Rng,
     /// What was done, for the report.
     pub notes: Vec<String>,

@@ -1,5 +1,5 @@
-//! One run, in the order in which it happens: plan, start, load, faults, healing, rest, verdict. Not here: the
-//! parts (`plan`, `process`, `traffic`, `faults`, `settle`), nor the judges (`etch_sim::judge`).
+//! Executes one run: starts the cluster and the load, injects faults, heals the cluster, and checks
+//! the history.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,26 +26,26 @@ use crate::shim::Counters;
 use crate::world::{Phase, World};
 use crate::{dump, kube, lists, locks, log, settle, traffic, watcher};
 
-/// Load before the first fault.
+/// How long the load runs before the first fault.
 const WARM_UP: Duration = Duration::from_millis(1000);
-/// Fewer answered requests a second before the fault, and a run says nothing; half of it in a cluster, whose clients
-/// ask less often.
+/// The minimum number of successful requests per second before the first fault for a run to count.
+/// A cluster needs half, because its clients pause longer.
 const RATE: u64 = 100;
-/// Load after the last fault.
+/// How long the load continues after the last fault.
 const AFTERWARDS: Duration = Duration::from_millis(700);
-/// No run may take longer.
+/// The timeout of a whole run.
 const RUN: Duration = Duration::from_secs(150);
-/// Clients stop when they are told to; the longest request is this.
+/// How long clients may take to finish their last requests.
 const CLIENTS_END: Duration = Duration::from_secs(20);
 
 /// How a run went.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Requests with an answer, refused, and of unknown outcome.
+    /// The number of successful requests.
     pub answered: usize,
-    /// Refused.
+    /// The number of refused requests.
     pub refused: usize,
-    /// Of unknown outcome.
+    /// The number of requests of unknown outcome.
     pub unknown: usize,
     /// Events that watchers got.
     pub events: usize,
@@ -53,25 +53,25 @@ pub struct Report {
     pub entries: usize,
     /// Snapshots that members got from others.
     pub snapshots: usize,
-    /// What the judges have looked at.
+    /// The statistics of the history checkers.
     pub checked: Checked,
     /// How often the server was started.
     pub lives: u32,
-    /// What the shim has counted.
+    /// The counters of the disk fault injection.
     pub shim: Counters,
     /// What the faults did.
     pub notes: Vec<String>,
-    /// By how much the process's steady clock leapt, all told.
+    /// The sum of all jumps of monotonic clocks.
     pub leapt: Duration,
-    /// Whether a fault came to pass: a process was stopped or ended, or the shim did something to a call.
+    /// Whether any fault took effect.
     pub struck: bool,
-    /// Too little load before the fault: the run says nothing.
+    /// Whether the run does not count, because it had too little load before the first fault.
     pub void: bool,
-    /// What is wrong.
+    /// The violations found.
     pub violations: Vec<String>,
     /// How long it took.
     pub took: Duration,
-    /// Where everything lies, if something is wrong.
+    /// The run's directory, if it was kept.
     pub dir: Option<PathBuf>,
 }
 
@@ -81,7 +81,7 @@ impl Report {
     }
 }
 
-/// Makes the run of a plan. A further attempt takes longer over its load, on a machine that is busy.
+/// Executes a plan. Later attempts warm up for longer, in case the machine is busy.
 pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32) -> Report {
     let began = Instant::now();
     let mut report = Report::default();
@@ -124,7 +124,7 @@ async fn make(
     report.lives = cluster.lives();
     report.shim = cluster.counters();
     report.struck |= report.shim.hits > 0;
-    // The next run has the same hosts.
+    // Clean up, because the next run reuses the hosts.
     cluster.close().await;
     if report.void && lived.is_ok() {
         return Ok(());
@@ -137,17 +137,17 @@ async fn make(
     Ok(())
 }
 
-/// What is known of a run that came to its end.
+/// The results of a completed run, before they are checked.
 struct Life {
     /// When the faults ended.
     healed: u64,
-    /// What members said of themselves at the end.
+    /// The members' keys and hashes at the end.
     seen: Vec<Observation>,
-    /// What locks were for.
+    /// The state of the lock workload.
     shared: Arc<Shared>,
 }
 
-/// The members' whole life.
+/// Starts the cluster, runs the load and the faults, reads the final state, and stops the cluster.
 async fn live(
     plan: &Plan,
     dirs: &RunDirs,
@@ -190,7 +190,8 @@ async fn live(
     seen.extend(cluster.finish_replicas().await?);
     seen.extend(cluster.restore(last).await?);
     let orderly = rng.percent(50);
-    // What is in the files is what was in memory. A cluster takes longer to start, and has more runs.
+    // Restart to check that the files match the state in memory. Clusters start slowly, so only
+    // some of their runs do this.
     if plan.members == 1 || rng.percent(25) {
         if orderly {
             cluster.terminate().await?
@@ -256,7 +257,7 @@ async fn sabotage_members(
     cluster.revive().await
 }
 
-/// Starts everybody who asks and watches.
+/// Starts all clients and watchers.
 fn populate(
     plan: &Plan,
     world: &Arc<World>,
@@ -269,7 +270,7 @@ fn populate(
     let shared = Arc::new(Shared::default());
     for nth in 0..plan.clients {
         let mut client = Client::new(world, rng.fork());
-        // Each member has one client that asks no other, so that what a member says while it is cut off is heard.
+        // Pin one client to each member, so that an isolated member's responses are checked too.
         client.home = world.entries().nth(nth as usize).filter(|_| plan.members > 1);
         match plan.profile {
             Profile::Kubernetes => clients.spawn(kube::run(client, cache.clone(), nth % 2 == 0)),
@@ -287,7 +288,7 @@ fn populate(
     shared
 }
 
-/// Reads the members' logs, and asks the judges.
+/// Merges the members' WALs, and runs the history checkers.
 fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
     let merged = cluster.logs().and_then(|(current, former)| {
         report.snapshots = current.iter().chain(&former).map(|log| log.installed).sum();
@@ -332,7 +333,7 @@ async fn conclude(
             report.notes.extend(life.shared.note());
             report.violations.extend(life.shared.judge());
             report.violations.extend(cluster.check_files().await);
-            // It takes a while, in which others go on.
+            // The check is slow, and must not block the tasks of other runs.
             block_in_place(|| verdict(cluster, &mut history, report));
         }
     }

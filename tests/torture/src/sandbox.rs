@@ -1,7 +1,6 @@
-//! Namespaces for all that the program starts: a network without any way out, mounts and process ids of its own. The
-//! program runs itself once more inside of them. When that process ends, however it ends, the kernel ends
-//! every server, mount and network with it: nothing is left behind, and no address is in anybody's way.
-//! Where that is not allowed the program runs as it is. Not here: the network between members (`network`).
+//! Re-executes the program in new network, mount and PID namespaces, with no route to the outside.
+//! When that process exits, the kernel removes all its servers, mounts and networks. If namespaces
+//! are not permitted, the program runs without them.
 
 use std::env;
 use std::ffi::OsString;
@@ -16,19 +15,19 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-/// Tells the process inside who is outside: its id.
+/// The environment variable that passes the outer process's ID into the sandbox.
 const VARIABLE: &str = "ETCH_TORTURE_SANDBOX";
-/// Tells the process inside its scratch directory.
+/// The environment variable that passes the scratch directory into the sandbox.
 const SCRATCH: &str = "ETCH_TORTURE_SCRATCH";
-/// What is new, and that it all ends with the process.
+/// The `unshare` flags that create the namespaces, and tie their lifetime to the process.
 const NAMESPACES: &[&str] =
     &["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-/// The same for one who is not root, but may be in a namespace of users.
+/// Additional `unshare` flags that let an unprivileged user be root in a user namespace.
 const OWN_USERS: &[&str] = &["--user", "--map-root-user"];
-/// What an interrupted program returns.
+/// The exit code after an interrupt.
 const INTERRUPTED: u8 = 130;
 
-/// A number that no other program has while this one runs: addresses are derived from it.
+/// Returns the process ID outside the sandbox, from which port numbers are derived.
 pub fn id() -> u32 {
     let outside = env::var(VARIABLE).ok().and_then(|id| id.parse().ok());
     outside.unwrap_or_else(std::process::id)
@@ -49,7 +48,8 @@ pub fn scratch() -> Result<PathBuf, String> {
     made.map(tempfile::TempDir::keep).map_err(|e| e.to_string())
 }
 
-/// Runs the program inside of namespaces, from beginning to end; says why if that cannot be.
+/// Runs this program in new namespaces, and returns its exit code. Fails if namespaces are
+/// unavailable.
 pub fn run() -> Result<ExitCode, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| e.to_string())?;
@@ -69,7 +69,7 @@ pub fn run() -> Result<ExitCode, String> {
             .args(arguments)
             .env(VARIABLE, std::process::id().to_string())
             .env(SCRATCH, &scratch)
-            // Its end tells the process inside that we are gone.
+            // EOF on this pipe tells the sandboxed process that its parent has exited.
             .stdin(Stdio::piped())
             // A Ctrl-C is for this process alone.
             .process_group(0)
@@ -78,7 +78,7 @@ pub fn run() -> Result<ExitCode, String> {
     })
 }
 
-/// Whether there can be such namespaces.
+/// Checks that `unshare` works with these flags.
 async fn try_out(flags: &[&str]) -> Result<(), String> {
     let mut command = Command::new("unshare");
     command.args(flags).args(["--", "ip", "link", "set", "lo", "up"]).stdin(Stdio::null());
@@ -89,7 +89,7 @@ async fn try_out(flags: &[&str]) -> Result<(), String> {
     }
 }
 
-/// Waits for the process inside; ends it if this one is told to end.
+/// Waits for the sandboxed process, and stops it on SIGINT, SIGTERM or SIGHUP.
 async fn guard(mut inside: Child, scratch: &Path) -> Result<ExitCode, String> {
     let life = inside.stdin.take();
     let listen = |kind| signal(kind).map_err(|e| e.to_string());
@@ -119,7 +119,7 @@ fn sweep(dir: &Path) {
     for entry in entries.flatten() {
         let path = entry.path();
         if path.is_dir() && !path.join("report.txt").exists() {
-            // What cannot be removed is in a directory for temporary files.
+            // Errors are ignored, because this is a temporary directory.
             let _ = fs::remove_dir_all(path);
         }
     }
@@ -129,7 +129,7 @@ fn sweep(dir: &Path) {
     }
 }
 
-/// Furnishes the namespaces, and ends this process when the one outside is gone.
+/// Sets up mounts and loopback in the sandbox, and makes this process exit when its parent does.
 pub fn begin() -> Result<(), String> {
     let scratch = scratch()?;
     std::thread::spawn(move || {
@@ -138,7 +138,7 @@ pub fn begin() -> Result<(), String> {
         sweep(&scratch);
         std::process::exit(INTERRUPTED.into());
     });
-    // Names of networks, and data in memory: they go with the namespaces.
+    // Private mounts make named network namespaces and in-memory data disappear with the sandbox.
     for dir in ["/run", "/dev/shm"] {
         mount("tmpfs", dir, "tmpfs", MountFlags::empty(), None)
             .map_err(|e| format!("{dir}: {e}"))?;

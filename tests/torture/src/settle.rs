@@ -1,5 +1,5 @@
-//! The end of a run: faults and clients have stopped. A last write, what a member says of itself, and a check of its
-//! files. Not here: the verdict (`etch_sim::judge`).
+//! The end of a run, after faults and clients have stopped: a last write, each member's keys and
+//! hash, and a check of its database.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -16,10 +16,10 @@ use crate::client::{Client, Link};
 use crate::process::Server;
 use crate::world::World;
 
-/// Enough for any answer of a server that is well.
+/// A request timeout that is ample for a healthy server.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// The last write of a run; its revision. All watchers go up to it.
+/// Makes the last write of a run. Returns its revision, which all watchers must reach.
 pub async fn last_write(world: &Arc<World>, rng: Rng) -> Result<i64, String> {
     let mut client = Client::new(world, rng);
     for _ in 0..20 {
@@ -32,7 +32,7 @@ pub async fn last_write(world: &Arc<World>, rng: Rng) -> Result<i64, String> {
     Err("a server that is well again takes no write".into())
 }
 
-/// What the member on a host says of itself.
+/// Reads the revision, keys and hash of the member on `host`.
 pub async fn observe(world: &World, host: usize) -> Result<Observation, String> {
     let failed =
         |what: &str, why: String| format!("a server that is well again answers no {what}: {why}");

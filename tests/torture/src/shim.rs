@@ -1,10 +1,9 @@
-//! The shim's other side: builds it, and writes into its page what is to happen. Not here: the shim
-//! (`shim.c`), nor when anything happens (`faults`).
+//! Builds and controls the shim (`shim.c`), a library that injects disk and clock faults into the
+//! server. Faults are configured through a shared control file, the "page".
 //!
-//! Why LD_PRELOAD: it needs no privilege and no kernel module (FUSE needs both), it sees every single call
-//! that the server makes through libc, so that a run can end exactly before, in or after the n-th of them,
-//! and the same library moves the clock. What it does not see: `fallocate` and mappings, of which the server's
-//! are for reading alone.
+//! The shim uses `LD_PRELOAD`, which unlike FUSE needs no privileges and no kernel module. It
+//! intercepts libc calls, so it can crash the server before, during or after the n-th call, and can
+//! shift clocks. It does not see `fallocate` or memory maps; the server's maps are read-only.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -16,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const SOURCE: &str = include_str!("shim.c");
 
-/// Files that a fault is about; bits.
+/// Bit flags that select the files that a fault affects.
 pub mod files {
     /// Segments of the log.
     pub const WAL: u64 = 1;
@@ -26,11 +25,11 @@ pub mod files {
     pub const SNAP: u64 = 4;
     /// Flushes of directories.
     pub const DIRECTORY: u64 = 8;
-    /// All of them, and whatever else lies in the data directory.
+    /// Every file in the data directory.
     pub const ANY: u64 = 31;
 }
 
-/// Calls that a fault is about; bits.
+/// Bit flags that select the calls that a fault affects.
 pub mod calls {
     /// `pwrite` and `write`.
     pub const WRITE: u64 = 1;
@@ -44,7 +43,7 @@ pub mod calls {
     pub const UNLINK: u64 = 16;
     /// `open` of a new file.
     pub const CREATE: u64 = 32;
-    /// All of them.
+    /// Every intercepted call.
     pub const ANY: u64 = 63;
 }
 
@@ -53,11 +52,11 @@ pub mod calls {
 pub enum Action {
     /// The least and the greatest added delay, in microseconds.
     Delay(u64, u64),
-    /// It fails with this error number.
+    /// The call fails with this `errno`.
     Fail(u64),
     /// A write comes up short.
     Short,
-    /// The process ends, and with it the machine's memory of what was not flushed.
+    /// The process is killed. [`Loss`] decides what happens to unsynced writes.
     Crash(Moment),
 }
 
@@ -66,22 +65,22 @@ pub enum Action {
 pub enum Moment {
     /// Before the call has done anything.
     Before,
-    /// After it.
+    /// After the call has completed.
     After,
-    /// After part of it, where it is a write.
+    /// Partway through the call, if it is a write.
     Within,
 }
 
-/// What becomes of what was not flushed when the process is ended by the shim.
+/// What happens to unsynced writes when the shim kills the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// It survives, as it does any kill of a process.
+    /// All unsynced writes survive, as after an ordinary kill.
     None = 0,
-    /// All is lost.
+    /// All unsynced writes are lost.
     All = 1,
     /// Each sector is lost or not on its own.
     Sectors = 2,
-    /// Of each file a beginning of the writes survives.
+    /// In each file, only a prefix of the unsynced writes survives.
     Suffix = 3,
 }
 
@@ -92,19 +91,19 @@ pub struct DiskFault {
     pub files: u64,
     /// Which calls, as bits of [`calls`].
     pub calls: u64,
-    /// What happens.
+    /// What happens to an affected call.
     pub action: Action,
-    /// How many such calls go well before.
+    /// The number of matching calls that succeed before the fault starts.
     pub after: u64,
-    /// How many are hit then.
+    /// The number of calls that the fault affects.
     pub times: u64,
-    /// What is lost if it ends the process.
+    /// Which unsynced writes are lost if the fault ends the process.
     pub loss: Loss,
-    /// The seed of what is lost.
+    /// The seed for choosing the lost writes.
     pub seed: u64,
 }
 
-/// Places in the page, in words of 64 bits; `shim.c` has the same.
+/// Offsets in the control file, in 64-bit words. They must match `shim.c`.
 mod word {
     pub const GENERATION: u64 = 0;
     pub const FILES: u64 = 1;
@@ -118,15 +117,15 @@ mod word {
 /// What the shim has counted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counters {
-    /// Calls that a fault was about.
+    /// Calls that matched a fault's filter.
     pub seen: u64,
-    /// Calls that it hit.
+    /// Calls into which a fault was injected.
     pub hits: u64,
-    /// Sectors that were taken back.
+    /// Unsynced sectors that a crash rolled back.
     pub undone: u64,
     /// Sectors that were not flushed and survived.
     pub kept: u64,
-    /// Names that were taken back.
+    /// Unsynced directory changes that a crash rolled back.
     pub names: u64,
     /// Writes that were remembered until flushed.
     pub tracked: u64,
@@ -155,7 +154,7 @@ impl std::iter::Sum for Counters {
     }
 }
 
-/// A shim and its page.
+/// The fault injection library and the control file of one server.
 pub struct Shim {
     library: PathBuf,
     page: File,
@@ -181,7 +180,8 @@ pub fn build(dir: &Path) -> Result<PathBuf, String> {
 }
 
 impl Shim {
-    /// A page in `dir` for the library; with `tracking`, what is not flushed is remembered, beside the data in `base`.
+    /// Creates the control file in `dir`. With `tracking`, the shim tracks unsynced changes so that
+    /// a crash can undo them, and keeps the files for that in `base/trash`.
     pub fn new(library: &Path, dir: &Path, base: &Path, tracking: bool) -> io::Result<Self> {
         let page_path = dir.join("page");
         let page = OpenOptions::new()
@@ -215,7 +215,7 @@ impl Shim {
         mappings.is_empty() || mappings.windows(library.len()).any(|at| at == library)
     }
 
-    /// From now on, this happens.
+    /// Activates a disk fault, replacing the previous fault.
     pub fn arm(&self, fault: &DiskFault) -> io::Result<()> {
         let (action, min, max) = match fault.action {
             Action::Delay(min, max) => (1, min, max),
@@ -242,12 +242,12 @@ impl Shim {
         self.put(word::GENERATION, &[generation])
     }
 
-    /// From now on the disk is whole again.
+    /// Deactivates the disk fault.
     pub fn disarm(&self) -> io::Result<()> {
         self.put(word::GENERATION, &[0])
     }
 
-    /// Removes what was kept to bring names back: of no use once the process has ended.
+    /// Removes the files kept to undo directory changes. Call this after the process has exited.
     pub fn sweep(&self) -> io::Result<()> {
         let Some(trash) = &self.trash else { return Ok(()) };
         for entry in fs::read_dir(trash)? {
@@ -256,13 +256,13 @@ impl Shim {
         Ok(())
     }
 
-    /// The process's clocks stand so far from the true ones, in nanoseconds: the wall clock, the other one.
+    /// Sets the offsets of the process's wall clock and monotonic clock, in nanoseconds.
     pub fn clocks(&self, realtime: i64, monotonic: i64) -> io::Result<()> {
         self.put(word::REALTIME, &[realtime as u64])?;
         self.put(word::MONOTONIC, &[monotonic as u64])
     }
 
-    /// What was counted, over all processes.
+    /// Returns the counters, summed over all starts of the server.
     pub fn counters(&self) -> io::Result<Counters> {
         let mut bytes = [0; word::COUNTERS * 8];
         self.page.read_exact_at(&mut bytes, word::SEEN * 8)?;
@@ -305,7 +305,7 @@ mod tests {
             Self { dir: temp, shim }
         }
 
-        /// Runs one of the system's small programs behind the shim, on the file.
+        /// Runs a command with the shim loaded, and with the test file as its last argument.
         fn run(&self, line: &str) -> Output {
             let mut words = line.split(' ');
             let mut command = tokio::process::Command::new(words.next().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! What is printed: a line a run, and a table by fault. Not here: what is counted where (`run`).
+//! What is printed: a line a run, and a table by fault.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use crate::options::Options;
 use crate::plan::{Kind, Plan};
 use crate::run::Report;
 
-/// The line of a run, and what there is to know of one that went wrong.
+/// Prints a run's summary line, and details if the run failed.
 pub fn print(plan: &Plan, report: &Report, options: &Options) {
     let verdict = match (report.violations.len(), report.void, report.checked.undecided) {
         (0, false, false) => "ok".to_owned(),
@@ -69,7 +69,7 @@ struct Row {
 }
 
 impl Row {
-    /// A void run is told apart, and counts for nothing else.
+    /// Converts a report to a row. A run with too little load counts only as `void`.
     fn of(report: &Report) -> Row {
         let wrong = report.violations.len() as u64;
         if report.void && wrong == 0 {
@@ -105,17 +105,17 @@ impl Row {
     }
 }
 
-/// All runs.
+/// The totals of all runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     kinds: BTreeMap<Kind, Row>,
     all: Row,
-    /// By seed, how many violations; none at all for a run that was void to the end.
+    /// The number of violations by seed, or `None` if all attempts had too little load.
     seeds: BTreeMap<u64, Option<u64>>,
 }
 
 impl Summary {
-    /// Counts a run; one of two faults in the rows of both.
+    /// Counts a run. A run with several faults counts in the row of each fault.
     pub fn count(&mut self, plan: &Plan, report: &Report) {
         let row = Row::of(report);
         for kind in &plan.faults {
@@ -139,7 +139,8 @@ impl Summary {
         self.all.violations
     }
 
-    /// How many seeds passed, and how many did not. One that stayed void has shown nothing, and fails.
+    /// Returns the numbers of passed and failed seeds. A seed that never had enough load counts as
+    /// failed.
     pub fn passed_and_failed(&self) -> (usize, usize) {
         let passed = self.seeds.values().filter(|wrong| **wrong == Some(0)).count();
         (passed, self.seeds.len() - passed)

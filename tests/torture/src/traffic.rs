@@ -1,5 +1,4 @@
-//! What the clients of a run ask for, by profile; compactions and the operator's calls beside it. Not here:
-//! Kubernetes' way (`kube`), watches (`watcher`), how a request is made and recorded (`client`).
+//! The key-value workloads, and the background compactions, hashes and defragmentations.
 
 use std::time::Duration;
 
@@ -17,9 +16,9 @@ use crate::plan::Profile;
 
 /// How many keys the clients fight over.
 const KEYS: u64 = 10;
-/// What all of them begin with.
+/// The prefix of all keys in these workloads.
 pub const PREFIX: &str = "key-";
-/// Leases live this long, or so short that they end within the run.
+/// Lease TTLs in seconds. The short ones expire during the run.
 const TTLS: &[i64] = &[7200, 7200, 1, 2];
 
 /// What a client asks next.
@@ -84,7 +83,7 @@ const NESTED: &[(Choice, u64)] = &[
     (Choice::LeasedPut, 5),
 ];
 
-/// Few lists: each is all of the values.
+/// The request mix for large values. Lists are rare, because each returns all values.
 const LARGE: &[(Choice, u64)] = &[
     (Choice::Get, 45),
     (Choice::List, 2),
@@ -93,7 +92,7 @@ const LARGE: &[(Choice, u64)] = &[
     (Choice::Put, 35),
 ];
 
-/// A client with what it remembers.
+/// A client with its last seen revision and its current lease.
 struct Worker {
     client: Client,
     large: bool,
@@ -101,7 +100,7 @@ struct Worker {
     lease: i64,
 }
 
-/// Asks until the load ends.
+/// Sends requests until the load phase ends.
 pub async fn run(client: Client, profile: Profile) {
     let choices = match profile {
         Profile::Put => PUT,
@@ -113,7 +112,8 @@ pub async fn run(client: Client, profile: Profile) {
     let mut worker = Worker { client, large, last_revision: 0, lease: 0 };
     let mut well = true;
     while worker.client.world.loading() {
-        // One that does not know how its last write ended reads first: few writes in a row are unknown.
+        // After a failed request, read until a read succeeds. This limits consecutive writes of
+        // unknown outcome.
         let choice = if well { worker.client.rng.weighted(choices) } else { Choice::List };
         well = worker.step(choice).await;
         worker.client.rest().await;
@@ -135,13 +135,13 @@ impl Worker {
             Choice::Revoke => self.revoke().await,
             _ => {
                 let request = self.plain(choice);
-                // A refusal is an answer too; only the unknown makes a client careful.
+                // Both a refusal and an unknown outcome count as a failure.
                 self.ask(request).await.is_some()
             }
         }
     }
 
-    /// Requests that need nothing but draws.
+    /// Builds a random request that needs no preceding request.
     fn plain(&mut self, choice: Choice) -> Request {
         let world = &self.client.world;
         let value = || value(world.unique(), self.large);
@@ -208,7 +208,7 @@ impl Worker {
         let put = ask::put(&key, value, self.lease);
         let done = self.ask(Request::Put(put)).await.is_some();
         if !done {
-            // Perhaps it has ended: the next one is new.
+            // The lease may have expired, so grant a new lease next time.
             self.lease = 0;
         }
         done
@@ -257,7 +257,8 @@ fn narrow(rng: &mut Rng, at: i64) -> pb::RangeRequest {
 
 fn put_option(rng: &mut Rng, value: Bytes) -> pb::PutRequest {
     let put = ask::put(&key(rng), value, 0);
-    // Refused where there is no such key. One that keeps its value could not be told from others in the log.
+    // `ignore_lease` fails for a missing key. `ignore_value` is not used, because such puts could
+    // not be told apart in the log.
     pb::PutRequest { ignore_lease: rng.percent(50), prev_kv: rng.percent(70), ..put }
 }
 
@@ -283,7 +284,8 @@ fn many_ops(rng: &mut Rng, value: impl Fn() -> Bytes) -> pb::TxnRequest {
     ask::txn(Vec::new(), ops, Vec::new())
 }
 
-/// Both branches put, on different keys of a half of their own, so that no key is put twice.
+/// Builds a nested transaction with a put in both branches. Each depth uses its own keys, so no key
+/// is put twice.
 fn nested(rng: &mut Rng, value: &impl Fn() -> Bytes, depth: u64) -> pb::TxnRequest {
     let guard = key(rng);
     let compare = match rng.between(0, 3) {
@@ -361,7 +363,8 @@ pub async fn maintain(mut client: Client) {
 mod tests {
     use super::*;
 
-    /// Every key that a transaction puts or deletes, however deep, by the branches taken in turn.
+    /// Collects the keys that the success branches of a transaction and its nested transactions
+    /// write.
     fn written(txn: &pb::TxnRequest, out: &mut Vec<Vec<u8>>) {
         for op in &txn.success {
             match op.request.as_ref().expect("has a request") {

@@ -1,5 +1,5 @@
-//! Watchers: streams opened somewhere around the newest revision, with all options, some read slowly, opened
-//! again when they end, and drained at the end of the run. Not here: what is right (the judges).
+//! Watchers: streams opened somewhere around the newest revision, with all options, some read
+//! slowly, opened again when they end, and drained at the end of the run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,10 @@ use crate::client::Link;
 use crate::world::{Phase, World};
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
-/// After this, a watcher that is still not at the end is stuck.
+/// The time in which a watcher must reach the final revision.
 const DRAIN: Duration = Duration::from_secs(20);
-/// Time to open a stream. Longer than a request's: what is not opened is not judged.
+/// The timeout for opening a stream. It is longer than the request timeout, because an unopened
+/// watch tests nothing.
 const OPEN: Duration = Duration::from_secs(2);
 
 struct Watcher {
@@ -29,21 +30,21 @@ struct Watcher {
     rng: Rng,
     prefix: &'static str,
     phase: watch::Receiver<Phase>,
-    /// Read as slowly as this, per message.
+    /// The pause after each response, for a slow watcher.
     slow: Option<Duration>,
-    /// Where a watch that goes on begins.
+    /// The revision at which to resume.
     next: i64,
 }
 
 /// How a stream ended.
 enum End {
-    /// All was read.
+    /// The watch has reached the final revision.
     Drained,
-    /// Another one is to be opened.
+    /// The watcher must open a new stream.
     Again,
 }
 
-/// Watches until all is read.
+/// Opens watches until one reaches the run's final revision.
 pub async fn run(world: Arc<World>, mut rng: Rng, prefix: &'static str) {
     let phase = world.phase.subscribe();
     let slow = rng.percent(25).then(|| Duration::from_millis(rng.between(20, 300)));
@@ -82,8 +83,8 @@ impl Watcher {
         let (sender, mut stream) =
             link.stream(PATH, create, OPEN).await.map_err(|s| s.to_string())?;
         let member = self.world.member(host);
-        // That nothing is missing follows from the last notice of progress. Leases may still end after it, and a
-        // watch that is called drained would be asked for those events too.
+        // The last progress notification already proves that no event is missing. `drained` stays
+        // false, because it would also require the events of leases that expire later.
         let mut watch =
             Watch { client, member, request, sent_ns, responses: Vec::new(), drained: false };
         let end = self.read(&mut watch, &sender, &mut stream, deadline).await;
@@ -95,7 +96,7 @@ impl Watcher {
         let rng = &mut self.rng;
         let newest = self.world.newest();
         let start = match (*self.phase.borrow(), rng.between(0, 9)) {
-            // As etcd does, a server tells no progress to a watch that begins later.
+            // As in etcd, a watch that starts at a future revision gets no progress notifications.
             (Phase::Drain(to), _) => self.next.min(to),
             (_, 0) => 0,
             (_, 1 | 2) => newest + rng.around(1, 100),
@@ -133,7 +134,7 @@ impl Watcher {
         stream: &mut Streaming<pb::WatchResponse>,
         deadline: &mut Option<Instant>,
     ) -> End {
-        // Some are given up while all is well, and opened again elsewhere.
+        // Sometimes abandon a healthy watch, and reopen it on a random member.
         let patience =
             self.rng.percent(40).then(|| Duration::from_millis(self.rng.between(100, 2500)));
         let begun = Instant::now();
@@ -182,11 +183,11 @@ impl Watcher {
         }
     }
 
-    /// Where the next watch may begin without missing anything.
+    /// Updates the revision at which the next watch can resume without missing events.
     fn advance(&mut self, response: &pb::WatchResponse) {
         let last = response.events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
         if let Some(last) = last {
-            // Of a fragment more of the same revision may come.
+            // After a fragment, more events of the same revision may follow.
             self.next = if response.fragment { last } else { last + 1 };
         }
     }

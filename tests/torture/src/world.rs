@@ -1,5 +1,5 @@
-//! What the clients of one run share: the clock of the history, what was recorded, numbers that are given
-//! once, and where members are. Not here: who asks what (`traffic`, `watcher`).
+//! The state shared by the clients of a run: the clock, the recorded history, unique IDs and the
+//! members' endpoints.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -13,19 +13,18 @@ use tokio::sync::watch;
 
 use crate::proxy::Front;
 
-/// How far the run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Everybody works.
+    /// Clients send requests.
     Load,
     /// No more requests are made.
     Rest,
-    /// Nothing is under way any more; watchers go on to this revision and no further.
+    /// All requests have ended. Watchers read up to this revision, and then stop.
     Drain(i64),
 }
 
-/// What clients know of a host: one process of a member follows another there, and a new member may follow one that
-/// was removed.
+/// A host's client URL, and the processes that have run on it.
 #[derive(Debug, Default)]
 struct Host {
     endpoint: String,
@@ -33,7 +32,7 @@ struct Host {
     starts: Mutex<Vec<(u64, u64)>>,
 }
 
-/// What is shared.
+/// The state shared by all clients of a run.
 pub struct World {
     start: Instant,
     hosts: Vec<Host>,
@@ -43,7 +42,7 @@ pub struct World {
     pub limit: Duration,
     /// Milliseconds between two requests of a client, at the most.
     pub pause: u64,
-    /// Told to all.
+    /// Broadcasts the run's phase to clients and watchers.
     pub phase: watch::Sender<Phase>,
     /// Set once clients go through a proxy.
     pub front: OnceLock<Front>,
@@ -91,7 +90,7 @@ impl World {
         self.first_entry > 0
     }
 
-    /// The history's clock.
+    /// Returns the nanoseconds since the start of the run.
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -106,12 +105,12 @@ impl World {
         self.next_value.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The highest revision that anybody was told.
+    /// Returns the highest revision that any client has seen.
     pub fn newest(&self) -> i64 {
         self.newest.load(Ordering::Relaxed)
     }
 
-    /// A revision was told.
+    /// Records a revision from a response.
     pub fn saw(&self, revision: i64) {
         self.newest.fetch_max(revision, Ordering::Relaxed);
     }
@@ -121,62 +120,62 @@ impl World {
         self.first_entry..self.hosts.len()
     }
 
-    /// Any of them.
+    /// Picks a random host among those that clients use.
     pub fn any_host(&self, rng: &mut Rng) -> usize {
-        // A draw only where there is a choice.
+        // With a single host, do not consume a random number.
         let Range { start, end } = self.entries();
         if end == 1 { 0 } else { rng.between(start as u64, end as u64 - 1) as usize }
     }
 
-    /// Where its member serves.
+    /// Returns the client URL of the member on `host`.
     pub fn endpoint(&self, host: usize) -> &str {
         &self.hosts[host].endpoint
     }
 
-    /// Where its clients connect.
+    /// Returns the URL that clients use for `host`, which is the proxy's URL if there is a proxy.
     pub fn entry(&self, host: usize) -> &str {
         self.front.get().map_or(self.endpoint(host), |front| &front.endpoint)
     }
 
-    /// The token of any user, if users are on.
+    /// Returns the token of an arbitrary user, if auth is enabled.
     pub fn token(&self) -> Option<&str> {
         let tokens = &self.front.get()?.tokens;
         Some(&tokens[self.unique() as usize % tokens.len()])
     }
 
-    /// The id of the member that runs there; 0 until it has answered.
+    /// Returns the last known member ID on `host`, or 0 if no member there has responded yet.
     pub fn member(&self, host: usize) -> u64 {
         let starts = lock(&self.hosts[host].starts);
         starts.iter().rev().map(|(_, member)| *member).find(|member| *member != 0).unwrap_or(0)
     }
 
-    /// The newest process there has said which member it is.
+    /// Records the member ID of the latest process on `host`.
     pub fn set_member(&self, host: usize, member: u64) {
         if let Some(newest) = lock(&self.hosts[host].starts).last_mut() {
             newest.1 = member;
         }
     }
 
-    /// A process is started there.
+    /// Records the start of a process on `host`.
     pub fn started(&self, host: usize) {
         let at = self.now_ns();
         lock(&self.hosts[host].starts).push((at, 0));
     }
 
-    /// The number of the newest process there.
+    /// Returns how many processes were started on `host`, which identifies the latest process.
     pub fn process(&self, host: usize) -> usize {
         lock(&self.hosts[host].starts).len()
     }
 
-    /// The member that has answered a request, which was sent when this was the newest process. 0 where another one has
-    /// been started meanwhile, and it is unknown which of them it was: what a member of several shows may fall from one
-    /// to the other.
+    /// Returns the member that answered a request sent to `process`. Returns 0 if a cluster member
+    /// restarted meanwhile: either process may have answered, and a restart may lower the revision.
     pub fn answered_by(&self, host: usize, process: usize) -> u64 {
         let is_clear = self.hosts.len() == 1 || self.process(host) == process;
         if is_clear { self.member(host) } else { 0 }
     }
 
-    /// The same behind a proxy, or on a replica, where only the answer's header names the member.
+    /// Like [`Self::answered_by`], for a proxy or replica, where only the response header
+    /// identifies the member.
     pub fn named_by(&self, header: Option<&ResponseHeader>, sent_ns: u64) -> u64 {
         let member = header.map_or(0, |header| header.member_id);
         let has_restarted = self.starts().iter().any(|(id, at)| *id == member && *at >= sent_ns);
@@ -189,7 +188,8 @@ impl World {
         for host in &self.hosts {
             let starts = lock(&host.starts);
             for (at, (time, member)) in starts.iter().enumerate() {
-                // One that ended before it answered was the member that the next one is, or else the one before.
+                // A process that never responded gets the member ID of the next process, or else of
+                // the previous one.
                 let later = starts[at..].iter().map(|(_, member)| *member);
                 let known = later.chain(starts[..at].iter().rev().map(|(_, member)| *member));
                 let member =
@@ -211,7 +211,7 @@ impl World {
         *self.phase.borrow() == Phase::Load
     }
 
-    /// A request has ended.
+    /// Adds a finished request to the history.
     pub fn record(&self, operation: Operation) {
         if matches!(operation.outcome, Outcome::Ok(_)) {
             self.answered.fetch_add(1, Ordering::Relaxed);
@@ -219,17 +219,17 @@ impl World {
         lock(&self.operations).push(operation);
     }
 
-    /// A watch has ended.
+    /// Adds a finished watch to the history.
     pub fn record_watch(&self, watch: Watch) {
         lock(&self.watches).push(watch);
     }
 
-    /// Something is wrong that no judge of histories would see.
+    /// Records a violation that the history checkers cannot detect.
     pub fn complain(&self, what: String) {
         lock(&self.complaints).push(what);
     }
 
-    /// All that was recorded, in the order of time.
+    /// Takes the recorded operations, watches and violations, ordered by time.
     pub fn take(&self) -> (Vec<Operation>, Vec<Watch>, Vec<String>) {
         let mut operations = std::mem::take(&mut *lock(&self.operations));
         operations.sort_by_key(|o| o.sent_ns);
@@ -239,7 +239,8 @@ impl World {
     }
 }
 
-/// The lists here are only pushed to, so that they are whole after every step.
+/// Locks a mutex and ignores poisoning. The guarded lists are only appended to, so a panic leaves
+/// them consistent.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
