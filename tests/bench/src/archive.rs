@@ -1,5 +1,5 @@
-//! The rows of continuous backup: what it costs writes, and how long a restore takes. etcd has no archive, and runs the
-//! same puts without one. Not here: the loads (`loads`).
+//! Benchmarks of continuous backup: its cost for writes, and the time of a restore. etcd runs the
+//! same puts without an archive.
 
 use std::fs;
 use std::net::TcpListener;
@@ -16,7 +16,7 @@ use crate::rows::{Aim, Row};
 use crate::server::Server;
 use crate::usage::Memory;
 
-/// A key for these archives alone.
+/// An encryption key that is used only for benchmark archives.
 const KEY: &str = "AGE-SECRET-KEY-1VLS790C7KEJ7JGWP5LCD0VXDKDQ2U0TH96SUMWCUWFFGPDMMKRFQRKRWJJ";
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +28,8 @@ enum Store {
     Hanging,
 }
 
-/// Compare the rows of puts with each other: the aim is at most 15 % more CPU than with `off`, and the same p99.
+/// The archive benchmarks. The target for puts is at most 15% more CPU than `archive-off`, and the
+/// same p99.
 pub const ROWS: &[Row] = &[
     Row {
         name: "archive-off",
@@ -80,7 +81,7 @@ fn puts(
     store: Store,
     rate: Option<f64>,
 ) -> Result<Sample, String> {
-    // It accepts no connection.
+    // This listener never accepts, which simulates a hanging object store.
     let hanging = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
     if server.is_etch() && !matches!(store, Store::None) {
         let mut variables = variables(server)?;
@@ -110,7 +111,7 @@ fn variables(server: &Server) -> Result<Vec<(&'static str, String)>, String> {
     Ok(vec![
         ("ETCD_ARCHIVE_URL", format!("file://{}", archive.display())),
         ("ETCD_ARCHIVE_KEY_FILE", key.display().to_string()),
-        // The trial of the first base would fall into the measurement; it runs once a day.
+        // Disable the daily trial restore, whose first run would fall into the measurement.
         ("ETCD_ARCHIVE_VERIFY_INTERVAL", "0".into()),
     ])
 }

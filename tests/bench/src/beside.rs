@@ -1,4 +1,4 @@
-//! Clients with small requests beside one that lists a gigabyte in a loop. Not here: the other rows (`rows`).
+//! Measures the latency of small requests while another client lists a gigabyte in a loop.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -15,7 +15,7 @@ use crate::requests;
 use crate::rows::{Aim, Row};
 use crate::server::Server;
 
-/// The row.
+/// The `beside-lists` benchmark.
 pub const ROW: Row = Row {
     name: "beside-lists",
     about: "1,000 gets and 500 puts a second beside a client that lists 1 GB in a loop",
@@ -36,7 +36,7 @@ fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     let (beside, listed) = beside(server, scale)?;
     let peak = server.peak();
     rests.push(small(server, scale.time)?);
-    // A machine that others use too has minutes of its own.
+    // Average the baselines from before and after, because a shared machine's speed varies.
     let rest = |at: usize| (rests[0][at] + rests[1][at]) / 2.0;
     Ok(vec![
         (Measure::IdleGet, rest(0)),
@@ -66,7 +66,8 @@ fn small(server: &Server, time: Duration) -> Result<[f64; 2], String> {
     })
 }
 
-/// The same while everything else is listed in a loop, and the bytes of the lists.
+/// Runs `small` while another client lists the large values in a loop. Also returns the bytes
+/// listed.
 fn beside(server: &Server, scale: &Scale) -> Result<([f64; 2], u64), String> {
     let (ended, listed) = (AtomicBool::new(false), AtomicU64::new(0));
     let request = pb::RangeRequest {

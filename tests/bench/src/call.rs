@@ -1,4 +1,4 @@
-//! One call at a time, for what a row does before and between its loads. Not here: loads.
+//! Single blocking gRPC calls, for setup before and between loads.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ pub fn unary<Answer: Message + Default>(
     Answer::decode(message).map_err(|e| format!("{path}: {e}"))
 }
 
-/// Makes a call, and adds the bytes of its answer to `taken` as they come, of however many messages.
+/// Makes a call and discards the response, adding its bytes to `taken` as they arrive.
 pub fn drain(
     to: SocketAddr,
     path: &'static str,
@@ -39,7 +39,7 @@ pub fn drain(
 struct Call<'t> {
     path: &'static str,
     request: Vec<u8>,
-    /// Where bytes are counted that are not kept.
+    /// If set, response bytes are counted here instead of being stored.
     taken: Option<&'t AtomicU64>,
     kept: Vec<u8>,
     is_refused: bool,

@@ -1,5 +1,5 @@
-//! A new member catches up while the cluster serves: how long it takes, and what it costs the clients. Not here: the
-//! row's aims (`cluster`).
+//! A new member catches up while the cluster serves: how long it takes, and what it costs the
+//! clients.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -16,8 +16,8 @@ use crate::measure::Sample;
 use crate::requests;
 use crate::server::{self, Server};
 
-/// Loads at rest. Their median p99 counts: one stall of the disk would multiply the p99 of a single long load, and any
-/// delay during the catch-up would look small beside it.
+/// The number of baseline loads, whose median p99 is used. With a single long load, one disk stall
+/// would inflate the baseline and hide delays during the catch-up.
 const RESTS: usize = 5;
 /// The load during the catch-up comes in pieces of this length, until the new member has caught up.
 const PIECE: Duration = Duration::from_millis(200);
@@ -55,16 +55,16 @@ pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     seen.sample(server.is_etch())
 }
 
-/// What one catch-up has shown.
+/// The measurements of one catch-up.
 struct Seen {
-    /// The p99 of each load at rest.
+    /// The p99 of each baseline load.
     rests: [f64; RESTS],
     /// The p99 during the catch-up.
     meanwhile: f64,
     took: Duration,
-    /// Whether the new member had caught up by then.
+    /// Whether the new member caught up before the timeout.
     level: bool,
-    /// Puts that were refused. They are in no p99.
+    /// The number of refused puts, which the latencies exclude.
     refused: u64,
 }
 
@@ -94,7 +94,8 @@ pub fn wait_until_level(
     leader: SocketAddr,
     timeout: Duration,
 ) -> Result<bool, String> {
-    /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
+    /// The poll interval. Each poll opens two connections, so frequent polls would add load that
+    /// the baseline lacks.
     const EVERY: Duration = Duration::from_millis(100);
     let applied = |of| {
         let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
@@ -104,7 +105,7 @@ pub fn wait_until_level(
     while Instant::now() < until {
         let target = applied(leader)?;
         thread::sleep(Duration::from_millis(5));
-        // It does not answer before it has something.
+        // Errors are expected, because the new member does not respond until it has data.
         if applied(member).is_ok_and(|applied| applied >= target) {
             return Ok(true);
         }

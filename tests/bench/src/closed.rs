@@ -1,6 +1,6 @@
-//! A closed loop: each stream sends its next request when the one before is answered. And the open one: requests
-//! leave when their time has come, whatever became of those before, and their latency counts from that time, so
-//! that a stall of the server is not hidden by clients that wait for it.
+//! Closed-loop and open-loop loads. In a closed loop, each stream sends its next request after the
+//! previous response. In an open loop, requests follow a fixed schedule and latency counts from the
+//! scheduled time, so waiting clients cannot hide a server stall.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use crate::engine::{Driver, Engine};
 use crate::link::{Event, Link};
 
-/// A call's answer that takes longer than this is a failure of the whole row.
+/// The basis of the timeouts after which an unfinished load fails the benchmark.
 const LIMIT: Duration = Duration::from_secs(120);
 /// Latencies are kept from a microsecond to two minutes, to three digits.
 const HIGHEST_US: u64 = 120_000_000;
@@ -26,11 +26,11 @@ pub struct Lane {
     pub connections: usize,
     /// Calls that a connection has under way at once.
     pub streams: usize,
-    /// What is asked.
+    /// The generator of request messages.
     pub requests: Requests,
 }
 
-/// What came of a lane.
+/// The results of a load.
 pub struct Outcome {
     /// Calls that were answered.
     pub calls: u64,
@@ -40,12 +40,12 @@ pub struct Outcome {
     pub bytes: u64,
     /// From the first request to the last answer.
     pub time: Duration,
-    /// Microseconds.
+    /// The latencies, in microseconds.
     pub latency: Histogram<u64>,
 }
 
 impl Outcome {
-    /// Nothing yet.
+    /// Creates an empty result.
     pub fn new() -> Outcome {
         Outcome { calls: 0, refused: 0, bytes: 0, time: Duration::ZERO, latency: histogram() }
     }
@@ -66,10 +66,10 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, HIGHEST_US, 3).expect("the bounds are right")
 }
 
-/// When a closed loop has done enough.
+/// When a closed loop stops.
 #[derive(Clone, Copy)]
 pub enum Until {
-    /// After so long.
+    /// After this duration.
     Time(Duration),
     /// After this number of calls of every lane.
     Calls(u64),
@@ -115,9 +115,9 @@ fn checked(outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, String> {
 
 /// A call that waits for its answer.
 pub struct UnderWay {
-    /// Its stream.
+    /// The HTTP/2 stream ID.
     pub id: u32,
-    /// When it left.
+    /// When the request was sent or, in an open loop, was due.
     pub since: Instant,
     /// Bytes of its answer so far.
     pub bytes: u64,
@@ -169,7 +169,7 @@ impl Driver for Closed {
     }
 }
 
-/// Books what came in for the calls of one connection.
+/// Updates a connection's pending calls and `outcome` for a received event.
 pub fn settle(
     under_way: &mut Vec<UnderWay>,
     outcome: &mut Outcome,
@@ -210,7 +210,7 @@ pub fn run_open(
     checked(vec![outcome]).map(|mut all| all.remove(0))
 }
 
-/// The same, but refused calls are only counted.
+/// Like [`run_open`], but counts refused calls instead of failing.
 pub fn offer(
     engine: &mut Engine,
     path: &'static str,
@@ -226,13 +226,14 @@ pub fn offer(
 pub struct Pace {
     /// Requests a second, on average.
     pub rate: f64,
-    /// The number that is due at the same moment.
+    /// The number of requests that are sent together.
     pub burst: u32,
-    /// For how long, at the most.
+    /// The maximum duration of the load.
     pub time: Duration,
 }
 
-/// The same at this pace, until its time is up or `stop` is set.
+/// Runs an open loop at the given pace, until its time is up or `stop` is set. Refused calls are
+/// counted.
 pub fn offer_paced(
     engine: &mut Engine,
     path: &'static str,
@@ -283,7 +284,7 @@ impl Open<'_> {
 }
 
 impl Driver for Open<'_> {
-    /// The connections take turns: each sends the requests that are its own, once they are due.
+    /// Sends this connection's due requests. Requests are assigned to connections round-robin.
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         if self.sent > 0 && self.stop.load(Ordering::Relaxed) {
             self.total = self.sent;

@@ -1,5 +1,5 @@
-//! The rows of clusters of three members. Processor time and memory are the sum of all members, unless a row says
-//! otherwise. Not here: the loads, which are those of a single server (`loads`).
+//! Benchmarks of three-member clusters. CPU time and memory are summed over all members unless
+//! stated otherwise.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use Measure::{
     Anonymous, CatchingUp, CaughtUp, Cpu, CutOff, P50, P99, Pause, Rate, SlowFollower, SlowLeader,
 };
 
-/// All of them.
+/// All cluster benchmarks.
 pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-put",
@@ -141,7 +141,7 @@ fn leader_killed(server: &mut Server, _scale: &Scale) -> Result<Sample, String> 
 }
 
 fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
-    /// One for each API server.
+    /// The number of watch connections, one per Kubernetes API server.
     const WATCHING: usize = 3;
     server.begin(3)?;
     let keys = scale.keys / 10;
@@ -152,13 +152,15 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     loads::summed(window, server, &outcome, outcome.calls)
 }
 
-/// A few stalls a second decide a p99, so its load runs longer than that for a mean, by this factor.
+/// The factor by which a p99 measurement runs longer than usual, because a few stalls decide the
+/// result.
 const LONGER: u32 = 4;
-/// Loads that take turns come in pieces of this length.
+/// The length of one time slice when loads are interleaved.
 const PIECE: Duration = Duration::from_millis(200);
 
-/// Three clusters take the load in turns. On a shared machine the p99 of one and the same cluster can double from one
-/// load of some seconds to the next, so loads that follow each other cannot show a difference of a fifth.
+/// Interleaves a load over three clusters: healthy, with a slow follower, and with a slow leader.
+/// On a shared machine the p99 can double between consecutive loads, which would hide a difference
+/// of 20%.
 fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
     let flush = Flushes::measure(server.dir())?.median();

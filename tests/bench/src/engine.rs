@@ -1,5 +1,4 @@
-//! The loop that waits for all connections of a load at once, on one thread, and asks its driver what to send.
-//! Not here: what is sent (`closed`, `open`, `fanout`).
+//! The load generator's single-threaded epoll loop. A [`Driver`] decides what to send.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,24 +10,24 @@ use rustix::fd::OwnedFd;
 
 use crate::link::{Event, Link};
 
-/// What decides about a load.
+/// A load: decides which requests to send, and handles the responses.
 pub trait Driver {
     /// Sends what is due on a connection; called at the start, after whatever came in on it, and on every
     /// connection when the time has come that `wake_at` has named.
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link);
-    /// Something came in.
+    /// Handles response data or the end of a stream on connection `conn`.
     fn event(&mut self, now: Instant, conn: usize, event: Event<'_>);
-    /// When to pump though nothing comes in.
+    /// Returns when to call `pump` even if no data arrives.
     fn wake_at(&self) -> Option<Instant>;
-    /// True if all is done.
+    /// Whether the load has finished.
     fn finished(&self, now: Instant) -> bool;
 }
 
-/// Connections to one server.
+/// A set of connections, and the epoll instance that waits for them.
 pub struct Engine {
     epoll: OwnedFd,
     links: Vec<Link>,
-    /// Connections whose socket was full: they wait to write as well.
+    /// For each connection, whether its send buffer is full and epoll also waits for writability.
     full: Vec<bool>,
 }
 
@@ -53,12 +52,12 @@ impl Engine {
         Ok(Engine { epoll, full: vec![false; links.len()], links })
     }
 
-    /// Makes all calls those of a user.
+    /// Sends this auth token with all further calls.
     pub fn bear(&mut self, token: &str) {
         self.links.iter_mut().for_each(|link| link.bear(token));
     }
 
-    /// How many there are.
+    /// Returns the number of connections.
     pub fn connections(&self) -> usize {
         self.links.len()
     }

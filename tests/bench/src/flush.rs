@@ -1,5 +1,5 @@
-//! What the disk itself takes to make a small write durable, so that a server's latency can be told from it. Not
-//! here: the servers.
+//! Measures the disk's own latency for a small write and sync, to separate it from the server's
+//! latency.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// About as long as a put of 256 B is in a log.
+/// The approximate size of the WAL record of a 256-byte put.
 const WRITE: usize = 400;
 const FLUSHES: usize = 400;
-/// A slow disk has fewer of them.
+/// The time limit of a measurement. A slow disk completes fewer syncs.
 const AT_MOST: Duration = Duration::from_millis(500);
 const BLOCK: usize = 1 << 20;
 
@@ -32,7 +32,7 @@ impl Flushes {
         Duration::from_secs_f64(self.0[self.0.len() / 2] / 1e6)
     }
 
-    /// These and `others`.
+    /// Merges two sets of measurements.
     pub fn with(self, others: Flushes) -> Flushes {
         Flushes([self.0, others.0].concat())
     }

@@ -1,6 +1,5 @@
-//! What a Kubernetes cluster asks of its store: reads, updates on condition, lists by pages, leases, and watches of whole
-//! kinds of objects. All requests come in one fixed order, so that both servers do the same work whatever each is quick at.
-//! Not here: loads of one kind of request (`closed`).
+//! A Kubernetes-style load: reads, conditional updates, paginated lists, leases and range watches.
+//! The request order is fixed, so both servers get the same mix.
 
 use std::time::{Duration, Instant};
 
@@ -22,11 +21,11 @@ const LIMIT: Duration = Duration::from_secs(120);
 const PAGE: u64 = 500;
 /// Calls that a connection has under way at once.
 const STREAMS: usize = 8;
-/// Of a hundred requests: updates, reads, lists, and the rest are leases.
+/// The percentages of updates, reads and lists. The remaining requests are lease grants.
 const SHARES: [usize; 3] = [48, 48, 2];
 
-/// Asks for `time` on the connections that come after the first `watching`; each of those watches all keys. An operation
-/// is a request.
+/// Runs the load for `time`. The first `watching` connections watch all keys, and the others send
+/// requests. Each request counts as one operation.
 pub fn run(
     engine: &mut Engine,
     watching: usize,
@@ -75,7 +74,7 @@ struct Mix {
 impl Mix {
     /// The kind of the next request: the shares are spread evenly over each hundred.
     fn next_kind(&mut self) -> usize {
-        // 37 has no divisor in common with 100, so each number below comes once.
+        // 37 is coprime to 100, so each value in `0..100` occurs once per 100 requests.
         let mut drawn = self.sent * 37 % 100;
         self.sent += 1;
         for (kind, share) in SHARES.into_iter().enumerate() {

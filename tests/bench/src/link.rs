@@ -1,7 +1,6 @@
-//! One HTTP/2 connection as a load generator needs it: requests that lie ready as bytes go out, pieces of
-//! answers come in. It costs the loader little: the header block of a path is indexed after its first use,
-//! answers' headers are not looked at (a call that is refused answers without data), and whatever waits
-//! leaves in one write. Not here: when which call is made (`closed`, `open`, ...).
+//! A minimal HTTP/2 client connection for the load generator. To save CPU, requests are
+//! pre-encoded, headers are HPACK-indexed after their first use, and pending output is written at
+//! once. Response headers are not parsed: a response without data counts as refused.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -22,28 +21,29 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 
 const INITIAL_WINDOW_SIZE: u16 = 4;
-/// What a peer takes before it has said otherwise, RFC 9113 6.9.2.
+/// The initial flow control window (RFC 9113, section 6.9.2).
 const DEFAULT_WINDOW: i64 = 65_535;
-/// The largest payload that a peer takes unasked.
+/// The default maximum frame payload.
 const FRAME_MAX: usize = 16_384;
-/// Bytes that a stream, and a connection, may have sent us unread: enough that no list waits for us.
+/// The receive windows of a stream and of the connection. They are large enough not to throttle
+/// lists.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const READ_AT_ONCE: usize = 256 << 10;
-/// The static table ends at 61; the newest entry of a connection's own comes next.
+/// The index of the newest entry in HPACK's dynamic table. The static table ends at 61.
 const DYNAMIC: usize = 62;
 
 /// What came in on a stream.
 pub enum Event<'a> {
-    /// A piece of its messages, with gRPC's five bytes before each.
+    /// A stream ID and a DATA payload, which includes gRPC's five-byte message prefixes.
     Data(u32, &'a [u8]),
-    /// Its end.
+    /// The stream with this ID has ended.
     End(u32),
 }
 
 struct Stream {
     id: u32,
-    /// Bytes that came in and were not yet granted again.
+    /// The bytes received since the last WINDOW_UPDATE.
     unread: u32,
     send_window: i64,
 }
@@ -59,9 +59,9 @@ struct Blocked {
 pub struct Link {
     socket: TcpStream,
     authority: String,
-    /// Of the user whose calls these are, where there are users.
+    /// The auth token, or empty without auth.
     token: String,
-    /// What came in and is no whole frame yet.
+    /// The receive buffer, which keeps an incomplete frame between reads.
     input: Vec<u8>,
     filled: usize,
     output: Vec<u8>,
@@ -72,12 +72,12 @@ pub struct Link {
     /// The send window that a new stream has.
     peer_window: i64,
     unread: u32,
-    /// What is in the peer's table of headers, in the order of its first use.
+    /// The headers in the server's HPACK dynamic table, in insertion order.
     known: Vec<&'static str>,
 }
 
 impl Link {
-    /// Connects and greets.
+    /// Connects, and sends the HTTP/2 preface and settings.
     pub fn connect(to: SocketAddr) -> io::Result<Link> {
         let socket = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
         socket.set_nodelay(true)?;
@@ -106,23 +106,23 @@ impl Link {
         Ok(link)
     }
 
-    /// The socket, to wait for it.
+    /// Returns the socket, for registration with epoll.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
-    /// Whose the calls are from now on.
+    /// Sends this auth token with all further calls.
     pub fn bear(&mut self, token: &str) {
         self.token = token.into();
     }
 
-    /// True if what was to leave has not left.
+    /// Whether there is buffered output.
     pub fn wants_to_write(&self) -> bool {
         !self.output.is_empty()
     }
 
-    /// Begins a call with its first message, and ends our side of it where it has only that one. The answer's
-    /// events bear the number returned.
+    /// Starts a call with its first message, and half-closes the stream if `end` is set. Returns
+    /// the stream ID.
     pub fn open(&mut self, path: &'static str, message: &[u8], end: bool) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
@@ -159,7 +159,7 @@ impl Link {
         self.unblock();
     }
 
-    /// Writes what waits, as far as the socket takes it.
+    /// Writes buffered output until the socket would block.
     pub fn flush(&mut self) -> io::Result<()> {
         let mut written = 0;
         while written < self.output.len() {
@@ -197,7 +197,7 @@ impl Link {
         }
     }
 
-    /// Takes every whole frame of the input.
+    /// Processes all complete frames in the receive buffer.
     fn frames(&mut self, on: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
         let input = std::mem::take(&mut self.input);
         let mut at = 0;
@@ -255,7 +255,7 @@ impl Link {
         }
     }
 
-    /// Grants again what was read, in pieces of half a window.
+    /// Counts received bytes, and sends a WINDOW_UPDATE once half a window is used.
     fn received(&mut self, id: u32, len: u32) {
         self.unread += len;
         if self.unread >= CONNECTION_WINDOW / 2 {
@@ -293,7 +293,7 @@ impl Link {
         self.unblock();
     }
 
-    /// Sends of what waits for room as much as there is room for.
+    /// Sends as much blocked data as the flow control windows allow.
     fn unblock(&mut self) {
         while let Some(mut first) = self.blocked.pop_front() {
             let Some(stream) = self.stream(first.id) else { continue };
@@ -354,7 +354,7 @@ impl Link {
         self.token = token;
     }
 
-    /// One header: its index where the peer knows it, its name as it is written and its value where not.
+    /// Encodes a header as an HPACK index if it was sent before, and otherwise as a literal.
     fn header(&mut self, which: &'static str, name: &[u8], value: &[u8]) {
         if let Some(at) = self.known.iter().position(|k| *k == which) {
             self.output.push(0x80 | (DYNAMIC + self.known.len() - 1 - at) as u8);

@@ -1,5 +1,4 @@
-//! The loads that the rows are made of, and what each measures. Not here: the rows and their aims (`rows`, `cluster`),
-//! how loads are driven (`closed`, `streams`), nor etcd's own load generator (`official`).
+//! The loads that the benchmarks run, and their measurements.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,47 +18,47 @@ use crate::streams;
 
 use Measure::{Anonymous, BeyondFlush, BeyondStore, File, P50, Rate};
 
-/// The method of most loads.
+/// The gRPC path of `Put`.
 pub const PUT: &str = "/etcdserverpb.KV/Put";
-/// That of reads.
+/// The gRPC path of `Range`.
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
-/// That of transactions.
+/// The gRPC path of `Txn`.
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
-/// That of new leases.
+/// The gRPC path of `LeaseGrant`.
 pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-/// That of compactions.
+/// The gRPC path of `Compact`.
 pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
-/// That of snapshots.
+/// The gRPC path of `Snapshot`.
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
-/// How much is done.
+/// The durations and data sizes of the benchmarks.
 pub struct Scale {
     /// How long a load lasts.
     pub time: Duration,
-    /// Keys of the lists.
+    /// The number of keys in the list benchmarks.
     pub keys: u64,
-    /// Keys of the large store.
+    /// The number of keys in `many-keys` and `cluster-memory`.
     pub many_keys: u64,
     /// Keys with values of 1 KiB that a new member has to catch up with.
     pub backlog: u64,
-    /// The pause after they were written. Three members write 8 GB for them, and a virtual disk can stall for half a
-    /// minute afterwards: the cluster would not be at rest.
+    /// The pause after writing the backlog. Three members write 8 GB for it, after which a virtual
+    /// disk can stall for half a minute and distort the baseline.
     pub after_backlog: Duration,
     /// How long a follower is cut off.
     pub cut_off: Duration,
-    /// The bytes that stand for a GiB in the large stores.
+    /// The size of a "GiB" in `--large`, which `--quick` reduces.
     pub gib: u64,
     /// Requests that etcd's own load generator sends with a thousand clients, and with one.
     pub official: [u64; 2],
-    /// That program.
+    /// The path of etcd's `benchmark` tool.
     pub benchmark: PathBuf,
 }
 
-/// Ten times what either server waits before it commits.
+/// The pause for pending writes to commit: ten times the backend commit interval of both servers.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// A load on a proxy before the server.
+/// Runs a load through a proxy in front of the server.
 pub fn behind(
     server: &mut Server,
     proxy: &str,
@@ -80,7 +79,7 @@ pub fn unary(
     as_user(server, scale, path, load, requests, "")
 }
 
-/// The same with this token.
+/// Like [`unary`], but authenticates with `token`.
 pub fn as_user(
     server: &mut Server,
     scale: &Scale,
@@ -97,7 +96,7 @@ pub fn as_user(
     summed(window, server, &outcome, outcome.calls)
 }
 
-/// The sample of an outcome, given its number of operations.
+/// Ends a measurement, and returns the rate, the latencies and the resource use per operation.
 pub fn summed(
     window: Window,
     server: &Server,
@@ -110,7 +109,7 @@ pub fn summed(
     Ok(sample)
 }
 
-/// One put at a time, and what the disk takes of that.
+/// Measures sequential puts, and how much of their latency is the disk's sync.
 pub fn put_alone(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     let before = Flushes::measure(server.dir())?;
     let mut sample = unary(server, scale, PUT, [1, 1], requests::puts(100_000, 256, 2))?;
@@ -149,7 +148,7 @@ pub fn fill(server: &Server, keys: u64, size: usize) -> Result<Outcome, String> 
     Ok(closed::run(&mut engine, vec![lane], Until::Calls(keys / 100))?.remove(0))
 }
 
-/// A few readers beside many writers: the reads.
+/// Measures the latency of 4 readers while 64 writers run at full speed.
 pub fn reads_under_writes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     fill(server, 10_000, 256)?;
     let mut engine = Engine::connect(server.addr(), 68)?;
@@ -183,7 +182,7 @@ pub fn fan_out(
 /// Lists of all keys, with values of `size`, by pages of `page` keys.
 pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> Result<Sample, String> {
     fill(server, scale.keys, size)?;
-    // What a list takes is looked for, not what the fill has not put away yet.
+    // Wait for the fill to be committed, so that only the lists are measured.
     thread::sleep(SETTLE);
     let mut engine = Engine::connect(server.addr(), 1)?;
     let window = Window::open(server)?;
@@ -218,7 +217,7 @@ pub fn keep_alive(server: &mut Server, scale: &Scale) -> Result<Sample, String> 
     Ok(sample)
 }
 
-/// A fill with many small keys, and the time to start on them.
+/// Measures loading many small keys, and the time to restart with them.
 pub fn many_keys(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     let window = Window::open(server)?;
     let outcome = fill(server, scale.many_keys, 32)?;
@@ -228,12 +227,13 @@ pub fn many_keys(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     Ok(sample)
 }
 
-/// The tail of puts during a compaction, a snapshot and a defragmentation, each divided by that at rest.
+/// Measures the p99.9 of puts during compactions, snapshots and defragmentations, relative to a
+/// baseline.
 pub fn stalls(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     fill(server, scale.keys, 256)?;
     let addr = server.addr();
     let compact = move || {
-        // All but the newest revisions.
+        // Compact all but the last ten revisions.
         let get = pb::RangeRequest { key: b"k".as_slice().into(), ..Default::default() };
         let now: pb::RangeResponse = call::unary(addr, RANGE, &get)?;
         let revision = now.header.unwrap_or_default().revision - 10;
@@ -246,10 +246,11 @@ pub fn stalls(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
         let request = pb::DefragmentRequest {};
         call::unary::<pb::DefragmentResponse>(addr, DEFRAGMENT, &request).map(drop)
     };
-    // What the fill has left to the disk goes first.
+    // Warm up while the disk finishes the writes of the fill.
     tail(server, scale.keys, scale.time / 4, || Ok(()))?;
     let idle = || tail(server, scale.keys, scale.time, || Ok(()));
-    // A disk that others use too has minutes of its own: rest is looked at between all the rest.
+    // A shared disk's speed varies, so measure the baseline before each operation and take the
+    // median.
     let mut rests = vec![idle()?];
     let compacting = tail(server, scale.keys, scale.time, compact)?;
     rests.push(idle()?);

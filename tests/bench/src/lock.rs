@@ -1,5 +1,5 @@
-//! The hand-over of a lock between clients on different members: from when its release is due until the next client has
-//! it. Not here: the rows (`ordinary`).
+//! The hand-over of a lock between clients on different members: from when its release is due until
+//! the next client has it.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::server::Server;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
-/// Between two releases. It leaves time for a hand-over between members that are far apart.
+/// The interval between lock releases. It is long enough for a hand-over between distant members.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// One client on each member takes the lock in turn, for `time`.
@@ -42,7 +42,7 @@ pub fn hand_overs(server: &Server, time: Duration) -> Result<Outcome, String> {
 
 enum Client {
     Idle,
-    /// With the response so far.
+    /// Waiting for the lock. Holds the response bytes received so far.
     Locking(Vec<u8>),
     Holding(v3lockpb::UnlockRequest),
     Unlocking,
@@ -52,7 +52,7 @@ struct Turns {
     clients: Vec<Client>,
     /// When the next release is due.
     due: Instant,
-    /// When the last one was due.
+    /// When the previous release was due.
     released: Option<Instant>,
     stop: Instant,
     outcome: Outcome,

@@ -1,6 +1,5 @@
-//! etcd and etch under the same load, one after the other on the same machine, and a table of ratios. Here: the
-//! order of things. Not here: rows (`rows`), loads (`loads`), the servers (`server`). See
-//! `docs/benchmarks.md`.
+//! Runs etcd and etch under the same loads on the same machine, and prints their results and
+//! ratios. Each benchmark is called a "row". See `docs/benchmarks.md`.
 
 #![forbid(unsafe_code)]
 
@@ -77,7 +76,7 @@ fn run(options: &Options) -> Result<(), String> {
                 continue;
             }
             eprintln!("round {}: {}", round + 1, row.name);
-            // A server that does not get through one load says nothing of the others.
+            // A failed benchmark does not stop the remaining benchmarks.
             match both(row, &subjects, round, options) {
                 Ok(figures) => all.push(figures),
                 Err(why) => {
@@ -108,7 +107,7 @@ fn run(options: &Options) -> Result<(), String> {
     if failed == 0 { Ok(()) } else { Err(format!("{failed} loads failed")) }
 }
 
-/// One row on both servers, now the one first and now the other.
+/// Runs one benchmark on both servers. Their order alternates between rounds.
 fn both(
     row: &Row,
     subjects: &[Subject; 2],

@@ -1,4 +1,4 @@
-//! What is measured, and the window in which it is. Not here: the loads (`loads`), the table (`table`).
+//! The metrics of the benchmarks, and the interval over which resource use is measured.
 
 use std::time::Duration;
 
@@ -6,74 +6,74 @@ use crate::closed::Outcome;
 use crate::server::Server;
 use crate::usage::{Usage, own_cpu};
 
-/// One of the figures of a row.
+/// A metric that a benchmark reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
     /// Operations a second.
     Rate,
-    /// Percentiles of the latency, microseconds.
+    /// The median latency, in microseconds.
     P50,
-    /// See `P50`.
+    /// The 99th percentile of the latency, in microseconds.
     P99,
-    /// See `P50`.
+    /// The 99.9th percentile of the latency, in microseconds.
     P999,
     /// What a small write and its flush take by themselves on the same disk, before and after the load: the median.
     Flush,
-    /// `P50` less `Flush`.
+    /// `P50` minus the disk's own sync time (`Flush`).
     BeyondFlush,
-    /// The server's processor time an operation, microseconds.
+    /// The server's CPU time per operation, in microseconds.
     Cpu,
-    /// The loader's, likewise: what the load itself took of the machine.
+    /// The load generator's CPU time per operation, in microseconds.
     LoaderCpu,
-    /// The highest resident memory of its own, MB.
+    /// The peak anonymous resident memory, in MB.
     Anonymous,
-    /// The highest resident memory of files, MB.
+    /// The peak file-backed resident memory, in MB.
     File,
-    /// Both together less the length of `db`, MB.
+    /// `Anonymous` plus `File` minus the size of `db`, in MB.
     BeyondStore,
-    /// Bytes written to the disk an operation.
+    /// The bytes written to disk per operation.
     Written,
-    /// Flushes of the log, of a thousand operations.
+    /// WAL syncs per 1,000 operations.
     LogFlushes,
     /// Commits of `db` a second.
     Commits,
-    /// From the start until it answers, milliseconds.
+    /// The time from process start to the first response, in milliseconds.
     Start,
     /// The 99.9th percentile while nothing else goes on, microseconds.
     Idle,
-    /// The same while it compacts, as a multiple of `Idle`.
+    /// The p99.9 of puts during compactions, as a multiple of `Idle`.
     Compacting,
-    /// While it sends a snapshot.
+    /// The p99.9 of puts during snapshots, as a multiple of `Idle`.
     Snapshotting,
-    /// While it defragments.
+    /// The p99.9 of puts during defragmentations, as a multiple of `Idle`.
     Defragmenting,
     /// The 99th percentile of gets while nothing else goes on, microseconds.
     IdleGet,
-    /// Of puts.
+    /// The p99 of puts without concurrent lists, in microseconds.
     IdlePut,
-    /// `IdleGet` while another client lists everything in a loop, as a multiple.
+    /// The p99 of gets during large lists, as a multiple of `IdleGet`.
     GetBeside,
-    /// `IdlePut`, likewise.
+    /// The p99 of puts during large lists, as a multiple of `IdlePut`.
     PutBeside,
-    /// Bytes that the client took that lists everything in a loop, MB a second.
+    /// The throughput of the listing client, in MB per second.
     Listed,
     /// The longest time without a successful put, milliseconds.
     Pause,
     /// The 99th percentile with a follower's disk slow, as a multiple of `P99`.
     SlowFollower,
-    /// With the leader's.
+    /// The p99 with a slow disk on the leader, as a multiple of `P99`.
     SlowLeader,
-    /// From the start of a new member until it has what the others had then, milliseconds.
+    /// The time for a new member to catch up with the leader, in milliseconds.
     CaughtUp,
-    /// The 99th percentile meanwhile, as a multiple of `P99`.
+    /// The p99 while a new member catches up, as a multiple of `P99`.
     CatchingUp,
-    /// The leader's highest resident memory of its own while a follower is cut off, MB.
+    /// The leader's peak anonymous memory while a follower is cut off, in MB.
     CutOff,
     /// The time of a restore, seconds.
     Restore,
     /// `Anonymous` of the member, in a row that measures a tool.
     MemberAnonymous,
-    /// A figure that only one kind of row has, by its label.
+    /// A metric that is specific to one benchmark, identified by its label.
     Other(&'static str),
 }
 
@@ -121,20 +121,20 @@ impl Measure {
 /// The figures of one run of a row.
 pub type Sample = Vec<(Measure, f64)>;
 
-/// From when on a server's use of the machine counts.
+/// The resource counters at the start of a measurement.
 pub struct Window {
     usage: Usage,
     loader: Duration,
 }
 
 impl Window {
-    /// Begins to count.
+    /// Starts a measurement, and resets the server's peak memory.
     pub fn open(server: &Server) -> Result<Window, String> {
         server.peak();
         Ok(Window { usage: server.usage()?, loader: own_cpu()? })
     }
 
-    /// What `operations` have cost, which took `time`.
+    /// Ends the measurement, and returns the resource use of `operations` that took `time`.
     pub fn close(self, server: &Server, operations: u64, time: Duration) -> Result<Sample, String> {
         let used = server.usage()?.since(self.usage);
         let loader = own_cpu()?.saturating_sub(self.loader);

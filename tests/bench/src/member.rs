@@ -1,4 +1,4 @@
-//! One process of a server under test. Not here: the cluster that it belongs to (`server`).
+//! One process of a server under test.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -24,11 +24,11 @@ pub struct Member {
     name: String,
     /// The directory of its data and its log.
     pub dir: PathBuf,
-    /// For clients, and for peers.
+    /// The client port and the peer port.
     ports: [u16; 2],
     /// Delays what the others send to its peer port, and its answers.
     relay: Option<Relay>,
-    /// Its process.
+    /// The running process and its memory sampler.
     pub running: Option<(Child, Memory)>,
 }
 
@@ -42,7 +42,7 @@ impl Member {
         Ok(Member { name: format!("m{at}"), dir, ports, relay, running: None })
     }
 
-    /// Where clients find it.
+    /// Returns the member's client address.
     pub fn addr(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
     }
@@ -58,17 +58,17 @@ impl Member {
         Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
     }
 
-    /// Where the others find it.
+    /// Returns the advertised peer URL, which is the relay's if there is a relay.
     pub fn peer_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.relay.as_ref().map_or(self.ports[1], Relay::port))
     }
 
-    /// The same as `--initial-cluster` has it.
+    /// Returns the member's `name=URL` entry for `--initial-cluster`.
     pub fn peer(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
-    /// Starts it with the arguments that all members have: `command` may have others already.
+    /// Appends the standard member flags and `flags` to `command`, and starts the process.
     pub fn launch(
         &mut self,
         mut command: Command,
@@ -90,12 +90,12 @@ impl Member {
         Ok(())
     }
 
-    /// Kills it.
+    /// Kills the member's process.
     pub fn end(&mut self) {
         self.stop(Signal::KILL);
     }
 
-    /// Sends it a signal, and waits for its end.
+    /// Signals the member's process, and waits for it to exit.
     pub fn stop(&mut self, signal: Signal) {
         if let Some((mut child, _)) = self.running.take() {
             stop(&mut child, signal);

@@ -1,5 +1,4 @@
-//! Rows whose load comes from etcd's own `benchmark` tool, for those who know its figures. Not here: our own
-//! loads (`loads`).
+//! Benchmarks that use etcd's own `benchmark` tool as the load generator.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -42,12 +41,12 @@ fn run(
     }
     let sample = read(&report).ok_or_else(|| format!("benchmark said:\n{report}"))?;
     let time = Duration::from_secs_f64(total as f64 / sample[0].1);
-    // The loader is another process here, and not counted.
+    // The load generator is a separate process here, so its CPU time is not reported.
     let used = window.close(server, total, time)?;
     Ok(sample.into_iter().chain(used.into_iter().filter(|u| u.0 != Measure::LoaderCpu)).collect())
 }
 
-/// What the tool reports at its end.
+/// Parses the rate and latencies from the output of `benchmark`.
 fn read(report: &str) -> Option<Sample> {
     let number = |line: &str| line.split_whitespace().find_map(|w| w.parse::<f64>().ok());
     let after = |name: &str| {

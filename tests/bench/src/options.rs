@@ -1,4 +1,4 @@
-//! How the program is called. Not here: what its options do.
+//! Command-line parsing.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,25 +33,25 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --benchmark PATH
 ";
 
-/// What was asked for.
+/// The command-line options.
 pub struct Options {
-    /// The rows to run.
+    /// The benchmarks to run.
     pub rows: Vec<&'static Row>,
-    /// Where the page's chart is written.
+    /// The directory to which the chart of `docs/benchmarks.md` is written.
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,
     /// The number of watchers, if read replicas are measured.
     pub replicas: Option<usize>,
-    /// How often.
+    /// The number of rounds per benchmark.
     pub rounds: usize,
-    /// How much each does.
+    /// The durations and data sizes of the benchmarks.
     pub scale: Scale,
-    /// Where directories are made.
+    /// The parent of the servers' directories.
     pub dir: PathBuf,
-    /// The two servers.
+    /// The path of the etcd binary.
     pub etcd: PathBuf,
-    /// See `etcd`.
+    /// The path of the etch binary.
     pub etch: PathBuf,
 }
 

@@ -1,5 +1,5 @@
-//! The rows of ordinary loads on three members: fixed rates far below saturation, also with delay between the members,
-//! and no load at all. Latency counts from when a request was due. Not here: saturated clusters (`cluster`).
+//! The rows of ordinary loads on three members: fixed rates far below saturation, also with delay
+//! between the members, and no load at all. Latency counts from when a request was due.
 
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -18,13 +18,13 @@ use crate::server::Server;
 
 /// The processor time of an idle cluster.
 pub const IDLE_CPU: Measure = Measure::Other("CPU of all members, ms/s");
-/// The memory of one of its followers.
+/// The anonymous memory of a follower in an idle cluster.
 pub const FOLLOWER_MEMORY: Measure = Measure::Other("a follower's anonymous, MB");
 
 const NEAR: &[(Measure, Aim)] = &[(P50, AtMost(0.6)), (P99, AtMost(0.6))];
 const APART: &[(Measure, Aim)] = &[(P50, AtMost(1.0)), (P99, AtMost(1.0))];
 
-/// The rows with one round-trip time between the members.
+/// Defines the steady-load benchmarks for a given round-trip time between members.
 macro_rules! rows {
     ($suffix:literal, $place:literal, $rtt_ms:literal, $aims:ident) => {
         [
@@ -62,7 +62,7 @@ const IDLE: Row = Row {
     run: idle,
 };
 
-/// All of them.
+/// Returns the steady-load and idle benchmarks.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
     STEADY.iter().flatten().chain([&IDLE])
 }
@@ -74,7 +74,7 @@ fn steady(server: &Server, time: Duration, rate: f64) -> Result<Sample, String> 
     loads::summed(window, server, &outcome, outcome.calls)
 }
 
-/// The latency is that of the steady writers.
+/// Measures the latency of steady puts while other clients send bursts.
 fn beside_bursts(server: &Server, scale: &Scale) -> Result<Sample, String> {
     let addrs = server.addrs();
     let bursts = || {
@@ -101,14 +101,14 @@ fn lock(server: &Server, scale: &Scale) -> Result<Sample, String> {
 
 fn idle(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
-    // Each key in an entry of its own, as clients write them.
+    // Write each key in its own raft entry, as ordinary clients do.
     let requests = requests::txns(scale.keys, 1, 1000);
     let lane = Lane { path: TXN, connections: 20, streams: 10, requests };
     closed::run(&mut Engine::connect(server.addr(), 20)?, vec![lane], Until::Calls(scale.keys))?;
     server.ask_follower();
     thread::sleep(scale.time);
     server.peak();
-    // The kernel counts in ticks of 10 ms.
+    // Measure for longer, because the kernel counts CPU time in ticks of 10 ms.
     let (before, time) = (server.usage()?, scale.time * 3);
     thread::sleep(time);
     let cpu = server.usage()?.since(before).cpu;

@@ -1,5 +1,4 @@
-//! The tables and the chart of `docs/benchmarks.md`: chosen figures, each with its load in words. Not here: all figures
-//! of a row, and the aims (`table`).
+//! The tables and the chart of `docs/benchmarks.md`: chosen figures, each with its load in words.
 
 use std::fmt::Write as _;
 
@@ -12,7 +11,7 @@ use crate::table::Figures;
 /// Below this factor etch does not count as better: repeated runs differ by as much.
 const BETTER: f64 = 1.15;
 
-/// The row, its figure, and both in words.
+/// The benchmark name, metric and label of each line on the page.
 const LINES: &[(&str, Measure, &str)] = &[
     ("steady-100", P50, "100 puts a second: median latency"),
     ("steady-1000", P50, "1,000 puts a second: median latency"),
@@ -48,7 +47,7 @@ struct Line {
 pub struct Page(Vec<Line>);
 
 impl Page {
-    /// Takes them from the rounds. A row that has failed has no line.
+    /// Extracts the page's figures from the results. Failed benchmarks are omitted.
     pub fn new(rows: &[(&Row, &[Round])]) -> Page {
         let line = |&(name, measure, words): &(&str, Measure, &'static str)| {
             let (_, rounds) = rows.iter().find(|(row, _)| row.name == name)?;
@@ -127,7 +126,7 @@ fn with_unit(measure: Measure, value: f64) -> String {
     }
 }
 
-/// Two significant digits, which is as far as runs agree.
+/// Rounds to two significant digits, because repeated runs agree no further.
 fn digits(value: f64) -> String {
     let unit = 10_f64.powf(value.log10().floor() - 1.0);
     match (value / unit).round() * unit {

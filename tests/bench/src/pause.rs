@@ -1,5 +1,5 @@
-//! How long a cluster takes no writes when its leader dies: puts at a steady rate, through the other members. Not here:
-//! loads that measure speed (`closed`).
+//! How long a cluster takes no writes when its leader dies: puts at a steady rate, through the
+//! other members.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,11 @@ use crate::engine::{Driver, Engine};
 use crate::link::{Event, Link};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
-/// Between two puts.
+/// The interval between puts.
 const GAP: Duration = Duration::from_millis(5);
-/// The leader dies so long after the start.
+/// The delay before the leader is killed.
 const QUIET: Duration = Duration::from_secs(1);
-/// Enough for several elections.
+/// The duration of the load, which is enough for several elections.
 const TIME: Duration = Duration::from_secs(10);
 
 /// The longest time without a successful put, while `kill` ends the leader. Puts that never succeed do not count against
@@ -45,7 +45,8 @@ struct Steady<K> {
     start: Instant,
     sent: u32,
     connections: usize,
-    /// Calls whose message has come, by connection and stream: one that fails has none.
+    /// The connection and stream ID of each call that has received response data. A failed call
+    /// receives none.
     answered: Vec<(usize, u32)>,
     last: Instant,
     longest: Duration,

@@ -1,5 +1,5 @@
-//! A TCP relay on loopback that delays all bytes, in both directions. Unlike `tc netem` it needs no privileges. Not
-//! here: who connects to it (`member`).
+//! A TCP relay on loopback that delays all bytes, in both directions. Unlike `tc netem` it needs no
+//! privileges.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -10,10 +10,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const READ_BYTES: usize = 64 << 10;
-/// Reads that are on their way in one direction. Beyond that the sender gets back pressure.
+/// The maximum number of delayed chunks per direction. Beyond that the sender gets backpressure.
 const IN_FLIGHT_MAX: usize = 1024;
 
-/// A listening relay. Its connections end with those of their two sides.
+/// A listening relay. A relayed connection stays open until one of its endpoints closes.
 pub struct Relay {
     port: u16,
     is_closed: Arc<AtomicBool>,
@@ -28,7 +28,7 @@ impl Relay {
         thread::spawn(move || {
             let clients = listener.incoming().take_while(|_| !is_closed.load(Ordering::Relaxed));
             for client in clients.flatten() {
-                // A member that does not listen yet is dialed again.
+                // Errors are ignored: if the member does not listen yet, its peer dials again.
                 let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).and_then(|server| {
                     forward(&client, &server, delay)?;
                     forward(&server, &client, delay)

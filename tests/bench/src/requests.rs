@@ -1,19 +1,19 @@
-//! Requests that lie ready as bytes: encoded once, with only the digits of the key written anew. Not here: the
-//! loads that send them (`loads`).
+//! Pre-encoded requests. Each message is encoded once, and only the digits of its keys are
+//! rewritten.
 
 use etch_api::pb::etcdserverpb as pb;
 use prost::Message;
 
 use crate::closed::Requests;
 
-/// What stands in a template where the key's number goes.
+/// The placeholder for a key's number in a template.
 pub const DIGITS: &[u8] = b"########";
 
-/// Numbers without a pattern, the same in every run.
+/// A deterministic pseudo-random number generator (xorshift).
 pub struct Random(u64);
 
 impl Random {
-    /// A sequence of its own for each seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Random {
         Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// A key as the templates have it.
+/// Returns a key with a placeholder for its number.
 fn key() -> Vec<u8> {
     [b"k".as_slice(), DIGITS].concat()
 }
@@ -42,21 +42,21 @@ pub fn end() -> Vec<u8> {
     b"l".to_vec()
 }
 
-/// A message with places for keys' numbers.
+/// An encoded message with placeholders for key numbers.
 pub struct Template {
     bytes: Vec<u8>,
     places: Vec<usize>,
 }
 
 impl Template {
-    /// Finds the places.
+    /// Encodes `message`, and locates its placeholders.
     pub fn new(message: &impl Message) -> Template {
         let bytes = message.encode_to_vec();
         let places = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(DIGITS)).collect();
         Template { bytes, places }
     }
 
-    /// Appends the message with a number for each place.
+    /// Appends the message to `out`, and fills each placeholder from `number`.
     pub fn write(&self, out: &mut Vec<u8>, mut number: impl FnMut() -> u64) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
@@ -70,7 +70,7 @@ impl Template {
     }
 }
 
-/// A message for keys drawn from the first `keys`.
+/// Generates copies of `message` with random key numbers below `keys`.
 fn drawn(message: &impl Message, keys: u64, seed: u64) -> Requests {
     let (template, mut random) = (Template::new(message), Random::new(seed));
     Box::new(move |out| template.write(out, || random.below(keys)))
@@ -81,7 +81,7 @@ pub fn put(size: usize) -> pb::PutRequest {
     pb::PutRequest { key: key().into(), value: vec![b'v'; size].into(), ..Default::default() }
 }
 
-/// The same message for keys that begin with another letter, which no list has.
+/// Like `drawn`, but with a key prefix outside the range that lists read.
 fn elsewhere(message: &impl Message, keys: u64, seed: u64) -> Requests {
     let mut template = Template::new(message);
     template.places.iter().for_each(|place| template.bytes[place - 1] = b'a');
@@ -89,12 +89,12 @@ fn elsewhere(message: &impl Message, keys: u64, seed: u64) -> Requests {
     Box::new(move |out| template.write(out, || random.below(keys)))
 }
 
-/// Puts of keys that are in no list.
+/// Generates puts of keys outside the range that lists read.
 pub fn puts_elsewhere(keys: u64, size: usize, seed: u64) -> Requests {
     elsewhere(&put(size), keys, seed)
 }
 
-/// Reads of those keys.
+/// Generates gets of the keys that [`puts_elsewhere`] writes.
 pub fn gets_elsewhere(keys: u64, seed: u64) -> Requests {
     elsewhere(&pb::RangeRequest { key: key().into(), ..Default::default() }, keys, seed)
 }
@@ -104,9 +104,9 @@ pub fn puts(keys: u64, size: usize, seed: u64) -> Requests {
     drawn(&put(size), keys, seed)
 }
 
-/// The same requests with random hexadecimal digits as their values.
+/// Replaces the values in `requests` with random hexadecimal digits.
 pub fn with_random_values(mut requests: Requests) -> Requests {
-    // Much longer than the window of a compressor.
+    // The pool of digits is much larger than a compressor's window.
     let mut random = Random::new(1);
     let digits: Vec<u8> =
         (0..16 << 20).map(|_| b"0123456789abcdef"[random.below(16) as usize]).collect();
@@ -139,7 +139,8 @@ fn txn(puts: usize, size: usize) -> pb::TxnRequest {
     pb::TxnRequest { success: vec![op; puts], ..Default::default() }
 }
 
-/// Transactions of `puts` puts each. Keys must differ within one, so they follow one another.
+/// Generates transactions of `puts` puts. The keys are consecutive, because a transaction must not
+/// repeat a key.
 pub fn txns(keys: u64, puts: usize, size: usize) -> Requests {
     let (template, mut next) = (Template::new(&txn(puts, size)), 0);
     Box::new(move |out| {
@@ -150,7 +151,7 @@ pub fn txns(keys: u64, puts: usize, size: usize) -> Requests {
     })
 }
 
-/// Updates of single keys on the condition that they are not newer than what the client has seen, which always holds.
+/// Generates updates of single keys, guarded by a mod revision comparison that always holds.
 pub fn updates(keys: u64, size: usize, seed: u64) -> Requests {
     let compare = pb::Compare {
         result: pb::compare::CompareResult::Less.into(),
@@ -169,13 +170,13 @@ pub fn updates(keys: u64, size: usize, seed: u64) -> Requests {
     })
 }
 
-/// Everything at once.
+/// Generates range requests for all keys, without a limit.
 pub fn lists() -> Requests {
     let range_end = end().into();
     always(&pb::RangeRequest { key: key_of(0).into(), range_end, ..Default::default() })
 }
 
-/// Everything by pages, from the first to the last and again.
+/// Generates range requests that page through all keys repeatedly.
 pub fn pages(keys: u64, page: u64) -> Requests {
     let request = pb::RangeRequest {
         key: key().into(),
@@ -190,13 +191,13 @@ pub fn pages(keys: u64, page: u64) -> Requests {
     })
 }
 
-/// The same again and again.
+/// Generates the same message every time.
 pub fn always(message: &impl Message) -> Requests {
     let bytes = message.encode_to_vec();
     Box::new(move |out| out.extend_from_slice(&bytes))
 }
 
-/// Leases of an hour.
+/// Generates lease grants with a TTL of one hour.
 pub fn grants() -> Requests {
     always(&pb::LeaseGrantRequest { ttl: 3600, id: 0 })
 }

@@ -1,9 +1,9 @@
-//! What the rounds of a row say about its aims, and whether that takes another round. Not here: the tables (`table`).
+//! Compares a benchmark's rounds with its targets, and decides whether another round is needed.
 
 use crate::measure::Measure;
 use crate::rows::{Aim, Row};
 
-/// One round of a row: etcd's figure and etch's, measure by measure.
+/// The results of one round, as `(metric, etcd's value, etch's value)`.
 pub type Round = Vec<(Measure, f64, f64)>;
 
 /// A row runs at most this multiple of the requested rounds.

@@ -1,5 +1,4 @@
-//! The rows of the table: what load each is, and what is aimed at. Not here: the loads (`loads`, `official`), nor the
-//! rows of clusters (`cluster`).
+//! The benchmarks ("rows") of a single server, with their loads and performance targets.
 
 use crate::archive;
 use crate::beside;
@@ -15,24 +14,24 @@ use crate::requests;
 use crate::server::Server;
 use crate::users;
 
-/// What is aimed at: etch's figure divided by etcd's.
+/// A performance target, usually for the ratio of etch's value to etcd's.
 #[derive(Clone, Copy)]
 pub enum Aim {
-    /// At most this.
+    /// The ratio of etch to etcd is at most this value.
     AtMost(f64),
-    /// At least this.
+    /// The ratio of etch to etcd is at least this value.
     AtLeast(f64),
     /// etch's own figure is at most this, whatever etcd's is.
     Own(f64),
 }
 
 impl Aim {
-    /// Which it is about: etch's own figure, or the ratio.
+    /// Selects the value to which this target applies: etch's `own` value, or the `ratio`.
     pub fn judges<T>(self, own: T, ratio: T) -> T {
         if matches!(self, Aim::Own(_)) { own } else { ratio }
     }
 
-    /// Whether that figure meets it.
+    /// Whether `figure` meets this target.
     pub fn is_met_by(self, figure: f64) -> bool {
         match self {
             Aim::AtMost(most) | Aim::Own(most) => figure <= most,
@@ -41,22 +40,22 @@ impl Aim {
     }
 }
 
-/// One row: a load on a server that was just started.
+/// A benchmark: a load on a freshly started server.
 pub struct Row {
-    /// What it is called on the command line.
+    /// The name for `--row`.
     pub name: &'static str,
-    /// What it does.
+    /// A description of the load.
     pub about: &'static str,
-    /// What is aimed at, measure by measure.
+    /// The performance targets, by metric.
     pub aims: &'static [(Measure, Aim)],
-    /// Does it.
+    /// Runs the load, and returns its measurements.
     pub run: fn(&mut Server, &Scale) -> Result<Sample, String>,
 }
 
 use Aim::{AtLeast, AtMost, Own};
 use Measure::{Anonymous, BeyondFlush, BeyondStore, Cpu, P50, P99, P999, Rate, Written};
 
-/// All of them.
+/// Returns all benchmarks.
 pub fn all() -> impl Iterator<Item = &'static Row> {
     ROWS.iter()
         .chain([&beside::ROW])
@@ -65,7 +64,7 @@ pub fn all() -> impl Iterator<Item = &'static Row> {
         .chain(ordinary::rows())
 }
 
-/// Those of a single server.
+/// The single-server benchmarks.
 const ROWS: &[Row] = &[
     Row {
         name: "put",
@@ -329,7 +328,7 @@ const ROWS: &[Row] = &[
     },
 ];
 
-/// Two that are for every request of the loads, and one that is for none.
+/// Rate limits that are never reached. Two rules match every request, and the third matches none.
 const NEVER_REACHED: &str = "limits:
 - {name: all, requests-per-second: 1e9, bytes-per-second: 1e15}
 - {prefix: k, requests-per-second: 1e9, bytes-per-second: 1e15}

@@ -1,5 +1,4 @@
-//! The servers under test: one, or a cluster, started in an empty directory. Not here: what is asked of them, what they
-//! use (`usage`).
+//! The servers under test: one, or a cluster, started in an empty directory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,19 +15,19 @@ use crate::member::{self, Member, free_ports, spawn};
 use crate::slow_disk::SlowDisk;
 use crate::usage::{Memory, Resident, Usage, cpu};
 
-/// Tells how a member is.
+/// The gRPC path of `Status`.
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
 const MEMBER_REMOVE: &str = "/etcdserverpb.Cluster/MemberRemove";
 const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
 const SERVE: Duration = Duration::from_secs(60);
 
-/// One of the two that are compared.
+/// A server implementation under test: etcd or etch.
 #[derive(Clone)]
 pub struct Subject {
     /// `etcd` or `etch`.
     pub name: &'static str,
-    /// Its program.
+    /// The path of the binary.
     pub program: PathBuf,
 }
 
@@ -45,7 +44,7 @@ pub struct Server {
     front: Option<Front>,
 }
 
-/// A proxy before a server: what is asked and measured then is the proxy.
+/// A proxy in front of the server. Loads and measurements then target the proxy.
 struct Front {
     port: u16,
     child: Child,
@@ -75,7 +74,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts a second cluster of the same make and size, in a directory of this name beside its own.
+    /// Starts another cluster with the same binary and size, in a sibling directory with the
+    /// extension `name`.
     pub fn another(&self, name: &str) -> Result<Server, String> {
         let mut other = Server {
             program: self.program.clone(),
@@ -90,12 +90,12 @@ impl Server {
         Ok(other)
     }
 
-    /// Starts anew, as a cluster of `members` members.
+    /// Discards all data, and starts a new cluster of `members` members.
     pub fn begin(&mut self, members: usize) -> Result<(), String> {
         self.begin_apart(members, Duration::ZERO)
     }
 
-    /// The same with this round-trip time between the members.
+    /// Like [`Self::begin`], with the round-trip time `rtt` between the members.
     pub fn begin_apart(&mut self, members: usize, rtt: Duration) -> Result<(), String> {
         self.members.iter_mut().for_each(Member::end);
         let _ = fs::remove_dir_all(&self.dir);
@@ -176,18 +176,20 @@ impl Server {
         Err(format!("{}: no leader", self.program.display()))
     }
 
-    /// Where the files are of the member that is asked.
+    /// Returns the directory of the member that clients use.
     pub fn dir(&self) -> &Path {
         &self.members[self.asked].dir
     }
 
-    /// Where clients find it; in a cluster its leader.
+    /// Returns the address that clients use: that of the proxy, or else of the selected member (by
+    /// default the leader).
     pub fn addr(&self) -> SocketAddr {
         let member = self.members[self.asked].addr();
         self.front.as_ref().map_or(member, |front| SocketAddr::new(member.ip(), front.port))
     }
 
-    /// Where clients find each member, the leader first; or the proxy before them.
+    /// Returns all members' client addresses with the selected member first, or only the proxy's
+    /// address.
     pub fn addrs(&self) -> Vec<SocketAddr> {
         if self.front.is_some() {
             return vec![self.addr()];
@@ -202,12 +204,12 @@ impl Server {
         self.asked = self.follower();
     }
 
-    /// The place of a follower among the members.
+    /// Returns the index of a follower.
     fn follower(&self) -> usize {
         (self.asked + 1) % self.members.len()
     }
 
-    /// Starts a follower again, on this disk.
+    /// Restarts a follower with slow disk syncs.
     pub fn slow_follower_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
         let at = self.follower();
         let (command, cluster) = (disk.run(&self.program), self.cluster());
@@ -216,7 +218,7 @@ impl Server {
         self.wait_serving()
     }
 
-    /// Starts a follower again, on this disk, and makes it the leader.
+    /// Restarts a follower with slow disk syncs, and makes it the leader.
     pub fn slow_leader_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
         self.slow_follower_down(disk)?;
         let slow = self.members[self.follower()].status()?;
@@ -227,12 +229,13 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the member that is asked leads.
+    /// Whether the member that clients use is the leader.
     pub fn asks_leader(&self) -> Result<bool, String> {
         self.members[self.asked].leads()
     }
 
-    /// Cuts a follower off: it stands still, and its connections stay open. Clients talk to today's leader from then on.
+    /// Pauses a follower with SIGSTOP, which leaves its connections open. Points clients at the
+    /// current leader.
     pub fn stop_follower(&mut self) -> Result<(), String> {
         self.find_leader()?;
         let running = self.members[self.follower()].running.as_ref();
@@ -241,7 +244,7 @@ impl Server {
         kill_process(pid, Signal::STOP).map_err(|e| e.to_string())
     }
 
-    /// Starts a new member that has no vote yet, and says where it can be asked.
+    /// Adds and starts a learner, and returns its client address.
     pub fn add_learner(&mut self) -> Result<SocketAddr, String> {
         let (ports, held) = free_ports(1)?;
         let member = Member::new(self.members.len(), ports[0], &self.dir, Duration::ZERO)?;
@@ -280,7 +283,7 @@ impl Server {
         self.members[self.asked].end();
     }
 
-    /// Starts a proxy of the same make before it: `gateway` or `grpc-proxy`.
+    /// Starts the same binary as a `gateway` or `grpc-proxy` in front of the server.
     pub fn put_behind(&mut self, proxy: &str) -> Result<(), String> {
         let [port, _] = free_ports(1)?.0[0];
         let mut command = Command::new(&self.program);
@@ -314,7 +317,7 @@ impl Server {
         Ok(())
     }
 
-    /// kill -9, and started again on what it left; returns how long it took until it answered.
+    /// Kills all members and restarts them on their data. Returns the time until they serve.
     pub fn restart(&mut self) -> Result<Duration, String> {
         self.members.iter_mut().for_each(Member::end);
         let start = Instant::now();
@@ -345,22 +348,23 @@ impl Server {
         self.wait_serving()
     }
 
-    /// Its members.
+    /// Returns the cluster's members.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// Its program.
+    /// Returns the path of the server binary.
     pub fn program(&self) -> &Path {
         &self.program
     }
 
-    /// The status of the member that is asked.
+    /// Returns the status of the member that clients use.
     pub fn status(&self) -> Result<pb::StatusResponse, String> {
         self.members[self.asked].status()
     }
 
-    /// What it has used since it was started, all members together.
+    /// Returns the total resource use of all members since their start, or the proxy's CPU time if
+    /// there is a proxy.
     pub fn usage(&self) -> Result<Usage, String> {
         if let Some(front) = &self.front {
             return Ok(Usage { cpu: cpu(front.child.id())?, ..Usage::default() });
@@ -370,7 +374,7 @@ impl Server {
         })
     }
 
-    /// The most memory that it had at once, since it was started or this was last called. Of a cluster it is the sum.
+    /// Returns and resets the peak memory: that of the proxy, or else the sum over all members.
     pub fn peak(&self) -> Resident {
         if let Some(front) = &self.front {
             return front.memory.take_peak();
@@ -381,7 +385,7 @@ impl Server {
         })
     }
 
-    /// The same of the member that is asked, alone.
+    /// Returns and resets the peak memory of the member that clients use.
     pub fn peak_of_asked(&self) -> Resident {
         let running = self.members[self.asked].running.as_ref();
         running.map_or_else(Resident::default, |(_, memory)| memory.take_peak())

@@ -1,5 +1,4 @@
-//! A disk whose flushes take longer than the others': builds the program that delays them (`slow_disk.c`), and says how it
-//! is called. Not here: which member has it (`server`).
+//! Simulates a slow disk with a launcher (`slow_disk.c`) that delays a program's syncs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ pub struct SlowDisk {
 }
 
 impl SlowDisk {
-    /// One on which each flush takes so much longer. The launcher is built in `dir`.
+    /// Builds the launcher in `dir`. It adds `delay` to each sync.
     pub fn new(dir: &Path, delay: Duration) -> Result<SlowDisk, String> {
         let (source, launcher) = (dir.join("slow_disk.c"), dir.join("slow-disk"));
         fs::write(&source, SOURCE).map_err(|e| format!("{}: {e}", source.display()))?;
@@ -29,7 +28,7 @@ impl SlowDisk {
         Ok(SlowDisk { launcher, delay })
     }
 
-    /// A command that runs this program on it, without arguments yet.
+    /// Returns a command that runs `program` with delayed syncs.
     pub fn run(&self, program: &Path) -> Command {
         let mut command = Command::new(&self.launcher);
         command.arg(self.delay.as_micros().to_string()).arg(program);

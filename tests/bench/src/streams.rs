@@ -1,5 +1,4 @@
-//! Loads that live on streams: many watchers of one key, and keep-alives of many leases. Not here: unary calls
-//! (`closed`).
+//! Loads that live on streams: many watchers of one key, and keep-alives of many leases.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,11 +16,11 @@ pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const LIMIT: Duration = Duration::from_secs(120);
-/// A renewal that is not answered for so long is not answered any more: etcd's proxy forgets some.
+/// The timeout for outstanding keep-alives. etcd's proxy never answers some of them.
 const FORGOTTEN: Duration = Duration::from_secs(20);
 const KEY: &[u8] = b"fan-out";
 
-/// Messages out of the pieces of a stream.
+/// Reassembles gRPC messages from the chunks of a stream.
 #[derive(Default)]
 pub struct Messages {
     rest: Vec<u8>,
@@ -42,7 +41,7 @@ impl Messages {
     }
 }
 
-/// What came of a fan-out.
+/// The results of a watch fan-out load.
 pub struct FanOut {
     /// Events that arrived.
     pub events: u64,
@@ -52,8 +51,8 @@ pub struct FanOut {
     pub latency: Histogram<u64>,
 }
 
-/// Watches one key `each` times on every connection but the last, which then puts for `time`, `depth` requests
-/// at once. `begin` is called when all watches stand.
+/// Creates `each` watches of one key on every connection but the last, and then calls `begin`. The
+/// last connection then puts that key for `time`, with `depth` requests in flight.
 pub fn fan_out(
     engine: &mut Engine,
     each: usize,
@@ -124,7 +123,7 @@ impl Watched {
 
     fn put(&mut self, now: Instant, link: &mut Link) {
         while self.under_way < self.depth && self.stop.is_some_and(|at| now < at) {
-            // The event brings the time back.
+            // Store the send time in the value, to compute the latency when the event arrives.
             let mut value = vec![b'v'; 256];
             let since = now.duration_since(self.start).as_micros() as u64;
             value[..8].copy_from_slice(&since.to_be_bytes());
@@ -185,13 +184,13 @@ impl Driver for Watched {
     }
 }
 
-/// What the loader wants of a `WatchResponse`, without decoding the rest of it.
+/// The fields of a `WatchResponse` that the load generator needs.
 #[derive(Default)]
 pub struct WatchAnswer {
     created: bool,
     /// The number of its events.
     pub events: u64,
-    /// What the last event's value begins with.
+    /// The send time stored in the last event's value, in microseconds.
     put_at: Option<u64>,
 }
 
@@ -231,7 +230,7 @@ enum Field<'a> {
     Bytes(&'a [u8]),
 }
 
-/// The numbers and byte strings of a message; it ends at whatever else there is.
+/// Calls `on` for each varint and length-delimited protobuf field. Stops at any other wire type.
 fn each_field(mut rest: &[u8], mut on: impl FnMut(u64, Field<'_>)) {
     while let Some(tag) = varint(&mut rest) {
         match tag & 7 {
@@ -263,13 +262,13 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// What came of keep-alives.
+/// The results of a keep-alive load.
 pub struct KeptAlive {
     /// Keep-alives that were answered.
     pub answers: u64,
     /// How long it took.
     pub time: Duration,
-    /// Microseconds.
+    /// The latencies, in microseconds.
     pub latency: Histogram<u64>,
 }
 

@@ -1,21 +1,21 @@
-//! The tables: both servers' figures, and etch's divided by etcd's; one for each row, and one of all. Not here: how they
-//! came about.
+//! Formats the results of both servers and their ratios as Markdown: one table per benchmark, and a
+//! summary.
 
 use crate::measure::Measure;
 use crate::rounds::{Round, tally};
 use crate::rows::{Aim, Row};
 
-/// What the rounds say of one measure: medians of both, and the ratios from the least to the greatest.
+/// One metric over all rounds: each server's median, and the sorted ratios of etch to etcd.
 pub struct Figures {
     /// The median of etcd.
     pub etcd: Option<f64>,
-    /// That of etch.
+    /// The median of etch.
     pub etch: Option<f64>,
     ratios: Vec<f64>,
 }
 
 impl Figures {
-    /// Of these rounds.
+    /// Summarizes `measure` over `rounds`.
     pub fn of(rounds: &[Round], measure: Measure) -> Figures {
         let sorted = |pick: fn(&(Measure, f64, f64)) -> f64| -> Vec<f64> {
             let all = rounds.iter().flatten().filter(|f| f.0 == measure).map(pick);
@@ -35,7 +35,7 @@ impl Figures {
     }
 }
 
-/// The row's lines, in Markdown.
+/// Formats one benchmark's results as Markdown.
 pub fn lines(row: &Row, rounds: &[Round]) -> String {
     let about = format!("{}. Repeat: `cargo xtask bench --row {}`", row.about, row.name);
     section(row.name, &about, row.aims, rounds)
@@ -124,7 +124,7 @@ fn median(sorted: &[f64]) -> Option<f64> {
     sorted.get(sorted.len() / 2).copied()
 }
 
-/// Three digits are as many as a measurement has.
+/// Formats a value with about three significant digits, which is the precision of the measurements.
 fn number(value: Option<f64>) -> String {
     match value {
         None => "-".into(),

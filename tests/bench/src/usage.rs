@@ -1,4 +1,4 @@
-//! What a process uses of the machine: processor time, memory, writes and flushes. Not here: starting it (`server`).
+//! What a process uses of the machine: processor time, memory, writes and flushes.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// The kernel counts a process's time in these, on every Linux that there is.
+/// The unit of CPU times in `/proc/PID/stat` (`USER_HZ` is 100).
 const TICK: Duration = Duration::from_millis(10);
-/// How often its memory is looked at.
+/// The interval between memory samples.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// What a process has used so far.
 #[derive(Clone, Copy, Default)]
 pub struct Usage {
-    /// Processor time, its own and the kernel's for it.
+    /// User and system CPU time.
     pub cpu: Duration,
     /// Bytes that it made the kernel write to the disk.
     pub written: u64,
@@ -27,7 +27,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Of a server that answers there.
+    /// Reads a server's counters from `/proc` and from its metrics at `addr`.
     pub fn read(pid: u32, addr: SocketAddr) -> Result<Usage, String> {
         let names = [
             "etcd_disk_wal_fsync_duration_seconds_count",
@@ -70,7 +70,7 @@ pub fn cpu(pid: u32) -> Result<Duration, String> {
     Ok(TICK * u32::try_from(ticks).unwrap_or(u32::MAX))
 }
 
-/// What this process has used so far.
+/// Returns the CPU time of this process.
 pub fn own_cpu() -> Result<Duration, String> {
     cpu(std::process::id())
 }
@@ -102,13 +102,13 @@ pub fn metrics<const N: usize>(addr: SocketAddr, names: [&str; N]) -> Result<[f6
 /// Resident memory in bytes.
 #[derive(Clone, Copy, Default)]
 pub struct Resident {
-    /// Of its own.
+    /// Anonymous memory.
     pub anonymous: u64,
-    /// Of files, which the kernel takes back when it needs the room.
+    /// File-backed memory, which the kernel can reclaim.
     pub file: u64,
 }
 
-/// Looks at a process's memory again and again, and keeps the highest figures.
+/// Samples a process's resident memory periodically, and keeps the peaks.
 pub struct Memory {
     peaks: Arc<[AtomicU64; 2]>,
     stop: Arc<AtomicBool>,
@@ -116,7 +116,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Begins to look.
+    /// Starts sampling the memory of process `pid`.
     pub fn watch(pid: u32) -> Memory {
         let peaks: Arc<[AtomicU64; 2]> = Arc::default();
         let stop: Arc<AtomicBool> = Arc::default();
@@ -133,9 +133,9 @@ impl Memory {
         Memory { peaks, stop, thread: Some(thread) }
     }
 
-    /// The highest figures since the last call.
+    /// Returns the peak memory since the last call.
     pub fn take_peak(&self) -> Resident {
-        // What it has now is looked at once more before the answer.
+        // Wait for one more sample, so that the peak includes the current memory.
         thread::sleep(LOOK * 2);
         let [anonymous, file] = std::array::from_fn(|at| self.peaks[at].swap(0, Ordering::Relaxed));
         Resident { anonymous, file }

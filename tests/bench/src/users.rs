@@ -1,4 +1,4 @@
-//! A server that has users, and who its loads are. Not here: the loads (`loads`).
+//! Sets up users for the benchmarks with authentication.
 
 use etch_api::pb::authpb::{self, permission};
 use etch_api::pb::etcdserverpb as pb;
@@ -9,11 +9,11 @@ use crate::server::Server;
 
 /// The method for logins.
 pub const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
-/// Who may read and write all keys of the loads, and does.
+/// The user that the loads log in as. It may read and write all benchmark keys.
 const NAME: &str = "ann";
 const PASSWORD: &str = "a password of some letters";
 
-/// What logs that user in.
+/// Builds the benchmark user's login request.
 pub fn login() -> pb::AuthenticateRequest {
     pb::AuthenticateRequest { name: NAME.into(), password: PASSWORD.into() }
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use crate::machine::{Dir, Numbers};
 
-/// Rows of each work.
+/// The number of rows in each benchmark.
 pub const ROWS: u64 = 100_000;
-/// Rows of a commit.
+/// The number of rows per commit.
 pub const COMMIT: u64 = 1000;
 /// What each row holds.
 pub const VALUE: [u8; 300] = [b'x'; 300];
@@ -24,14 +24,14 @@ pub fn revision(main: u64) -> [u8; 17] {
     key
 }
 
-/// LMDB with the one table.
+/// An LMDB environment with a single database.
 pub struct Lmdb {
     env: Env,
     rows: Database<Raw, Raw>,
 }
 
 impl Lmdb {
-    /// An empty one.
+    /// Creates an empty database in `dir`.
     pub fn open(dir: &Dir) -> Self {
         let mut options = EnvOpenOptions::new();
         options.map_size(4 << 30);
@@ -47,7 +47,7 @@ impl Lmdb {
         Self { env, rows }
     }
 
-    /// One commit of rows at the end.
+    /// Appends `COMMIT` rows in one transaction, starting at revision `from`.
     pub fn append(&self, from: u64) {
         let mut txn = self.env.write_txn().expect("nobody else writes");
         for main in from..from + COMMIT {
@@ -56,7 +56,7 @@ impl Lmdb {
         txn.commit().expect("the disk has room");
     }
 
-    /// One commit that deletes these.
+    /// Deletes the rows of these revisions in one transaction.
     pub fn delete(&self, mains: impl Iterator<Item = u64>) {
         let mut txn = self.env.write_txn().expect("nobody else writes");
         for main in mains {
@@ -65,7 +65,7 @@ impl Lmdb {
         txn.commit().expect("the disk has room");
     }
 
-    /// Reads these one by one.
+    /// Reads the row of each revision with a point lookup.
     pub fn reads(&self, mains: impl Iterator<Item = u64>) {
         let txn = self.env.read_txn().expect("there is room for a reader");
         for main in mains {
@@ -74,7 +74,7 @@ impl Lmdb {
         }
     }
 
-    /// Reads all from the first to the last.
+    /// Scans all rows in order.
     pub fn scan(&self) {
         let txn = self.env.read_txn().expect("there is room for a reader");
         let rows = self.rows.iter(&txn).expect("the file is whole");
@@ -83,7 +83,7 @@ impl Lmdb {
     }
 }
 
-/// One commit of rows at the end.
+/// Appends `COMMIT` rows in one commit, starting at revision `from`.
 pub fn append(bolt: &Bolt, from: u64) {
     let (mut batch, value) = (Batch::new(), bytes::Bytes::from_static(&VALUE));
     for main in from..from + COMMIT {
@@ -92,7 +92,7 @@ pub fn append(bolt: &Bolt, from: u64) {
     bolt.commit(&mut batch).expect("the disk has room");
 }
 
-/// One commit that deletes these.
+/// Deletes the rows of these revisions in one commit.
 pub fn delete(bolt: &Bolt, mains: impl Iterator<Item = u64>) {
     let mut batch = Batch::new();
     for main in mains {
@@ -115,7 +115,7 @@ fn filled_lmdb() -> (Dir, Lmdb) {
     (dir, lmdb)
 }
 
-/// All of them.
+/// Runs all backend benchmarks.
 pub fn all(c: &mut Criterion) {
     appends(c);
     let ((_b, bolt), (_l, lmdb)) = (filled_bolt(), filled_lmdb());
@@ -163,7 +163,7 @@ fn reads(c: &mut Criterion, bolt: &Bolt, lmdb: &Lmdb) {
     group.finish();
 }
 
-/// Reads all from the first to the last.
+/// Scans all rows in order.
 pub fn scan(bolt: &Bolt) {
     let (snapshot, mut bytes) = (bolt.snapshot(), 0);
     let mut cursor = snapshot.cursor(Bucket::Key).expect("the file is whole");
@@ -175,7 +175,7 @@ pub fn scan(bolt: &Bolt) {
     assert_eq!(bytes as u64, ROWS * VALUE.len() as u64);
 }
 
-/// Every second row goes, 1000 a commit, as a compaction of keys that were written twice does.
+/// Deletes every second row, 1,000 per commit, like a compaction of keys that were written twice.
 fn halves(c: &mut Criterion) {
     let mut group = c.benchmark_group("backend: every second row deleted");
     group.throughput(Throughput::Elements(ROWS / 2)).sample_size(10);

@@ -1,5 +1,5 @@
-//! The B+tree beside LMDB as a table for `performance.md`: processor time and bytes handed to the kernel, by
-//! the same work as criterion's groups named `backend`. Here without criterion, which measures neither.
+//! Compares the CPU time and bytes written of the B+tree and LMDB, on the workloads of the
+//! `backend` benchmarks. Criterion is not used, because it measures neither.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use etch_disk::backend::{Backend, Bucket};
 use crate::backend::{COMMIT, Lmdb, ROWS, VALUE, append, delete, revision, scan};
 use crate::machine::{Dir, Numbers, used};
 
-/// Each work is done so often by both in turns, and the lowest processor time counts: whatever else the machine
-/// does only ever adds to it.
+/// How often each workload runs on both engines. The lowest CPU time counts, because noise only
+/// adds time.
 const ROUNDS: usize = 7;
 const READS: u64 = 1_000_000;
 const SCANS: u64 = 20;
 
-/// What a work took.
+/// The CPU time and bytes written of a workload.
 #[derive(Clone, Copy)]
 struct Cost {
     cpu: Duration,
     written: u64,
 }
 
-/// The works, and how many rows each is about.
+/// The name and row count of each workload.
 const WORKS: [(&str, u64); 4] = [
     ("append, 1,000 rows a commit", ROWS),
     ("point read", READS),
@@ -29,7 +29,7 @@ const WORKS: [(&str, u64); 4] = [
     ("delete every second row, 1,000 a commit", ROWS / 2),
 ];
 
-/// The table.
+/// Runs the workloads, and prints a Markdown table.
 pub fn table() {
     let mut lowest = [[None; 2]; WORKS.len()];
     for _ in 0..ROUNDS {

@@ -1,5 +1,5 @@
-//! How cost grows with the store and with watchers, in processor time, as a table for `performance.md`. Here without
-//! criterion's statistics: ten million keys are filled in once.
+//! Measures how CPU time grows with the number of keys and watchers. Criterion is not used, so that
+//! ten million keys are loaded only once.
 
 use etch_api::pb::etcdserverpb as pb;
 

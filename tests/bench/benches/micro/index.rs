@@ -24,7 +24,7 @@ fn filled(rounds: u64) -> (Index, i64) {
     (index, revision)
 }
 
-/// All of them.
+/// Runs all index benchmarks.
 pub fn all(c: &mut Criterion) {
     let mut group = c.benchmark_group("index");
     let keys: Vec<Vec<u8>> = (0..KEYS).map(key).collect();

@@ -1,4 +1,4 @@
-//! A store on a real disk that the benchmarks fill and ask. Not here: benchmarks.
+//! An on-disk store and other fixtures for the micro-benchmarks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use etch_state::{State, StateConfig};
 use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 
-/// A directory of its own on the disk that holds the build; gone when it is dropped.
+/// A temporary directory under Cargo's target directory, removed on drop.
 pub struct Dir(tempfile::TempDir);
 
 impl Dir {
-    /// A new one.
+    /// Creates an empty directory.
     pub fn new() -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"));
         Self(dir.expect("the build's directory can be written"))
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         self.0.path()
     }
 
-    /// A B+tree in it whose commits are not flushed: what is measured is the processor's part.
+    /// Opens a B+tree in this directory without syncs, so that only CPU cost is measured.
     pub fn bolt(&self) -> Arc<Bolt> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::without_flush());
         Bolt::open(disk, &self.path().join("db"), Options::default()).expect("a new file opens")
@@ -41,7 +41,7 @@ pub fn key(number: u64) -> Vec<u8> {
     format!("/registry/pods/{number:010}").into_bytes()
 }
 
-/// Processor time of this process, its own and the kernel's for it: what other processes do hardly changes it.
+/// Returns the user and system CPU time of this process, which other processes hardly affect.
 pub fn used() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().expect("time goes forward")
 }
@@ -50,7 +50,7 @@ pub fn used() -> Duration {
 pub struct Numbers(pub u64);
 
 impl Numbers {
-    /// The next, below `bound`.
+    /// Returns the next number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -60,16 +60,16 @@ impl Numbers {
     }
 }
 
-/// The replicated machine, without raft and a log.
+/// The state machine, without raft and the WAL.
 pub struct Machine {
-    /// What is measured.
+    /// The state under test.
     pub state: State,
     backend: Arc<Bolt>,
     _dir: Dir,
 }
 
 impl Machine {
-    /// An empty one.
+    /// Creates an empty store.
     pub fn new() -> Self {
         let dir = Dir::new();
         let backend = dir.bolt();
@@ -79,7 +79,7 @@ impl Machine {
         Self { state: state.expect("an empty file opens"), backend, _dir: dir }
     }
 
-    /// One with `keys` keys whose values are `value` bytes long, committed.
+    /// Creates a store with `keys` committed keys, whose values have `value` bytes.
     pub fn filled(keys: u64, value: usize) -> Self {
         let mut machine = Self::new();
         let value = vec![b'x'; value];
@@ -116,7 +116,7 @@ impl Machine {
         self.state.committed(revision);
     }
 
-    /// Commits once a lot waits, as a server does.
+    /// Commits if at least 10,000 changes are pending, as the server does.
     pub fn commit_if_large(&mut self) {
         if self.state.pending_changes() >= 10_000 {
             self.commit();

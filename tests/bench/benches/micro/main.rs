@@ -12,8 +12,8 @@ mod watch;
 
 use criterion::Criterion;
 
-/// `growth` prints how cost grows, up to ten million keys or as many as are named, and `lmdb` the B+tree beside
-/// LMDB; anything else is criterion's.
+/// `growth [N]` prints how cost grows up to N keys (ten million by default). `lmdb` compares the
+/// B+tree with LMDB. Other arguments go to Criterion.
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.first().is_some_and(|arg| arg == "growth") {

@@ -7,7 +7,7 @@ use crate::machine::{Machine, Numbers, key, put};
 
 const KEYS: u64 = 100_000;
 
-/// All of them.
+/// Runs all store benchmarks.
 pub fn all(c: &mut Criterion) {
     let mut machine = Machine::filled(KEYS, 256);
     apply(c, &mut machine);

@@ -1,4 +1,4 @@
-//! Appending to the log: the processor's part without flushes, and with them what the disk adds.
+//! Benchmarks of WAL appends, without syncs (CPU cost) and with syncs (disk cost).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use etch_disk::wal::{Batch, Options, Wal};
 
 use crate::machine::Dir;
 
-/// All of them.
+/// Runs all WAL benchmarks.
 pub fn all(c: &mut Criterion) {
     let mut group = c.benchmark_group("wal");
     for (flush, batches) in [(false, [1, 100]), (true, [1, 100])] {

@@ -1,4 +1,4 @@
-//! Events to watchers: who watches a key, and what each stream sends.
+//! Benchmarks of matching events to watchers and encoding the responses.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ impl Wake for Silent {
     fn wake(&self) {}
 }
 
-/// All of them.
+/// Runs all watch benchmarks.
 pub fn all(c: &mut Criterion) {
     let mut group = c.benchmark_group("watch");
     // One event to all watchers of its key; one event to one watcher beside many of other keys.
@@ -51,7 +51,8 @@ fn events(b: &mut criterion::Bencher<'_>, watchers: u64, watched: fn(u64) -> Vec
     );
 }
 
-/// A stream with watchers of the keys named, their creation told.
+/// Opens a stream on which watcher `n` watches the key `watched(n)`, and drains the `created`
+/// responses.
 pub fn opened(machine: &Machine, watchers: u64, watched: fn(u64) -> Vec<u8>) -> StreamState {
     let doorbell = Doorbell::new(Arc::new(Silent));
     let config = StreamConfig::default();
@@ -64,7 +65,7 @@ pub fn opened(machine: &Machine, watchers: u64, watched: fn(u64) -> Vec<u8>) -> 
     stream
 }
 
-/// Takes out what the stream has to say, encoded.
+/// Drains and encodes a stream's responses, and returns their size in bytes.
 pub fn sent(machine: &Machine, stream: &mut StreamState) -> usize {
     let (mut out, mut bytes) = (Vec::<OutMessage>::new(), 0);
     while stream.poll(machine.state.store().as_ref(), 1 << 20, &mut out).expect("it can be read") {}

@@ -1,5 +1,5 @@
-//! Large stores, also beyond the machine's memory. etch fills the store once; then etch and etcd start on those files in
-//! turn, and take the same loads. Not here: the loads (`phases`), and their requests (`objects`).
+//! Large stores, also beyond the machine's memory. etch fills the store once; then etch and etcd
+//! start on those files in turn, and take the same loads.
 
 mod objects;
 mod phases;
@@ -22,14 +22,15 @@ use crate::table;
 
 /// The stages of the fill. They have equal size, and each also updates older objects.
 const STAGES: u64 = 16;
-/// A compaction follows these stages, and runs beside the next ones. So the file has free pages that were used again.
+/// The fill stages after which a background compaction starts, so that the file has reused free
+/// pages.
 const COMPACTED_STAGES: [u64; 3] = [2, 4, 8];
 /// The objects that a stage creates for each one that it updates.
 const UPDATE_SHARE: u64 = 10;
 /// About what an object takes in the file.
 const OBJECT_BYTES: u64 = 5200;
 
-/// The shape of a large store.
+/// The member count and size of a large store.
 #[derive(Clone, Copy)]
 pub struct Store {
     members: usize,
@@ -124,7 +125,7 @@ fn revision(server: &Server) -> Result<i64, String> {
     Ok(server.status()?.header.unwrap_or_default().revision)
 }
 
-/// Compacts all history, and is answered when that is done.
+/// Builds a physical compaction request for the current revision.
 fn compaction(server: &Server) -> Result<pb::CompactionRequest, String> {
     Ok(pb::CompactionRequest { revision: revision(server)?, physical: true })
 }

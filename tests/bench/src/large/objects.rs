@@ -26,7 +26,7 @@ fn put(size: usize) -> pb::PutRequest {
     pb::PutRequest { key: key().into(), ..requests::put(size) }
 }
 
-/// Transactions that put the objects which `next` counts.
+/// Generates transactions that put the objects whose numbers `next` returns.
 pub fn txns(mut next: impl FnMut() -> u64 + 'static) -> Requests {
     let op = |size| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(size))) };
     let success = SIZES.into_iter().cycle().take(PER_TXN as usize).map(op).collect();
@@ -39,17 +39,17 @@ fn drawn(message: &impl Message, objects: u64, seed: u64) -> Requests {
     Box::new(move |out| template.write(out, || name(random.below(objects))))
 }
 
-/// Updates of any of the first objects.
+/// Generates puts of random objects in `0..objects`.
 pub fn puts(objects: u64, seed: u64) -> Requests {
     drawn(&put(4096), objects, seed)
 }
 
-/// Reads of any of the first objects.
+/// Generates gets of random objects in `0..objects`.
 pub fn gets(objects: u64, seed: u64) -> Requests {
     drawn(&pb::RangeRequest { key: key().into(), ..Default::default() }, objects, seed)
 }
 
-/// Pages of 500 that begin at any of the first objects.
+/// Generates lists of 500 keys that start at a random object.
 pub fn pages(objects: u64, seed: u64) -> Requests {
     let (key, range_end) = (key().into(), END.into());
     drawn(&pb::RangeRequest { key, range_end, limit: 500, ..Default::default() }, objects, seed)

@@ -1,4 +1,4 @@
-//! What is measured on a large store, phase by phase. Not here: filling it (`large`).
+//! What is measured on a large store, phase by phase.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use crate::{call, catch_up};
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// The objects that are read all the time.
 const HOT_OBJECTS: u64 = 1000;
-/// The objects, divided by this, are updated before the compaction.
+/// One in this many objects is updated before the compaction.
 const COMPACTED_SHARE: u64 = 50;
 /// The time to live of the lease that must not be lost, and the interval of its renewals.
 const LEASE: (i64, Duration) = (5, Duration::from_secs(1));
@@ -38,13 +38,13 @@ const COLD_PAGES: Measure = Other("cold pages of 500: p50, ms");
 const ELECTIONS: Measure = Other("elections");
 const LOST_LEASES: Measure = Other("lost leases");
 const REFUSED: Measure = Other("refused puts");
-/// The duration of some work, and the p99.9 of puts meanwhile.
+/// Each pair has the duration of a background operation, and the p99.9 of puts during it.
 const SNAPSHOTTING: [Measure; 2] = [Other("snapshot, s"), Other("puts: p99.9 in the snapshot, ms")];
 const COMPACTING: [Measure; 2] =
     [Other("compaction, s"), Other("puts: p99.9 in the compaction, ms")];
 const CATCHING_UP: [Measure; 2] = [Other("catch-up, s"), Other("puts: p99.9 in the catch-up, ms")];
 
-/// What is aimed at.
+/// The performance targets for large stores.
 pub const AIMS: &[(Measure, Aim)] = &[
     (START, AtMost(1.0 / 3.0)),
     (START_KILLED, AtMost(1.0 / 3.0)),
@@ -59,15 +59,15 @@ pub const AIMS: &[(Measure, Aim)] = &[
     (REFUSED, Own(0.0)),
 ];
 
-/// One server's turn on a filled store.
+/// The measurement of etch or etcd on a filled store.
 pub struct Run<'a> {
-    /// The store.
+    /// The cluster that holds the store.
     pub server: &'a mut Server,
     /// The program that is measured.
     pub subject: &'a Subject,
     /// The number of objects.
     pub objects: u64,
-    /// How long a load lasts that waits for nothing.
+    /// The base duration of the read loads.
     pub time: Duration,
     /// The figures so far.
     pub sample: Sample,

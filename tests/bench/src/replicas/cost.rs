@@ -1,20 +1,20 @@
-//! Processor time and bytes sent, as the kernel counts them. Not here: `usage`, whose ticks of 10 ms are too coarse for
-//! voters that are nearly idle.
+//! Measures CPU time and bytes sent with the kernel's precise counters. The 10 ms ticks of `usage`
+//! are too coarse for nearly idle voters.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-/// What some processes have used.
+/// The resource use of a group of processes.
 pub struct Cost {
-    /// Their own time, and the kernel's for them.
+    /// User and system CPU time.
     pub cpu: Duration,
     /// TCP payload to clients, peers and replicas.
     pub sent_bytes: u64,
 }
 
-/// By thread, or by connection.
+/// Counter values, keyed by thread or by connection.
 type Counters = BTreeMap<String, u64>;
 
 /// A running measurement. It misses threads and connections that end before it does.

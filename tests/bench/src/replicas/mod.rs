@@ -1,5 +1,5 @@
-//! `--replicas`: what read replicas save three voters, what they cost them, and what a watcher costs a replica. Not
-//! here: rows, which compare etcd and etch in one arrangement (`rows`).
+//! `--replicas`: what read replicas save three voters, what they cost them, and what a watcher
+//! costs a replica.
 
 mod cost;
 mod storm;
@@ -21,7 +21,7 @@ use crate::server::{Server, Subject};
 use crate::{requests, streams};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Lets the commits and comparisons of the preparation end before a measurement.
+/// The pause before a measurement, in which the setup's commits and digest comparisons finish.
 const SETTLE: Duration = Duration::from_secs(1);
 const PUTS_PER_SECOND: f64 = 1000.0;
 
@@ -29,7 +29,8 @@ const PUTS_PER_SECOND: f64 = 1000.0;
 struct Replicas(Vec<Member>);
 
 impl Replicas {
-    /// Each follows one member, in turn, so that runs do not differ by their choices.
+    /// Starts `count` replicas. Their sources are assigned round-robin, so that runs are
+    /// comparable.
     fn start(cluster: &Server, count: usize) -> Result<Replicas, String> {
         let mut all = Replicas(Vec::new());
         for (nth, source) in cluster.members().iter().cycle().take(count).enumerate() {
@@ -57,7 +58,7 @@ impl Replicas {
         self.0.iter().map(Member::addr).collect()
     }
 
-    /// Their highest anonymous memory since the last call.
+    /// Returns the sum of the replicas' peak anonymous memory since the last call, in bytes.
     fn peak(&self) -> f64 {
         let running = self.0.iter().filter_map(|replica| replica.running.as_ref());
         running.map(|(_, memory)| memory.take_peak().anonymous as f64).sum()
@@ -74,7 +75,7 @@ fn meter(processes: &[Member]) -> Result<Meter, String> {
     Meter::start(processes.iter().filter_map(|p| Some(p.running.as_ref()?.0.id())).collect())
 }
 
-/// Prints three tables.
+/// Runs the read replica benchmarks, and prints their three tables.
 pub fn run(watchers: usize, [etcd, etch]: &[Subject; 2], options: &Options) -> Result<(), String> {
     let (clients, time) = (watchers.div_ceil(WATCHERS), options.scale.time);
     println!(
@@ -140,7 +141,7 @@ fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, S
     let rest = match outcome.map_err(|why| format!("only {} were served: {why}", storm.served)) {
         Ok(()) => String::new(),
         Err(why) if cluster.is_etch() => return Err(why),
-        // Its figures are better than the truth then.
+        // If etcd does not serve all clients, its figures understate its cost.
         Err(why) => format!(" ({why})"),
     };
     let megabytes = cost.sent_bytes as f64 / 1e6;
@@ -165,7 +166,7 @@ fn write(cluster: &Server, count: usize, time: Duration) -> Result<String, Strin
 
 fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> Result<String, String> {
     let replica = Replicas::start(cluster, 1)?;
-    // The first peak is that of the copy.
+    // Discard the memory peak of the replica's initial database copy.
     replica.peak();
     let (empty, mut begun) = (replica.peak(), None);
     let mut engine = Engine::connect_all(&replica.addrs(), clients + 1)?;

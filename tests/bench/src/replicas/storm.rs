@@ -1,4 +1,4 @@
-//! Clients that all come back at once: each lists all keys, and resumes its watches. Not here: the servers.
+//! Clients that all come back at once: each lists all keys, and resumes its watches.
 
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ pub const MISSED_MAX: u64 = 200;
 /// The watchers of a client, which has one connection.
 pub const WATCHERS: usize = 10;
 
-/// The load.
+/// A load in which all clients reconnect at once, list all keys and resume their watches.
 pub struct Storm {
     revision: i64,
     clients: Vec<Client>,
