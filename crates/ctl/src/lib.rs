@@ -26,6 +26,8 @@ mod env;
 mod exec;
 mod export;
 mod fail;
+#[doc(hidden)]
+pub mod fuzzing;
 mod get;
 mod history;
 mod import;

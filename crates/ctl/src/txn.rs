@@ -104,7 +104,7 @@ impl<R: BufRead> Input<R> {
 }
 
 /// Parses a request line: `put`, `get` or `del`, followed by that command's arguments and flags.
-fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
+pub fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
     let words = line::split(line)?;
     let line = String::from_utf8_lossy(line);
     let [name, rest @ ..] = &words[..] else {
@@ -132,7 +132,7 @@ fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
 }
 
 /// Parses a comparison line, such as `mod("key") > "0"`.
-fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
+pub fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
     let text = String::from_utf8_lossy(line);
     let Some(open) = line.iter().position(|b| *b == b'(') else {
         return Err(invalid(format!("malformed comparison: {text}")));

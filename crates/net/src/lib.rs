@@ -11,6 +11,8 @@ mod address;
 mod compare;
 mod dial;
 mod error;
+#[doc(hidden)]
+pub mod fuzzing;
 mod hosts;
 mod name_server;
 mod nss;

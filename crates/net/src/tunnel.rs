@@ -6,7 +6,7 @@ use std::io;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::BoxFuture;
 use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::address::{join_host_port, parse_ip, split_host_port};
@@ -37,7 +37,7 @@ pub fn dial_as_client(host: &str, port: u16) -> BoxFuture<'_, Result<TcpStream, 
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Proxy {
+pub(crate) struct Proxy {
     host: String,
     port: u16,
     /// `user:password` in base64.
@@ -46,7 +46,7 @@ struct Proxy {
 
 impl Proxy {
     /// The proxy for an endpoint, if there is one.
-    fn choose(
+    pub(crate) fn choose(
         host: &str,
         port: u16,
         env: impl Fn(&str) -> Option<String>,
@@ -90,13 +90,23 @@ impl Proxy {
     /// Opens a tunnel to `host` with HTTP CONNECT. The proxy resolves the host name, which this
     /// machine may be unable to resolve.
     async fn tunnel(&self, host: &str, port: u16) -> Result<TcpStream, Error> {
+        let stream = dial(&self.host, self.port, DialOptions::default()).await?;
+        self.handshake(stream, host, port).await
+    }
+
+    /// Sends the CONNECT request on a connection to the proxy, and checks the response.
+    pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut stream: S,
+        host: &str,
+        port: u16,
+    ) -> Result<S, Error> {
         let target = join_host_port(host, port);
         let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         if let Some(credentials) = &self.credentials {
             request += &format!("Proxy-Authorization: Basic {credentials}\r\n");
         }
         request += "\r\n";
-        let mut stream = dial(&self.host, self.port, DialOptions::default()).await?;
         let call = format!("CONNECT {target}");
         let header =
             exchange(&mut stream, &request).await.map_err(|error| Error::os(&call, &error))?;
@@ -109,7 +119,10 @@ impl Proxy {
 }
 
 /// Sends a request and reads the header of the response.
-async fn exchange(stream: &mut TcpStream, request: &str) -> io::Result<String> {
+async fn exchange(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    request: &str,
+) -> io::Result<String> {
     stream.write_all(request.as_bytes()).await?;
     let mut header = Vec::new();
     // Read one byte at a time, because the bytes after the headers belong to the tunneled

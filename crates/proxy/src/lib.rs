@@ -10,3 +10,9 @@ mod signals;
 mod sockets;
 
 pub use commands::run;
+
+/// For the fuzz targets.
+#[doc(hidden)]
+pub mod fuzzing {
+    pub use crate::grpc::namespace::Keys;
+}

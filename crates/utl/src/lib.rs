@@ -9,6 +9,8 @@
 mod defrag;
 mod doctor;
 mod files;
+#[doc(hidden)]
+pub mod fuzzing;
 mod hashkv;
 mod inspect;
 mod keys;

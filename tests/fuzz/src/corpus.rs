@@ -1,10 +1,12 @@
 //! The corpus in the repository, `tests/fuzz/corpus/<target>/`, and the runner over it: every input once, and then
 //! inputs made from them. Not here: how they are made.
 
+use std::cell::Cell;
 use std::fs;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use crate::mutate::{self, Chance};
@@ -56,15 +58,32 @@ pub fn load(target: &Target) -> io::Result<Vec<Vec<u8>>> {
     Ok(inputs)
 }
 
+thread_local! {
+    /// The message and location of this thread's first panic during the current input.
+    static PANIC: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Starts to record panics in [`PANIC`]. `catch_unwind` alone misses the panic of a task, because tokio catches it.
+fn record_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            PANIC.set(PANIC.take().or_else(|| Some(panic.to_string())));
+            previous(panic);
+        }));
+    });
+    PANIC.set(None);
+}
+
 /// Runs one input. An error says what went wrong.
 pub fn one(target: &Target, input: &[u8]) -> Result<(), String> {
+    record_panics();
     let (before, began) = (memory::begin(), Instant::now());
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(input)));
     let (held, took) = (memory::peak().saturating_sub(before), began.elapsed());
-    outcome.map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        text.or(panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default()
-    })?;
+    PANIC.take().map_or(Ok(()), Err)?;
+    outcome.map_err(|_| "another thread panicked")?;
     if held > target.memory + TIMES * input.len() {
         return Err(format!("{held} bytes of memory for {} bytes of input", input.len()));
     }

@@ -10,6 +10,7 @@ pub mod corpus;
 pub mod memory;
 pub mod mutate;
 mod targets;
+mod turns;
 
 pub use bytes::Bits;
 
@@ -58,6 +59,28 @@ pub const TARGETS: &[Target] = &[
     targets::peer::TARGET,
     targets::port::HTTP2,
     targets::port::GRPC,
+    targets::rpc_client::TARGET,
+    targets::text::TARGET,
+    #[cfg(feature = "server")]
+    targets::config::LIMITS,
+    #[cfg(feature = "server")]
+    targets::config::DOCTOR,
+    #[cfg(feature = "server")]
+    targets::net::ADDRESSES,
+    #[cfg(feature = "server")]
+    targets::net::TUNNEL,
+    #[cfg(feature = "server")]
+    targets::http_api::TARGET,
+    #[cfg(feature = "server")]
+    targets::namespace::TARGET,
+    #[cfg(feature = "server")]
+    targets::status::TARGET,
+    #[cfg(feature = "server")]
+    targets::ctl::COMMANDS,
+    #[cfg(feature = "server")]
+    targets::ctl::TXN,
+    #[cfg(feature = "server")]
+    targets::v2::TARGET,
 ];
 
 /// The target of a name.

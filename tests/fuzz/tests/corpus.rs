@@ -43,3 +43,26 @@ fn a_panic_and_a_glutton_are_found() {
     let failure = corpus::run(&panics, plan).expect_err("an input of three bytes is soon made");
     assert!(failure.input.len() >= 3 && failure.why.contains("too long"));
 }
+
+#[test]
+fn a_panic_in_a_task_is_found() {
+    let _alone = alone();
+    let run = |_: &[u8]| {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let _ = runtime.block_on(runtime.spawn(async { panic!("in a task") }));
+    };
+    let target = etch_fuzz::Target { name: "task", run, seeds: Vec::new, memory: 1 << 20 };
+    assert!(corpus::one(&target, &[]).is_err_and(|why| why.contains("in a task")));
+}
+
+#[test]
+fn cargo_fuzz_has_every_target() {
+    let _alone = alone();
+    let read = |path: &str| std::fs::read_to_string(corpus::home().join("libfuzzer").join(path));
+    let manifest = read("Cargo.toml").expect("the manifest");
+    for target in TARGETS {
+        let path = format!("fuzz_targets/{}.rs", target.name);
+        assert!(manifest.contains(&path), "the manifest lacks {path}");
+        assert!(read(&path).expect(&path).contains(&format!("run({:?}", target.name)), "{path}");
+    }
+}

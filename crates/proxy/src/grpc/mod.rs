@@ -15,7 +15,7 @@ mod layers;
 mod listen;
 mod metadata;
 mod metrics;
-mod namespace;
+pub(crate) mod namespace;
 mod pages;
 mod relay;
 mod threads;

@@ -14,11 +14,11 @@ use etch_rpc::{Code, Status};
 use prost::{Message, Name};
 
 /// Translates keys between the clients' namespace and the cluster's key space.
-pub(super) struct Keys(Option<Namespace>);
+pub struct Keys(Option<Namespace>);
 
 impl Keys {
     /// Creates the translation for a namespace prefix. An empty prefix leaves keys unchanged.
-    pub(super) fn new(prefix: &str) -> Self {
+    pub fn new(prefix: &str) -> Self {
         Self((!prefix.is_empty()).then(|| Namespace::new(prefix)))
     }
 
@@ -35,7 +35,7 @@ impl Keys {
 
     /// Rewrites a request for the cluster: adds the namespace prefix, and makes the encoding of KV
     /// requests canonical.
-    pub(super) fn request(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
+    pub fn request(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
             None => Ok(match method {
                 Method::Range | Method::RangeStream => normalized::<pb::RangeRequest>(message),
@@ -49,7 +49,7 @@ impl Keys {
     }
 
     /// Removes the namespace prefix from the keys in a response.
-    pub(super) fn answer(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
+    pub fn answer(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
             None => Ok(message),
             Some(namespace) => answer(namespace, method, message),

@@ -12,7 +12,7 @@ pub use pages::{
     Pages, Secured, Settings, Site, authority, error, finish, member_list, metrics_page, not_found,
     page, redirect, text, wrong_method,
 };
-pub use query::{host_name, pairs};
+pub use query::{cleaned, host_name, pairs};
 pub use serve::{Http1Limits, serve_http1, serve_port, serve_streaming, whole};
 
 #[cfg(test)]

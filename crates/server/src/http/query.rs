@@ -38,7 +38,7 @@ pub(super) fn plain(path: &str) -> Cow<'_, str> {
 }
 
 /// The path without `.`, `..` and double slashes; `None` if it is already clean.
-pub(super) fn cleaned(path: &str) -> Option<String> {
+pub fn cleaned(path: &str) -> Option<String> {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {
         match part {

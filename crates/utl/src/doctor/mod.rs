@@ -10,7 +10,7 @@ pub mod log;
 mod members;
 mod repair;
 mod report;
-mod settings;
+pub mod settings;
 mod storage;
 mod swap;
 #[cfg(test)]

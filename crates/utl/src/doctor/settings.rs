@@ -75,7 +75,7 @@ impl Settings {
         Self::parse(&bytes).map_err(|why| failed(format!("{path}{why}")))
     }
 
-    fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let place = |e: etch_yaml::Invalid| format!(":{}: {}", e.line, e.why);
         let text = etch_yaml::decode(bytes).map_err(place)?;
         let root = etch_yaml::parse(&text).map_err(place);

@@ -57,6 +57,13 @@ pub fn entries(dir: &Path, from: (u64, u64)) -> Result<Vec<Entry>, String> {
     if found.knows { Ok(found.entries) } else { Err("wal: snapshot not found".to_owned()) }
 }
 
+/// Reads the entries of a log that consists of one segment in memory, for the fuzz target.
+pub fn entries_in(segment: &[u8]) -> Result<Vec<Entry>, String> {
+    let mut found = Found { from: (0, 0), knows: false, entries: Vec::new() };
+    read(segment, &mut None, true, &mut |record| found.see(record))?;
+    Ok(found.entries)
+}
+
 /// Collects the entries after the snapshot `from`.
 struct Found {
     from: (u64, u64),

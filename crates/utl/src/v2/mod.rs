@@ -6,10 +6,12 @@
 //! for a single key: such keys stay for ever, or are left out with `--no-ttl`. All keys are written in one
 //! commit or not at all.
 
-mod log;
+pub mod log;
 pub mod request;
 pub mod store;
 mod transform;
+
+pub use transform::read_keys;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 
 use std::io::{self, Read, Write as _};
 use std::path::Path;
-use std::process::{ChildStdout, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread;
 
 use etch_api::pb::mvccpb::KeyValue;
@@ -57,7 +57,8 @@ pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> Result<Vec<KeyValue>,
     rows.map_err(|e| format!("the transformer's output: {e}"))
 }
 
-fn read_keys(mut out: ChildStdout) -> io::Result<Vec<KeyValue>> {
+/// Reads the output of a transformer: `KeyValue` messages, each after its length in 8 bytes.
+pub fn read_keys(mut out: impl Read) -> io::Result<Vec<KeyValue>> {
     let mut rows = Vec::new();
     loop {
         let mut length = [0; 8];

@@ -1,4 +1,4 @@
-//! Flags, the configuration file, and URLs. Not here: what the values do.
+//! Flags, configuration files, and URLs. Not here: what the values do.
 
 use etch_config::Url;
 
@@ -12,6 +12,22 @@ pub const FILE: Target = Target { name: "yaml", run: file, seeds: some_files, me
 
 /// A URL.
 pub const URLS: Target = Target { name: "urls", run: url, seeds: some_urls, memory: 1 << 20 };
+
+/// The file of `--limits-file`.
+pub const LIMITS: Target =
+    Target { name: "limits", run: limits, seeds: limits_seeds, memory: 64 << 20 };
+
+/// A file in which `etchutl doctor` looks for the settings of a server.
+pub const DOCTOR: Target =
+    Target { name: "doctor", run: doctor, seeds: doctor_seeds, memory: 64 << 20 };
+
+fn limits(input: &[u8]) {
+    let _ = etch_config::limits::parse("limits.yaml", input);
+}
+
+fn doctor(input: &[u8]) {
+    let _ = etch_utl::fuzzing::settings(input);
+}
 
 fn flags(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
@@ -62,4 +78,32 @@ fn some_urls() -> Vec<Vec<u8>> {
     ["http://127.0.0.1:2379", "https://[::1]:2380/", "unix://a:1", "unixs:///tmp/x", "http://a%20b"]
         .map(|text| text.as_bytes().to_vec())
         .into()
+}
+
+fn limits_seeds() -> Vec<Vec<u8>> {
+    let yaml = "limits:\n- &a\n  name: jobs\n  user: batch\n  requests-per-second: 1e3\n  bytes-per-second: 10MiB\n\
+                - <<: *a\n  name: more\n  certificate: c\n- prefix: /é/\n  stored-bytes: 1.5GB\n  watchers: 0x10\n";
+    let seeds: Vec<Vec<u8>> = vec![
+        yaml.into(),
+        format!("\u{feff}{yaml}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        br#"{"limits":[{"address":"10.0.1.0/24","watchers":5},{"address":"::1","watchers":1}]}"#
+            .into(),
+    ];
+    for seed in &seeds {
+        etch_config::limits::parse("seed", seed).expect("a valid seed");
+    }
+    seeds
+}
+
+fn doctor_seeds() -> Vec<Vec<u8>> {
+    let seeds = [
+        "name: one\nquota-backend-bytes: 8GiB\nenable-v2: yes\nlog-outputs: [a]\n",
+        "kind: Pod\ncommand: [\"etcd\",'--name=é',--snapshot-count,1e3]\nenv:\n- name: ETCD_DEBUG\n  value: \"on\"\n",
+        "[Service]\n; note\nEnvironment=\"ETCD_NAME=a\"\nExecStart=sh -c \"etcd '--max-wals 0x5' -debug\" \\\n --cors=a,b\n",
+        "# note\nDAEMON_ARGS=\"--name a --quota-backend-bytes=1_000\"\nexport ETCD_DATA_DIR='/a b'\n",
+    ];
+    for seed in seeds {
+        etch_utl::fuzzing::settings(seed.as_bytes()).expect(seed);
+    }
+    seeds.map(Vec::from).into()
 }

@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 
 /// Answers every call with what it was sent.
 #[derive(Default)]
-struct Echo {
+pub struct Echo {
     stats: Stats,
 }
 
@@ -40,7 +40,7 @@ impl Handler for Echo {
         match path {
             "/t.S/Unary" => Route::Unary(0),
             "/t.S/Stream" => Route::Stream(0),
-            _ => Route::UnknownMethod,
+            _ => Route::in_api(path),
         }
     }
 
@@ -148,7 +148,8 @@ fn grpc(input: &[u8]) {
     talk(&bytes);
 }
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+/// Encodes an HTTP/2 frame.
+pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     out.extend([kind, flags]);
     out.extend(stream.to_be_bytes());
@@ -194,6 +195,7 @@ fn some_frames() -> Vec<Vec<u8>> {
         [frame(4, 0, 0, &[0, 4, 0, 1, 0, 0]), frame(3, 0, 1, &[0, 0, 0, 8])].concat(),
         [frame(1, 0, 3, &head("Stream", "gzip")), frame(9, 4, 3, &[])].concat(),
         frame(7, 0, 0, &[0; 8]),
+        frame(1, 5, 1, &[KEPT, b"\0\x0cgrpc-timeout\x0310H\0\x05a-bin\x04YQ=="].concat()),
         [frame(1, 4, 1, KEPT), frame(0, 1, 1, &message), frame(1, 5, 3, &[0x83, 0x86, 0xc0, 0xbf])]
             .concat(),
         [

@@ -1,6 +1,7 @@
 //! Every message that a client or a member may send, as bytes. Not here: what comes of one.
 
 use bytes::Bytes;
+use etch_api::canonical::is_canonical;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::{membershippb, raftpb};
@@ -14,7 +15,12 @@ pub const TARGET: Target = Target { name: "requests", run, seeds, memory: 64 << 
 
 /// Decodes as a server does. What was decoded can be encoded, and then decodes to the same.
 fn one<M: Message + Default + Name + PartialEq>(bytes: &Bytes) {
+    let is_canonical = is_canonical::<M>(bytes);
     if let Ok(message) = decode::<M>(bytes) {
+        assert!(
+            !is_canonical || message.encode_to_vec() == *bytes,
+            "the encoding is not canonical"
+        );
         let again = M::decode(&message.encode_to_vec()[..]).expect("our own encoding");
         assert!(again == message, "a message changes on its way");
     }
@@ -79,6 +85,7 @@ fn delete(bytes: &Bytes) {
 }
 
 fn transaction(bytes: &Bytes) {
+    one::<pb::TxnRequest>(bytes);
     if let Ok(request) = decode_txn(bytes) {
         let _ = txn::check_txn(&request, 128);
         let _ = (txn::is_read_only(&request), txn::is_serializable(&request));

@@ -1,0 +1,5 @@
+//! The target `txn` for cargo-fuzz. What it does is in `etch_fuzz`.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| etch_fuzz::run("txn", input));
