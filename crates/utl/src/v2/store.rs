@@ -89,6 +89,9 @@ impl Store {
     pub fn from_snapshot(json: &[u8]) -> Result<Self, String> {
         let saved: Saved =
             serde_json::from_slice(json).map_err(|e| format!("the v2 store's snapshot: {e}"))?;
+        if i64::try_from(saved.index).is_err() {
+            return Err(format!("the v2 store's snapshot: index {} is too large", saved.index));
+        }
         let mut store =
             Self { root: saved.root.node()?, index: saved.index, expiring: BTreeSet::new() };
         let mut expiring = BTreeSet::new();
@@ -221,6 +224,8 @@ impl Store {
     /// Removes the nodes that have expired by `until`. Each removal increments the index.
     pub fn expire(&mut self, until: i128) {
         while let Some((_, path)) = self.expiring.first().filter(|(at, _)| *at <= until).cloned() {
+            // A damaged snapshot can have an expiring node that `remove` does not find, such as the root.
+            self.expiring.pop_first();
             self.index += 1;
             self.remove(&path);
         }
