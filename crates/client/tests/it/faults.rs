@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Kind, LIMIT, Mock, Mode, Proxy, Server, each, run, server::free_port, until};
+use crate::common::{
+    Kind, LIMIT, Mock, Mode, Proxy, Server, each, run, server::closed_endpoint, until,
+};
 use etch_client::concurrency::Session;
 use etch_client::{Client, Code, Config, Error, EtcdError, Tls, pb};
 
@@ -12,7 +14,7 @@ const SHORT: Duration = Duration::from_secs(2);
 #[test]
 fn nobody_there_is_no_endpoint() {
     run(async {
-        let config = Config::new([format!("127.0.0.1:{}", free_port())]).dial_timeout(SHORT);
+        let config = Config::new([closed_endpoint()]).dial_timeout(SHORT);
         let client = Client::connect(config).await.expect("a client");
         for error in [
             client.get("a").await.expect_err("nobody"),

@@ -10,7 +10,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Subscriber};
 
-use crate::common::{Kind, LIMIT, Server, server::free_port};
+use crate::common::{Kind, LIMIT, Server, server::closed_endpoint};
 use etch_client::{Client, Config};
 
 /// A tracing subscriber that records each span as a string of its name and fields.
@@ -128,8 +128,8 @@ fn calls_dials_and_streams_have_spans_and_are_counted() {
         watch.next().await.expect("goes on").expect("an event");
         // Closing the client ends its watch and keep-alive streams.
         client.close();
-        let nobody = Config::new([format!("127.0.0.1:{}", free_port())])
-            .dial_timeout(std::time::Duration::from_millis(100));
+        let nobody =
+            Config::new([closed_endpoint()]).dial_timeout(std::time::Duration::from_millis(100));
         let nobody = Client::connect(nobody).await.expect("a client");
         nobody.put("a", "1").await.expect_err("nobody");
     });

@@ -223,7 +223,7 @@ fn what_cannot_be_watched_is_refused() {
             matches!(&error, Error::Refused(r) if r.message.contains("range is empty")),
             "{error:?}"
         );
-        let config = Config::new([format!("127.0.0.1:{}", crate::common::server::free_port())])
+        let config = Config::new([crate::common::server::closed_endpoint()])
             .dial_timeout(Duration::from_millis(200));
         let alone = Client::connect(config).await.expect("a client");
         let error = alone.watch("a").await.expect_err("nobody there");

@@ -122,8 +122,8 @@ impl Server {
     }
 }
 
-/// A port that was free a moment ago.
-pub fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("an address").port()
+/// Returns an endpoint that refuses connections. Its port stays reserved, so no server can take it.
+pub fn closed_endpoint() -> String {
+    static PORT: std::sync::OnceLock<ReservedPort> = std::sync::OnceLock::new();
+    PORT.get_or_init(|| ReservedPort::new().expect("a port")).url().replace("http://", "")
 }
