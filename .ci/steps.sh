@@ -40,7 +40,7 @@ go_test() {
 
 # The tests of tests/interop that have no step of their own.
 interop() {
-  in_memory go_test -parallel 6 -skip '^(TestScenarios|TestImage|TestChart|TestCompose|TestOldReleases|TestBoot)$'
+  in_memory go_test -parallel 6 -skip '^(TestScenarios|TestImage|TestChart|TestChartChanges|TestCompose|TestOldReleases|TestBoot)$'
 }
 
 # Many servers run at once, and a disk that is busy with one makes the others hold elections. So their directories are
@@ -94,7 +94,7 @@ packages() {
 image() {
   local images=("$ETCH_PACKAGES"/*-"$(uname -m)"-image{-shell,}.tar)
   [ -e "${images[0]}" ] || images=("${images[1]}")
-  ETCH_IMAGE=${images[0]} go_test -parallel 3 -run '^(TestImage|TestChart|TestCompose)$'
+  ETCH_IMAGE=${images[0]} go_test -parallel 3 -run '^(TestImage|TestChart|TestChartChanges|TestCompose)$'
 }
 
 # `cargo test` opens the data in tests/compat. More data of released commits may be kept beside the checkout.
