@@ -1,0 +1,164 @@
+package interop
+
+// The planned and unplanned events of the fleet test.
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	// fleetFaultLength is how long a follower is frozen or a link is saturated. Sessions and requests can outlast it.
+	fleetFaultLength = 4 * time.Second
+	// fleetRestartGap is the time between the return of one member and the stop of the next.
+	fleetRestartGap = time.Second
+)
+
+// bulkNeed says whether the bulk keys are written before an event.
+type bulkNeed int
+
+const (
+	noBulk    bulkNeed = iota
+	anyBulk            // The keys must exist.
+	freshBulk          // The keys are written again, so that quiet watchers resume behind a long history.
+)
+
+type fleetEvent struct {
+	name      string // for -fleet-events
+	title     string // for the table
+	isPlanned bool
+	bulk      bulkNeed
+	setup     fleetSetup
+	run       func(*fleet, testing.TB)
+}
+
+// fleetEvents lists the events in the order in which they run. The reconnection spreads the clients evenly again, so
+// that the frozen follower and the killed leader have their share.
+var fleetEvents = []fleetEvent{
+	{name: "none", title: "no event", isPlanned: true, run: func(*fleet, testing.TB) {}},
+	{name: "restart", title: "rolling restart", isPlanned: true, bulk: freshBulk, run: (*fleet).restartMembers},
+	{
+		name: "move", title: "rolling move from etcd", isPlanned: true, bulk: freshBulk,
+		setup: fleetSetup{firstProgram: "etcd"}, run: (*fleet).restartMembers,
+	},
+	{name: "transfer", title: "leader transfer", isPlanned: true, run: (*fleet).transferLeader},
+	{name: "replace", title: "replacing a member", isPlanned: true, bulk: anyBulk, run: (*fleet).replaceFollower},
+	{name: "backup", title: "backup", isPlanned: true, bulk: anyBulk, run: (*fleet).backUp},
+	{name: "defrag", title: "defragmentation", isPlanned: true, bulk: anyBulk, run: (*fleet).defragment},
+	{name: "delete", title: "deleting the bulk keys", isPlanned: true, bulk: anyBulk, run: (*fleet).deleteBulk},
+	{name: "reconnect", title: "all clients reconnect", run: (*fleet).reconnect},
+	{name: "freeze", title: "frozen follower", run: (*fleet).freezeFollower},
+	{name: "kill", title: "`kill -9` of the leader", run: (*fleet).killLeader},
+	{name: "saturate", title: "saturated link", setup: fleetSetup{linkRate: 5_000_000}, run: (*fleet).saturateLink},
+}
+
+func (e fleetEvent) matches(name string) bool {
+	return name == e.name || name == "planned" && e.isPlanned || name == "unplanned" && !e.isPlanned
+}
+
+func selectFleetEvents(t testing.TB, list string) []fleetEvent {
+	names := strings.Split(list, ",")
+	for _, name := range names {
+		if !slices.ContainsFunc(fleetEvents, func(e fleetEvent) bool { return e.matches(name) }) {
+			t.Fatalf("-fleet-events: unknown event %q; docs/development/fleet.md lists the events", name)
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(fleetEvents), func(e fleetEvent) bool { return !slices.ContainsFunc(names, e.matches) })
+}
+
+func (f *fleet) restartMembers(t testing.TB) {
+	for i := range f.cluster.members {
+		if i > 0 {
+			time.Sleep(fleetRestartGap)
+		}
+		// On a slow machine, clients may still be logging in after the previous stop, and a failed login cancels a watch.
+		if f.plan.isShort {
+			eventually(t, "all watches have resumed", func() bool {
+				return !slices.ContainsFunc(f.watches, func(w *fleetWatch) bool { return !w.isConnected() })
+			})
+		}
+		f.cluster.exchange(t, i, f.cluster.program)
+	}
+}
+
+func (f *fleet) transferLeader(t testing.TB) { f.cluster.transferTo(t, fleetFollower) }
+
+func (f *fleet) replaceFollower(t testing.TB) { f.cluster.replaceMember(t, fleetFollower) }
+
+func (f *fleet) backUp(t testing.TB) {
+	ctx, cancel := context.WithTimeout(f.ctx, patience)
+	defer cancel()
+	snapshot := ok[*clientv3.SnapshotResponse](t)(f.cluster.admin().SnapshotWithVersion(ctx)).Snapshot
+	defer snapshot.Close()
+	if size := ok[int64](t)(io.Copy(io.Discard, snapshot)); size < int64(f.plan.bulkKeys*bulkValueSize) {
+		t.Errorf("the backup has only %d bytes", size)
+	}
+}
+
+func (f *fleet) defragment(t testing.TB) {
+	ctx, cancel := context.WithTimeout(f.ctx, patience)
+	defer cancel()
+	for _, s := range f.cluster.members {
+		ok[*clientv3.DefragmentResponse](t)(f.cluster.admin().Defragment(ctx, s.own()))
+	}
+}
+
+func (f *fleet) deleteBulk(t testing.TB) {
+	ok[clientv3.OpResponse](t)(f.administer(clientv3.OpDelete(bulkPrefix, clientv3.WithPrefix())))
+	f.hasBulk = false
+}
+
+func (f *fleet) reconnect(testing.TB) { f.dialer.closeAll() }
+
+func (f *fleet) freezeFollower(t testing.TB) {
+	follower := f.cluster.members[fleetFollower]
+	follower.Pause(t)
+	time.Sleep(fleetFaultLength)
+	fine(t, follower.cmd.Process.Signal(syscall.SIGCONT))
+	f.cluster.caughtUp(t, fleetFollower)
+}
+
+func (f *fleet) killLeader(t testing.TB) {
+	c := f.cluster
+	victims := []*Server{c.members[fleetLeader]}
+	if len(c.links) > 0 {
+		// The peer port of a crashed member refuses connections, so its relay must not accept any.
+		victims = append(victims, c.links[fleetLeader])
+	}
+	for _, s := range victims {
+		fine(t, s.cmd.Process.Kill())
+	}
+	c.leader(t, fleetLeader)
+	for _, s := range slices.Backward(victims) {
+		s.AwaitExit(t)
+		s.Start(t)
+	}
+	c.caughtUp(t, fleetLeader)
+}
+
+// saturateLink keeps 4 MB of puts in flight, which the leader needs 1.6 s to send to both followers.
+func (f *fleet) saturateLink(t testing.TB) {
+	end, value := time.Now().Add(fleetFaultLength), strings.Repeat("x", 250_000)
+	var writers sync.WaitGroup
+	for i := range 16 {
+		writers.Go(func() {
+			for time.Now().Before(end) {
+				if _, err := f.administer(clientv3.OpPut(fmt.Sprint(fleetPrefix, "large/", i), value)); err != nil {
+					t.Errorf("saturating the link: %v", err)
+					return
+				}
+			}
+		})
+	}
+	writers.Wait()
+	f.cluster.allCaughtUp(t)
+}
