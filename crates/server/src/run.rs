@@ -281,6 +281,7 @@ impl Supervisor {
                 if is_serving {
                     drop(lifecycle.wait(REMOVAL_GRACE, |progress| progress.is_halted));
                 }
+                self.shared.is_removed.store(true, Ordering::Release);
                 const REMOVED: &str = "the member has been permanently removed from the cluster";
                 log_warn!(log, "server error", "error" => REMOVED);
                 if self.shared.join.is_none() {

@@ -117,8 +117,7 @@ pub struct Shared {
     pub clients: AtomicUsize,
     /// Whether the client ports were opened without a quorum, and the member is not published yet.
     pub is_isolated: AtomicBool,
-    /// Whether the member was removed from the cluster while the process keeps running, as with
-    /// `--auto-join`.
+    /// Whether the member was removed from the cluster and serves no more clients.
     pub is_removed: AtomicBool,
     /// The next lease id.
     pub lease_ids: AtomicU64,
@@ -160,8 +159,7 @@ impl Shared {
         })
     }
 
-    /// Whether the member was removed from the cluster while the process keeps running, as with
-    /// `--auto-join`.
+    /// Whether the member was removed from the cluster and serves no more clients.
     pub fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Acquire)
     }

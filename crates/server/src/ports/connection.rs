@@ -28,6 +28,8 @@ use crate::http::{Secured, serve_port};
 const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before TCP keepalive probes, as in etcd.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// How long a removed member drains its connections, so that quiet watchers learn their revision.
+const REMOVED_DRAIN_TIME: Duration = Duration::from_millis(250);
 
 /// The state that the connections of one network thread share.
 pub struct Connections {
@@ -49,10 +51,11 @@ impl Connections {
 pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
     let shared = &thread.net.shared;
     let protocol = async |established, kind: PortKind, slot| {
-        // Close client connections at once when a removed member stops, since their calls could
+        // Close client connections early when a removed member stops, since their calls could
         // only time out.
         let removed = async {
             stopped(stop.clone()).await;
+            tokio::time::sleep(REMOVED_DRAIN_TIME).await;
             kind.has_api() && shared.is_removed()
         };
         tokio::select! {
