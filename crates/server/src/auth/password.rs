@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
 use etch_member::background::BackgroundPool;
 use etch_member::thread_group::ThreadGroup;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::throttle::Throttle;
 
@@ -86,7 +86,7 @@ impl Passwords {
     /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
-        let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
+        let _place = self.reserve(BYTES_PER_PLACE)?;
         let cost = self.cost;
         self.run_on_pool(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
     }
@@ -100,9 +100,7 @@ impl Passwords {
         password: String,
         hashed: Option<Vec<u8>>,
     ) -> Result<bool, PasswordError> {
-        let places = 1 + (user.len() + password.len()) / BYTES_PER_PLACE;
-        let _places =
-            self.places.try_acquire_many(places as u32).map_err(|_| PasswordError::Busy)?;
+        let _places = self.reserve(BYTES_PER_PLACE + user.len() + password.len())?;
         let check = async {
             let attempt = self.throttle.begin(user, from, &password).await;
             let matches = self.compare(password, hashed).await?;
@@ -112,6 +110,12 @@ impl Passwords {
             Ok(matches)
         };
         tokio::time::timeout(LOGIN_TIMEOUT, check).await.unwrap_or(Err(PasswordError::Busy))
+    }
+
+    /// Takes places in the queue for memory that a login holds while it waits.
+    pub fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, PasswordError> {
+        let places = (bytes / BYTES_PER_PLACE) as u32;
+        self.places.try_acquire_many(places).map_err(|_| PasswordError::Busy)
     }
 
     async fn compare(

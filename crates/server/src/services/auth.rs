@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::canonical::canonical;
@@ -214,12 +215,16 @@ async fn change_password(
 }
 
 /// `Authenticate`. Retries if the auth revision changes between the password check and applying the entry.
-pub async fn authenticate(net: &Rc<Net>, info: &CallInfo, message: Bytes) -> Result<Reply, Status> {
-    let request: pb::AuthenticateRequest = decode(&message)?;
-    // Free the message early: it may be large, and many logins wait concurrently.
-    drop(message);
+pub async fn authenticate(
+    net: &Rc<Net>,
+    info: &CallInfo,
+    message: &Bytes,
+) -> Result<Reply, Status> {
+    let request: pb::AuthenticateRequest = decode(message)?;
+    // The call keeps its message while the login waits, and unknown fields can make the message large.
+    let _places = net.shared.guard.passwords.reserve(message.len()).map_err(|e| refused(&e))?;
     let from = info.peer().remote.map(|address| address.ip());
-    net.member.linearize().await?;
+    across_elections(net, async || net.member.linearize().await).await?;
     loop {
         let revision = check_password(net, from, &request).await?;
         let simple_token = match net.shared.guard.tokens {
@@ -242,13 +247,47 @@ pub async fn authenticate(net: &Rc<Net>, info: &CallInfo, message: Bytes) -> Res
             password: String::new(),
             simple_token,
         };
-        let body = entry.encode_to_vec().into();
-        let done = net.member.propose(RequestKind::Authenticate, body).await?;
+        let body = Bytes::from(entry.encode_to_vec());
+        let propose = async || net.member.propose(RequestKind::Authenticate, body.clone()).await;
+        let done = across_elections(net, propose).await?;
         if revision == net.member.auth.revision() {
             return signed(net, &request.name, revision, done).await;
         }
         log_info!(net.member.log, "revision when password checked became stale; retrying");
     }
+}
+
+/// Runs a step of a login, and repeats the step if the leader changes meanwhile.
+///
+/// Go's client logs in for each new stream, and ends its watches for good if that login fails.
+/// Repeating is safe: at worst it leaves an unused token, which expires.
+async fn across_elections<T>(
+    net: &Net,
+    step: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Status> {
+    const ATTEMPTS_MAX: usize = 4;
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+    for _ in 0..ATTEMPTS_MAX {
+        let term = net.member.view.term();
+        let interrupted = async {
+            while net.member.view.term() == term && !net.shared.is_removed() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = step() => {
+                if !matches!(result, Err(Error::LeaderChanged)) {
+                    return Ok(result?);
+                }
+            }
+            () = interrupted => {}
+        }
+        if net.shared.is_removed() {
+            return Err(Status::NOT_PROCESSED);
+        }
+    }
+    Err(Error::LeaderChanged.into())
 }
 
 /// Adds a JWT to the login response, if JWTs are configured. Signing is slow, so it runs on a blocking thread.

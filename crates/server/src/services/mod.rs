@@ -237,9 +237,9 @@ async fn answer(
     method: Method,
     claim: &Claim,
     info: &CallInfo,
-    body: Bytes,
+    message: Bytes,
 ) -> Result<Answer, Status> {
-    let message = &body;
+    let message = &message;
     let caller = || Caller::new(net, claim, info);
     Ok(match method {
         Method::Alarm => maintenance::alarm(net, claim, message).await?.into(),
@@ -253,7 +253,7 @@ async fn answer(
         Method::MemberRemove => cluster::remove(net, claim, message).await?.into(),
         Method::MemberUpdate => cluster::update(net, claim, message).await?.into(),
         Method::MemberPromote => cluster::promote(net, claim, info, message).await?.into(),
-        Method::Authenticate => auth::authenticate(net, info, body).await?.into(),
+        Method::Authenticate => auth::authenticate(net, info, message).await?.into(),
         Method::AuthEnable
         | Method::AuthDisable
         | Method::AuthStatus
