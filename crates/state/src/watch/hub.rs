@@ -13,12 +13,6 @@ use super::queue::{Delivery, Doorbell, Queue, Staged, lock};
 use super::ranges::RangeMap;
 use crate::mvcc::Event;
 
-/// The most deliveries of one batch, over all streams: 16 MiB. Beyond that, streams with many events
-/// overflow. Their watchers read the batch from history, where equal ranges share one copy.
-pub(super) const BATCH_DELIVERIES_MAX: usize = 1 << 20;
-/// A stream with at most this many events in a batch is exempt from [`BATCH_DELIVERIES_MAX`].
-const FEW_DELIVERIES: usize = 256;
-
 /// Counters for the metrics.
 #[derive(Debug, Default)]
 pub struct Counters {
@@ -57,8 +51,6 @@ struct Inner {
     ranges: RangeMap<Vec<Subscriber>>,
     /// Streams with events in the current batch.
     touched: Vec<u32>,
-    /// The number of deliveries in the current batch.
-    deliveries: usize,
 }
 
 /// Routes events to the streams that watch their keys. A member has one, shared by all threads.
@@ -215,10 +207,7 @@ impl Inner {
             }
             let event = Arc::clone(event);
             staged.deliveries.push(Delivery { subscription: to.subscription, event });
-            self.deliveries += 1;
-            let is_burst = self.deliveries > BATCH_DELIVERIES_MAX;
-            let limit = if is_burst { FEW_DELIVERIES } else { slot.queue.bound.events };
-            if staged.deliveries.len() > limit {
+            if staged.deliveries.len() > slot.queue.bound.events {
                 staged.overflow();
             }
         };
@@ -230,7 +219,6 @@ impl Inner {
 
     /// Moves the staged events into the queues. Returns their number, and the doorbells to ring.
     fn flush(&mut self) -> (i64, Vec<Arc<Doorbell>>) {
-        self.deliveries = 0;
         let (mut queued, mut bells) = (0, Vec::new());
         for at in self.touched.drain(..) {
             let slot = self.slots[at as usize].as_mut().expect("a touched stream has a slot");

@@ -129,7 +129,11 @@ impl Queue {
             let mut last = inner.entries.last().map_or(0, |delivery| delivery.event.chunk);
             let chunks = deliveries.iter().map(|delivery| delivery.event.chunk);
             inner.chunks += chunks.filter(|&chunk| mem::replace(&mut last, chunk) != chunk).count();
-            inner.entries.append(deliveries);
+            if inner.entries.is_empty() {
+                mem::swap(&mut inner.entries, deliveries);
+            } else {
+                inner.entries.append(deliveries);
+            }
             inner.bytes += bytes;
             recycle(deliveries);
         } else {

@@ -1,8 +1,5 @@
 //! Which watchers an overflow affects, and the memory of a burst.
 
-use std::sync::atomic::Ordering;
-
-use super::super::hub::BATCH_DELIVERIES_MAX;
 use super::super::queue::KEPT_CAPACITY;
 use super::*;
 
@@ -50,7 +47,7 @@ fn the_overflow_of_a_canceled_watcher_does_not_affect_its_successor() {
 }
 
 #[test]
-fn a_burst_for_many_streams_is_not_queued_for_each_stream() {
+fn a_burst_for_many_streams_outlives_a_compaction_and_is_encoded_while_it_is_sent() {
     let mut b = Bench::new(StreamConfig::default());
     let open = |token| {
         let mut stream = StreamState::new(&b.hub, &b.doorbell, token, 0, StreamConfig::default());
@@ -60,8 +57,8 @@ fn a_burst_for_many_streams_is_not_queued_for_each_stream() {
     };
     let streams: Vec<StreamState> = (0..200).map(open).collect();
     b.burst(8000);
-    let pending = b.hub.counters().pending_events.load(Ordering::Relaxed);
-    assert!(pending as usize <= BATCH_DELIVERIES_MAX, "{pending} events are queued");
+    b.put("other");
+    b.world.compact(b.world.revision());
     for mut stream in streams {
         let mut out = Vec::new();
         while stream.poll(&b.world, 1 << 20, &mut out).unwrap() {}
