@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// The most batches that wait for the leader's response. Further renewals form the next batch.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// The most renewals that wait for a batch. Further renewals are forwarded singly.
+const QUEUED_MAX: usize = 64 << 10;
 /// How long renewals are sent singly after the leader has shown that it does not know batches.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(5);
 
@@ -22,7 +24,7 @@ struct Renewal {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The queue of renewals for the leader. It holds one batch; further callers wait.
+/// The queue of renewals for the leader.
 pub struct RenewalBatcher {
     sender: mpsc::Sender<Renewal>,
     receiver: Cell<Option<mpsc::Receiver<Renewal>>>,
@@ -31,7 +33,7 @@ pub struct RenewalBatcher {
 
 impl Default for RenewalBatcher {
     fn default() -> Self {
-        let (sender, receiver) = mpsc::channel(RENEWALS_PER_BATCH_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         Self { sender, receiver: Cell::new(Some(receiver)), paused_until: Cell::new(None) }
     }
 }
@@ -43,7 +45,11 @@ impl RenewalBatcher {
             return Ok(None);
         }
         let (reply, outcome) = oneshot::channel();
-        self.sender.send(Renewal { lease, reply }).await.map_err(|_| Error::Stopped)?;
+        // Do not wait for room. The renewals of a client that has stopped reading are not polled, so
+        // they would be given the room and never use it.
+        if self.sender.try_send(Renewal { lease, reply }).is_err() {
+            return Ok(None);
+        }
         outcome.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -78,6 +84,7 @@ impl RenewalBatcher {
 #[cfg(test)]
 mod tests {
     use etch_member::cluster::routes::RENEW_SINGLY;
+    use futures_util::FutureExt as _;
     use futures_util::future::join_all;
 
     use super::*;
@@ -100,6 +107,13 @@ mod tests {
         let expected: Vec<Outcome> = (0..1500).map(|id| Ok((id != 7).then_some(2 * id))).collect();
         assert_eq!(outcomes, expected);
         assert!(requests.get() <= BATCHES_IN_FLIGHT_MAX + 1);
+    }
+
+    #[test]
+    fn a_renewal_does_not_wait_for_room_in_a_full_queue() {
+        let batcher = RenewalBatcher::default();
+        assert!((0..QUEUED_MAX).all(|_| batcher.renew(1).now_or_never().is_none()));
+        assert_eq!(batcher.renew(1).now_or_never(), Some(Ok(None)));
     }
 
     #[tokio::test(start_paused = true)]
