@@ -23,8 +23,9 @@ const DEFAULT_COST: u64 = 10;
 const MAX_PASSWORD_BYTES: usize = 72;
 /// The most hashes that may be queued or running.
 const MAX_PENDING_HASHES: usize = 16 << 10;
-/// A login takes one more place in the queue for each this many bytes of its name and password.
-const BYTES_PER_PLACE: usize = 1024;
+/// The memory of all waiting logins, in whole KiB of each login. Ordinary logins are smaller than
+/// 1 KiB, so oversized logins cannot crowd them out.
+const LARGE_LOGINS_KIB_MAX: usize = 16 << 10;
 /// The longest time that a login waits for its turn and for its check.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,6 +56,8 @@ pub struct Passwords {
     pool: BackgroundPool,
     /// The free places in the queue of hashes.
     places: Semaphore,
+    /// The unused part of [`LARGE_LOGINS_KIB_MAX`].
+    free_kib: Semaphore,
     throttle: Throttle,
     /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
@@ -68,6 +71,7 @@ impl Passwords {
             cost: cost as u32,
             pool: BackgroundPool::new("password", threads),
             places: Semaphore::new(MAX_PENDING_HASHES),
+            free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),
             decoy: OnceLock::new(),
         }
@@ -86,7 +90,7 @@ impl Passwords {
     /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
-        let _place = self.reserve(BYTES_PER_PLACE)?;
+        let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
         let cost = self.cost;
         self.run_on_pool(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
     }
@@ -100,7 +104,8 @@ impl Passwords {
         password: String,
         hashed: Option<Vec<u8>>,
     ) -> Result<bool, PasswordError> {
-        let _places = self.reserve(BYTES_PER_PLACE + user.len() + password.len())?;
+        let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
+        let _memory = self.reserve(user.len() + password.len())?;
         let check = async {
             let attempt = self.throttle.begin(user, from, &password).await;
             let matches = self.compare(password, hashed).await?;
@@ -112,10 +117,9 @@ impl Passwords {
         tokio::time::timeout(LOGIN_TIMEOUT, check).await.unwrap_or(Err(PasswordError::Busy))
     }
 
-    /// Takes places in the queue for memory that a login holds while it waits.
+    /// Reserves the memory that a login holds while it waits.
     pub fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, PasswordError> {
-        let places = (bytes / BYTES_PER_PLACE) as u32;
-        self.places.try_acquire_many(places).map_err(|_| PasswordError::Busy)
+        self.free_kib.try_acquire_many((bytes >> 10) as u32).map_err(|_| PasswordError::Busy)
     }
 
     async fn compare(
@@ -192,8 +196,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_logins_of_a_burst_are_checked() {
+    async fn all_logins_of_a_burst_are_checked_beside_oversized_logins() {
         let all = passwords();
+        let _oversized = all.reserve(LARGE_LOGINS_KIB_MAX << 10).unwrap();
+        assert!(all.reserve(1024).is_err());
         let hashed = hash("secret", 4).unwrap();
         let log_in = |_| all.matches("ann", None, "secret".into(), Some(hashed.clone()));
         let verdicts = futures_util::future::join_all((0..400).map(log_in)).await;

@@ -15,6 +15,8 @@ use tokio::time::Instant;
 const BURST: u32 = 20;
 /// The time after which one more failure is allowed.
 const REFILL: Duration = Duration::from_secs(1);
+/// The time after which one more repeated wrong password is checked. This only limits the CPU time.
+const REPEAT_REFILL: Duration = Duration::from_millis(250);
 /// The most pairs of user and address that are tracked. Beyond that, the idle pair closest to expiry is evicted.
 const MAX_ENTRIES: usize = 20_000;
 /// The number of wrong passwords that are recognized when a client repeats them.
@@ -49,18 +51,26 @@ struct Failures {
 pub struct Attempt {
     limit: Arc<Limit>,
     fingerprint: u16,
+    /// Whether the password had already failed when the login arrived.
+    is_repeated: bool,
 }
 
 impl Throttle {
     /// Waits until the password may be checked.
     pub async fn begin(&self, user: &str, from: Option<IpAddr>, password: &str) -> Attempt {
-        let limit = self.limit(self.hasher.hash_one((user, from)));
+        let fingerprint = self.hasher.hash_one((user, from, password)) as u16;
+        let mut limit = self.limit(self.hasher.hash_one((user, from)));
+        // Clients with an outdated password have their own queue, so they delay no other client.
+        let is_repeated = lock(&limit.failures).recent.contains(&fingerprint);
+        if is_repeated {
+            limit = self.limit(self.hasher.hash_one((user, from, "repeated")));
+        }
         let turn = limit.queue.lock().await;
         while let Err(delay) = limit.try_begin() {
             let _ = tokio::time::timeout(delay, limit.attempt_ended.notified()).await;
         }
         drop(turn);
-        Attempt { limit, fingerprint: self.hasher.hash_one((user, from, password)) as u16 }
+        Attempt { limit, fingerprint, is_repeated }
     }
 
     fn limit(&self, key: u64) -> Arc<Limit> {
@@ -101,11 +111,12 @@ impl Limit {
 }
 
 impl Attempt {
-    /// Records that the password was wrong. A repeated wrong password is no new guess and does not
-    /// count, so a client with an outdated password does not delay other clients at its address.
+    /// Records that the password was wrong. A password counts as a guess only once.
     pub fn fail(self) {
         let mut failures = lock(&self.limit.failures);
-        if !failures.recent.contains(&self.fingerprint) {
+        if self.is_repeated {
+            failures.clear_at = failures.clear_at.max(Instant::now()) + REPEAT_REFILL;
+        } else if !failures.recent.contains(&self.fingerprint) {
             failures.recent.truncate(REMEMBERED_FAILURES - 1);
             failures.recent.push_front(self.fingerprint);
             failures.clear_at = failures.clear_at.max(Instant::now()) + REFILL;
@@ -156,9 +167,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_outdated_password_delays_no_login() {
+    async fn an_outdated_password_delays_only_its_own_clients() {
         let password = |n| if n % 10 == 9 { "right".into() } else { "old".into() };
-        assert_eq!(log_in(&Throttle::default(), password).await, 0);
+        let throttle = Throttle::default();
+        assert_eq!(log_in(&throttle, password).await, 0);
+        let (outdated, right) = tokio::join!(
+            log_in(&throttle, |_| "old".into()),
+            log_in(&throttle, |_| "right".into())
+        );
+        assert!(outdated >= 5 && right == 0, "{outdated} s and {right} s");
     }
 
     #[tokio::test(start_paused = true)]

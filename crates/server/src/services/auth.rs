@@ -222,7 +222,7 @@ pub async fn authenticate(
 ) -> Result<Reply, Status> {
     let request: pb::AuthenticateRequest = decode(message)?;
     // The call keeps its message while the login waits, and unknown fields can make the message large.
-    let _places = net.shared.guard.passwords.reserve(message.len()).map_err(|e| refused(&e))?;
+    let _memory = net.shared.guard.passwords.reserve(message.len()).map_err(|e| refused(&e))?;
     let from = info.peer().remote.map(|address| address.ip());
     across_elections(net, async || net.member.linearize().await).await?;
     loop {
@@ -329,7 +329,15 @@ pub async fn check_password(
     let (name, password) = (&request.name, request.password.clone());
     let passwords = &net.shared.guard.passwords;
     match passwords.matches(name, from, password, hashed).await {
-        Ok(true) => Ok(view.revision()),
+        Ok(true) => {
+            // The login may have waited for long. Only a change of this user's password matters.
+            let current = net.member.auth.view();
+            let hash = current.user(name).map(User::password_hash);
+            if current.is_enabled() && hash == user.map(User::password_hash) {
+                return Ok(current.revision());
+            }
+            Box::pin(check_password(net, from, request)).await
+        }
         Ok(false) => {
             failed(&Error::AuthFailed);
             Err(Error::AuthFailed.into())
