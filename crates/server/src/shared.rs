@@ -119,6 +119,8 @@ pub struct Shared {
     pub is_isolated: AtomicBool,
     /// Whether the member was removed from the cluster and serves no more clients.
     pub is_removed: AtomicBool,
+    /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
+    pub removal_calls: tokio::sync::RwLock<()>,
     /// The next lease id.
     pub lease_ids: AtomicU64,
 }
@@ -155,6 +157,7 @@ impl Shared {
             clients: AtomicUsize::new(0),
             is_isolated: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
+            removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
     }

@@ -55,8 +55,13 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Rec
         // only time out.
         let removed = async {
             stopped(stop.clone()).await;
+            if !kind.has_api() || !shared.is_removed() {
+                return false;
+            }
+            // A leader may need an election timeout to answer its own removal.
+            drop(shared.removal_calls.write().await);
             tokio::time::sleep(REMOVED_DRAIN_TIME).await;
-            kind.has_api() && shared.is_removed()
+            true
         };
         tokio::select! {
             biased;

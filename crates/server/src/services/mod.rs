@@ -250,7 +250,10 @@ async fn answer(
         Method::MoveLeader => maintenance::move_leader(net, message).await?.into(),
         Method::MemberList => cluster::list(net, claim, info, message).await?.into(),
         Method::MemberAdd => cluster::add(net, claim, message).await?.into(),
-        Method::MemberRemove => cluster::remove(net, claim, message).await?.into(),
+        Method::MemberRemove => {
+            let _running = net.shared.removal_calls.read().await;
+            cluster::remove(net, claim, message).await?.into()
+        }
         Method::MemberUpdate => cluster::update(net, claim, message).await?.into(),
         Method::MemberPromote => cluster::promote(net, claim, info, message).await?.into(),
         Method::Authenticate => auth::authenticate(net, info, message).await?.into(),
