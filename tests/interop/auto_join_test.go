@@ -24,7 +24,7 @@ import (
 )
 
 var (
-	faultsFlag         = flag.Int("faults", 30, "how many pages TestAutoJoinRepairs damages; with -short it has three rounds")
+	faultsFlag         = flag.Int("faults", 30, "how many pages TestAutoJoinRepairs damages; with -short and without -nightly it has three rounds")
 	repairClustersFlag = flag.Int("repair-clusters", 1, "over how many parallel clusters TestAutoJoinRepairs spreads them")
 	repairAnywhereFlag = flag.Bool("repair-anywhere", false, "TestAutoJoinRepairs also flips bytes at random offsets")
 )
@@ -214,7 +214,7 @@ func (r *repairRounds) count(what string) {
 func (r *repairRounds) next(t testing.TB) (fault diskFault, isLeft bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.pages >= *faultsFlag || testing.Short() && r.rounds == 3 {
+	if r.pages >= *faultsFlag || !includesNightly() && r.rounds == 3 {
 		return fault, false
 	}
 	if r.rounds++; r.rounds%5 == 3 {

@@ -164,7 +164,8 @@ func expel(t testing.TB, through *Server, name string) {
 const founderCheckTimeout = time.Second
 
 // refusesToFound demands that a founder without data exits with code 1 and these words, and creates no WAL. A founder that
-// gets no answer in time rightly starts, so the test is skipped if the machine was too slow to tell the difference.
+// gets no answer in time rightly starts, so the test is skipped if the machine was too slow to tell the difference. The
+// nightly run fails instead, so that a check which always times out is noticed.
 func refusesToFound(t testing.TB, s *Server, words string) {
 	t.Helper()
 	hasWAL := func() bool {
@@ -184,7 +185,7 @@ func refusesToFound(t testing.TB, s *Server, words string) {
 		return nil
 	})
 	if hasWAL() {
-		if took := time.Since(began); took >= founderCheckTimeout {
+		if took := time.Since(began); took >= founderCheckTimeout && !includesNightly() {
 			t.Skipf("NOT CHECKED: the founder started after %v, so the other members may have answered too late", took)
 		}
 		t.Fatalf("the founder has created a WAL\n%s", s.Log.Tail())

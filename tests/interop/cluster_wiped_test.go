@@ -45,7 +45,11 @@ func grownCluster(t testing.TB, scheme string, others []string, args ...string) 
 // refusesToServe demands that a start fails with these words before it serves.
 func refusesToServe(t testing.TB, s *Server, words string) {
 	t.Helper()
+	// A founder listens for its peers for one election timeout, which a busy machine must not use up.
+	own := s.Own
+	s.Own = append(own, "--election-timeout=20000")
 	s.Launch(t)
+	s.Own = own
 	if s.awaitReady() == nil {
 		t.Fatalf("it serves\n%s", s.Log.Tail())
 	}
