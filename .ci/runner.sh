@@ -2,7 +2,7 @@
 # Runs steps with a log for each, in the foreground or in the background, and counts their results. Sourced from the
 # root of the checkout. If ETCH_CI_STEPS holds names of steps, separated by spaces, only those steps run.
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-logs=$target/ci
+logs=$target/ci${ETCH_CI_STEPS:+/selected}
 rm -rf "$logs" && mkdir -p "$logs"
 
 is_selected() {
@@ -54,6 +54,6 @@ summary() {
   for name in ${ETCH_CI_STEPS:-}; do
     [ -e "$logs/$name.log" ] || echo "the step $name has not run" | tee "$logs/$name.log"
   done
-  echo "all: $SECONDS s"
+  echo "${ETCH_CI_STEPS:+only }${ETCH_CI_STEPS:-all}: $SECONDS s"
   python3 .ci/count.py total "$logs"/*.log
 }

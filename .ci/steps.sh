@@ -179,6 +179,7 @@ check_commit() {
 
   background 19 go_builds
   step build cargo build --locked --workspace --all-targets
+  has_passed build || wait
   required build
   step rust cargo test --workspace --no-fail-fast
   step released-data released_data

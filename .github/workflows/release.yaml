@@ -36,7 +36,7 @@ jobs:
   test:
     needs: dist
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     env:
       DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
     steps:
