@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
@@ -14,6 +14,7 @@ use etch_member::background::BackgroundPool;
 use etch_member::thread_group::ThreadGroup;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::known::KnownPasswords;
 use super::throttle::Throttle;
 
 /// The valid costs of bcrypt. An invalid one is replaced by the default.
@@ -59,6 +60,7 @@ pub struct Passwords {
     /// The unused part of [`LARGE_LOGINS_KIB_MAX`].
     free_kib: Semaphore,
     throttle: Throttle,
+    known: Arc<KnownPasswords>,
     /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
 }
@@ -73,6 +75,7 @@ impl Passwords {
             places: Semaphore::new(MAX_PENDING_HASHES),
             free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),
+            known: Arc::default(),
             decoy: OnceLock::new(),
         }
     }
@@ -108,8 +111,17 @@ impl Passwords {
         let _memory = self.reserve(user.len() + password.len())?;
         let check = async {
             let attempt = self.throttle.begin(user, from, &password).await;
+            let known = hashed.as_ref().and_then(|hashed| self.known.matches(hashed, &password));
+            match known {
+                Some(true) => return Ok(true),
+                // Count the guess now: the missing quick response tells the client that the guess
+                // was wrong, so the client could cancel the call. bcrypt still runs, so that the
+                // duration is the same as for an unknown user.
+                Some(false) => attempt.fail(),
+                None => {}
+            }
             let matches = self.compare(password, hashed).await?;
-            if !matches {
+            if !matches && known.is_none() {
                 attempt.fail();
             }
             Ok(matches)
@@ -136,11 +148,17 @@ impl Passwords {
                 self.decoy.get_or_init(|| decoy).clone()
             }
         };
+        let known = Arc::clone(&self.known);
         let compare = move || {
             let hashed = String::from_utf8(hashed).unwrap_or_default();
-            bcrypt::verify(password, &hashed).unwrap_or(false)
+            let matches = bcrypt::verify(&password, &hashed).unwrap_or(false) && is_user;
+            // Done in the job, so that the work is not lost if the client has given up.
+            if matches {
+                known.remember(hashed.as_bytes(), &password);
+            }
+            matches
         };
-        Ok(self.run_on_pool(compare).await? && is_user)
+        self.run_on_pool(compare).await
     }
 
     async fn run_on_pool<T: Send + 'static>(
@@ -162,6 +180,8 @@ fn hash(password: &str, cost: u32) -> Result<Vec<u8>, PasswordError> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     fn passwords() -> Passwords {
@@ -204,6 +224,24 @@ mod tests {
         let log_in = |_| all.matches("ann", None, "secret".into(), Some(hashed.clone()));
         let verdicts = futures_util::future::join_all((0..400).map(log_in)).await;
         assert!(verdicts.iter().all(|verdict| *verdict == Ok(true)));
+    }
+
+    #[tokio::test]
+    async fn a_known_password_needs_no_bcrypt_and_canceled_guesses_count() {
+        let all = passwords();
+        let hashed = hash("secret", 4).unwrap();
+        let log_in =
+            |password: &str| all.matches("ann", None, password.into(), Some(hashed.clone()));
+        assert_eq!(log_in("secret").await, Ok(true));
+        let changed = Some(hash("changed", 4).unwrap());
+        assert_eq!(all.matches("bob", None, "secret".into(), changed).await, Ok(false));
+        tokio::time::pause();
+        assert_eq!(log_in("secret").now_or_never(), Some(Ok(true)));
+        for guess in 0..30 {
+            assert_ne!(log_in(&guess.to_string()).now_or_never(), Some(Ok(true)));
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(log_in("secret").now_or_never(), None, "the guesses were not counted");
     }
 
     #[tokio::test(start_paused = true)]

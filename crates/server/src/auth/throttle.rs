@@ -65,11 +65,7 @@ impl Throttle {
         if is_repeated {
             limit = self.limit(self.hasher.hash_one((user, from, "repeated")));
         }
-        let turn = limit.queue.lock().await;
-        while let Err(delay) = limit.try_begin() {
-            let _ = tokio::time::timeout(delay, limit.attempt_ended.notified()).await;
-        }
-        drop(turn);
+        limit.begin().await;
         Attempt { limit, fingerprint, is_repeated }
     }
 
@@ -97,6 +93,21 @@ impl Throttle {
 }
 
 impl Limit {
+    /// Waits until a new attempt is allowed, and counts the attempt.
+    async fn begin(&self) {
+        let mut turn = None;
+        loop {
+            // Logins skip the queue while no failure counts. The queue passes only one login in each
+            // round of a busy network thread.
+            if turn.is_none() && lock(&self.failures).clear_at > Instant::now() {
+                turn = Some(self.queue.lock().await);
+            }
+            let attempt_ended = self.attempt_ended.notified();
+            let Err(delay) = self.try_begin() else { return };
+            let _ = tokio::time::timeout(delay, attempt_ended).await;
+        }
+    }
+
     /// Counts a new attempt, or returns how long to wait before the next call.
     fn try_begin(&self) -> Result<(), Duration> {
         let mut failures = lock(&self.failures);
@@ -112,7 +123,7 @@ impl Limit {
 
 impl Attempt {
     /// Records that the password was wrong. A password counts as a guess only once.
-    pub fn fail(self) {
+    pub fn fail(&self) {
         let mut failures = lock(&self.limit.failures);
         if self.is_repeated {
             failures.clear_at = failures.clear_at.max(Instant::now()) + REPEAT_REFILL;
@@ -127,7 +138,7 @@ impl Attempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         lock(&self.limit.failures).attempts -= 1;
-        self.limit.attempt_ended.notify_one();
+        self.limit.attempt_ended.notify_waiters();
     }
 }
 
