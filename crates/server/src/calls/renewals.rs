@@ -1,16 +1,19 @@
 //! Forwards the lease renewals of all streams of a network thread to the leader, in batches.
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::time::Duration;
 
 use etch_api::Error;
 use etch_member::cluster::routes::RENEWALS_PER_BATCH_MAX;
 use futures_util::stream::{self, StreamExt as _};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 /// The most batches that wait for the leader's response. Further renewals form the next batch.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// After this time a batch no longer counts as in flight, because its connection may be dead.
+const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// The most renewals that wait for a batch. Further renewals are forwarded singly.
 const QUEUED_MAX: usize = 64 << 10;
 /// How long renewals are sent singly after the leader has shown that it does not know batches.
@@ -56,16 +59,24 @@ impl RenewalBatcher {
     /// Sends batches for as long as the thread lives. `send` has the contract of
     /// [`renew_batch`](etch_member::cluster::leader::renew_batch).
     pub async fn run(&self, send: impl AsyncFn(&[i64]) -> Result<Option<Vec<i64>>, Error>) {
-        let Some(mut receiver) = self.receiver.take() else { return };
-        let renewals = stream::poll_fn(|context| {
+        let Some(receiver) = self.receiver.take() else { return };
+        let in_flight = &Semaphore::new(BATCHES_IN_FLIGHT_MAX);
+        let renewals = stream::unfold(receiver, |mut receiver| async move {
+            let permit = in_flight.acquire().await.ok()?;
             let mut batch = Vec::new();
-            let count = receiver.poll_recv_many(context, &mut batch, RENEWALS_PER_BATCH_MAX);
-            count.map(|count| (count > 0).then_some(batch))
+            let count = receiver.recv_many(&mut batch, RENEWALS_PER_BATCH_MAX).await;
+            (count > 0).then_some(((batch, permit), receiver))
         });
-        let forward = async |mut batch: Vec<Renewal>| {
+        let forward = async |(mut batch, permit): (Vec<Renewal>, _)| {
             batch.retain(|renewal| !renewal.reply.is_closed());
             let leases: Vec<i64> = batch.iter().map(|renewal| renewal.lease).collect();
-            let response = send(&leases).await;
+            let mut request = pin!(send(&leases));
+            let early = tokio::time::timeout(STUCK_AFTER, &mut request).await;
+            drop(permit);
+            let response = match early {
+                Ok(response) => response,
+                Err(_) => request.await,
+            };
             if response == Ok(None) {
                 self.paused_until.set(Some(Instant::now() + UNSUPPORTED_PAUSE));
             }
@@ -77,7 +88,7 @@ impl RenewalBatcher {
                 });
             }
         };
-        renewals.for_each_concurrent(BATCHES_IN_FLIGHT_MAX, &forward).await;
+        renewals.for_each_concurrent(None, &forward).await;
     }
 }
 
@@ -107,6 +118,25 @@ mod tests {
         let expected: Vec<Outcome> = (0..1500).map(|id| Ok((id != 7).then_some(2 * id))).collect();
         assert_eq!(outcomes, expected);
         assert!(requests.get() <= BATCHES_IN_FLIGHT_MAX + 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_on_dead_connections_do_not_block_later_batches() {
+        let batcher = RenewalBatcher::default();
+        let leader = async |leases: &[i64]| match leases {
+            [2] => Ok(Some(vec![10])),
+            _ => std::future::pending().await,
+        };
+        let client = async {
+            for _ in 0..BATCHES_IN_FLIGHT_MAX {
+                assert!(tokio::time::timeout(ROUND_TRIP, batcher.renew(1)).await.is_err());
+            }
+            tokio::time::timeout(STUCK_AFTER, batcher.renew(2)).await
+        };
+        tokio::select! {
+            () = batcher.run(leader) => unreachable!(),
+            outcome = client => assert_eq!(outcome, Ok(Ok(Some(10)))),
+        }
     }
 
     #[test]
