@@ -30,10 +30,18 @@ impl Default for KnownPasswords {
 impl KnownPasswords {
     /// Compares a password with the known password of a stored hash, in constant time. Returns
     /// `None` if no password is known for the hash.
+    ///
+    /// A wrong password makes the member forget the known password. So many addresses together
+    /// cannot try passwords faster than bcrypt accepts the user's real logins.
     pub fn matches(&self, hashed: &[u8], password: &str) -> Option<bool> {
-        let tag = *self.tags().get(hashed)?;
+        let mut tags = self.tags();
+        let tag = tags.get(hashed)?;
         let message = [hashed, password.as_bytes()].concat();
-        Some(hmac::verify(self.key.as_ref()?, &message, tag.as_ref()).is_ok())
+        let matches = hmac::verify(self.key.as_ref()?, &message, tag.as_ref()).is_ok();
+        if !matches {
+            tags.remove(hashed);
+        }
+        Some(matches)
     }
 
     /// Records that bcrypt has accepted the password for this stored hash.

@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
@@ -60,7 +60,7 @@ pub struct Passwords {
     /// The unused part of [`LARGE_LOGINS_KIB_MAX`].
     free_kib: Semaphore,
     throttle: Throttle,
-    known: Arc<KnownPasswords>,
+    known: KnownPasswords,
     /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
 }
@@ -75,7 +75,7 @@ impl Passwords {
             places: Semaphore::new(MAX_PENDING_HASHES),
             free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),
-            known: Arc::default(),
+            known: KnownPasswords::default(),
             decoy: OnceLock::new(),
         }
     }
@@ -107,22 +107,46 @@ impl Passwords {
         password: String,
         hashed: Option<Vec<u8>>,
     ) -> Result<bool, PasswordError> {
+        self.check(user, from, password, hashed, || {}).await
+    }
+
+    /// Like [`Passwords::matches`]. Calls `report_wrong` as soon as the client could tell that the
+    /// password is wrong, so that canceling the call does not hide the failure.
+    pub async fn check(
+        &self,
+        user: &str,
+        from: Option<IpAddr>,
+        password: String,
+        hashed: Option<Vec<u8>>,
+        report_wrong: impl Fn(),
+    ) -> Result<bool, PasswordError> {
         let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
         let _memory = self.reserve(user.len() + password.len())?;
         let check = async {
-            let attempt = self.throttle.begin(user, from, &password).await;
+            let attempt = self
+                .throttle
+                .begin(user, from, (&password, &hashed))
+                .await
+                .ok_or(PasswordError::Busy)?;
+            let fail = || {
+                attempt.fail();
+                report_wrong();
+            };
             let known = hashed.as_ref().and_then(|hashed| self.known.matches(hashed, &password));
             match known {
                 Some(true) => return Ok(true),
                 // Count the guess now: the missing quick response tells the client that the guess
                 // was wrong, so the client could cancel the call. bcrypt still runs, so that the
                 // duration is the same as for an unknown user.
-                Some(false) => attempt.fail(),
+                Some(false) => fail(),
                 None => {}
             }
-            let matches = self.compare(password, hashed).await?;
-            if !matches && known.is_none() {
-                attempt.fail();
+            let matches = self.compare(password.clone(), hashed.clone()).await?;
+            // A canceled call does not get here. It is not counted, so it must not be remembered.
+            match hashed {
+                Some(hashed) if matches => self.known.remember(&hashed, &password),
+                _ if known.is_none() => fail(),
+                _ => {}
             }
             Ok(matches)
         };
@@ -148,15 +172,9 @@ impl Passwords {
                 self.decoy.get_or_init(|| decoy).clone()
             }
         };
-        let known = Arc::clone(&self.known);
         let compare = move || {
             let hashed = String::from_utf8(hashed).unwrap_or_default();
-            let matches = bcrypt::verify(&password, &hashed).unwrap_or(false) && is_user;
-            // Done in the job, so that the work is not lost if the client has given up.
-            if matches {
-                known.remember(hashed.as_bytes(), &password);
-            }
-            matches
+            bcrypt::verify(password, &hashed).unwrap_or(false) && is_user
         };
         self.run_on_pool(compare).await
     }
@@ -227,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_known_password_needs_no_bcrypt_and_canceled_guesses_count() {
+    async fn a_known_password_needs_no_bcrypt_until_a_guess_which_is_reported_at_once() {
         let all = passwords();
         let hashed = hash("secret", 4).unwrap();
         let log_in =
@@ -235,13 +253,18 @@ mod tests {
         assert_eq!(log_in("secret").await, Ok(true));
         let changed = Some(hash("changed", 4).unwrap());
         assert_eq!(all.matches("bob", None, "secret".into(), changed).await, Ok(false));
-        tokio::time::pause();
         assert_eq!(log_in("secret").now_or_never(), Some(Ok(true)));
-        for guess in 0..30 {
-            assert_ne!(log_in(&guess.to_string()).now_or_never(), Some(Ok(true)));
-            tokio::task::yield_now().await;
+
+        // A login that needs bcrypt now waits, and is canceled.
+        let all = Passwords { known: all.known, ..passwords() };
+        let _workers = all.pool.hold().await;
+        let reports = std::cell::Cell::new(0);
+        for password in ["guess", "secret"] {
+            let report = || reports.update(|count| count + 1);
+            let login = all.check("ann", None, password.into(), Some(hashed.clone()), report);
+            assert_eq!(login.now_or_never(), None);
+            assert_eq!(reports.get(), 1);
         }
-        assert_eq!(log_in("secret").now_or_never(), None, "the guesses were not counted");
     }
 
     #[tokio::test(start_paused = true)]

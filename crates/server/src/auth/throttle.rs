@@ -3,7 +3,7 @@
 //! an attacker elsewhere does not lock the user out.
 
 use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 /// Failures that are allowed in a burst. A password counts as a failure while it is being checked.
 const BURST: u32 = 20;
+/// The most logins in one queue, so that one user and address cannot crowd out the other logins.
+const WAITING_MAX: usize = 4096;
 /// The time after which one more failure is allowed.
 const REFILL: Duration = Duration::from_secs(1);
 /// The time after which one more repeated wrong password is checked. This only limits the CPU time.
@@ -56,8 +58,13 @@ pub struct Attempt {
 }
 
 impl Throttle {
-    /// Waits until the password may be checked.
-    pub async fn begin(&self, user: &str, from: Option<IpAddr>, password: &str) -> Attempt {
+    /// Waits until the password may be checked. Returns `None` if too many logins wait already.
+    pub async fn begin(
+        &self,
+        user: &str,
+        from: Option<IpAddr>,
+        password: impl Hash,
+    ) -> Option<Attempt> {
         let fingerprint = self.hasher.hash_one((user, from, password)) as u16;
         let mut limit = self.limit(self.hasher.hash_one((user, from)));
         // Clients with an outdated password have their own queue, so they delay no other client.
@@ -65,8 +72,11 @@ impl Throttle {
         if is_repeated {
             limit = self.limit(self.hasher.hash_one((user, from, "repeated")));
         }
+        if Arc::strong_count(&limit) > WAITING_MAX {
+            return None;
+        }
         limit.begin().await;
-        Attempt { limit, fingerprint, is_repeated }
+        Some(Attempt { limit, fingerprint, is_repeated })
     }
 
     fn limit(&self, key: u64) -> Arc<Limit> {
@@ -157,7 +167,7 @@ mod tests {
     async fn log_in(throttle: &Throttle, password: fn(u32) -> String) -> u64 {
         let began = Instant::now();
         let login = async |password: String| {
-            let attempt = throttle.begin("ann", None, &password).await;
+            let attempt = throttle.begin("ann", None, &password).await.unwrap();
             tokio::time::sleep(Duration::from_millis(10)).await;
             if password != "right" {
                 attempt.fail();
@@ -193,7 +203,7 @@ mod tests {
     async fn the_table_is_bounded() {
         let throttle = Throttle::default();
         for user in 0..MAX_ENTRIES + 10 {
-            throttle.begin(&user.to_string(), None, "").await.fail();
+            throttle.begin(&user.to_string(), None, "").await.unwrap().fail();
         }
         assert_eq!(lock(&throttle.limits).len(), MAX_ENTRIES);
     }

@@ -226,7 +226,12 @@ pub async fn authenticate(
     let from = info.peer().remote.map(|address| address.ip());
     across_elections(net, async || net.member.linearize().await).await?;
     loop {
-        let revision = check_password(net, from, &request).await?;
+        let revision = tokio::select! {
+            biased;
+            checked = check_password(net, from, &request) => checked?,
+            // A login can wait for a minute. The client should use another member instead.
+            () = stopping(net) => return Err(Status::NOT_PROCESSED),
+        };
         let simple_token = match net.shared.guard.tokens {
             // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
             // token that is easy to guess.
@@ -254,6 +259,14 @@ pub async fn authenticate(
             return signed(net, &request.name, revision, done).await;
         }
         log_info!(net.member.log, "revision when password checked became stale; retrying");
+    }
+}
+
+/// Returns soon after a graceful stop has begun.
+async fn stopping(net: &Net) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(200);
+    while !net.is_stopping() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -328,7 +341,7 @@ pub async fn check_password(
     let hashed = user.map(|user| user.password_hash().to_vec());
     let (name, password) = (&request.name, request.password.clone());
     let passwords = &net.shared.guard.passwords;
-    match passwords.matches(name, from, password, hashed).await {
+    match passwords.check(name, from, password, hashed, || failed(&Error::AuthFailed)).await {
         Ok(true) => {
             // The login may have waited for long. Only a change of this user's password matters.
             let current = net.member.auth.view();
@@ -338,10 +351,7 @@ pub async fn check_password(
             }
             Box::pin(check_password(net, from, request)).await
         }
-        Ok(false) => {
-            failed(&Error::AuthFailed);
-            Err(Error::AuthFailed.into())
-        }
+        Ok(false) => Err(Error::AuthFailed.into()),
         Err(error) => {
             failed(&error);
             Err(refused(&error))
