@@ -41,6 +41,7 @@ fn the_overflow_of_a_canceled_watcher_does_not_affect_its_successor() {
     b.stream.create(&watch("a", ""), Ok(()), &b.world);
     (0..3).for_each(|_| b.put("other"));
     b.world.compact(b.world.revision());
+    b.poll();
     b.put("a");
     assert_eq!(b.poll().last().map(revisions), Some(vec![6]));
     assert_eq!(b.stream.len(), 1);
