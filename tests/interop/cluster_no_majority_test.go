@@ -276,6 +276,8 @@ func TestMetricsOfMembers(t *testing.T) {
 			}
 			c.members[2].Start(t)
 			c.caughtUp(t, 2)
+			// A transfer ends with its leader's term, so the leader must have read the response first.
+			c.members[0].says(t, "sent database snapshot")
 			c.lead(t, 1)
 			c.lead(t, 0)
 			// A heartbeat can only be late after an earlier heartbeat of the same term, which this read causes.
