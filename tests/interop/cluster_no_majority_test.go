@@ -296,7 +296,10 @@ func TestMetricsOfMembers(t *testing.T) {
 			for name := range counts[0](i) {
 				// Only the first stands still for certain; others do when the machine is busy.
 				late := i > 0 && name == "etcd_server_heartbeat_send_failures_total"
-				if !etch[name] && !late && !countedElsewhere(name) {
+				// Only the leader's messages to the killed member must fail. Other messages fail if a connection is not ready yet.
+				isFailure := strings.HasPrefix(name, "etcd_network_") && strings.Contains(name, "_failures")
+				byChance := isFailure && (i > 0 || name != `etcd_network_peer_sent_failures_total{To="ID2"}`)
+				if !etch[name] && !late && !byChance && !countedElsewhere(name) {
 					names = append(names, name)
 				}
 			}
