@@ -40,7 +40,7 @@ func TestMonitoringFiles(t *testing.T) {
 	}
 }
 
-// TestAlertsAreInTheManual wants six critical alerts, and each alert in the table of its severity.
+// TestAlertsAreInTheManual wants seven critical alerts, and each alert in the table of its severity.
 func TestAlertsAreInTheManual(t *testing.T) {
 	t.Parallel()
 	critical, warning, _ := strings.Cut(docsFile(t, "monitoring.md"), "severity `warning`")
@@ -54,7 +54,7 @@ func TestAlertsAreInTheManual(t *testing.T) {
 			t.Errorf("%s is not in the table of the severity %q", name, severity)
 		}
 	}
-	if counts["critical"] != 6 {
+	if counts["critical"] != 7 {
 		t.Errorf("alerts by severity: %v", counts)
 	}
 }

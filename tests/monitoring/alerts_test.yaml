@@ -1,6 +1,8 @@
 # Tests of the alerting rules: promtool test rules tests/monitoring/*.yaml
 # Each check lists all alerts that fire, so one that fires without a reason fails it too. Time begins at 0.
-rule_files: [../../docs/monitoring/alerts.yaml]
+# Two healthy clusters run beside those of each test. They must neither raise an alert nor hide one.
+rule_files: [rules/healthy-clusters.yaml, ../../docs/monitoring/alerts.yaml]
+group_eval_order: [healthy-clusters, etch]
 
 tests:
   - name: other services raise no alert
@@ -16,7 +18,7 @@ tests:
       - {series: 'process_start_time_seconds{job="thanos-store", instance="a"}', values: 0+60x20}
       - {series: 'grpc_server_handled_total{job="thanos-store", instance="a", grpc_type="unary", grpc_code="Unavailable"}', values: 0+60x20}
     promql_expr_test:
-      - expr: &firing 'group by (alertname, job) (ALERTS{alertstate="firing"})'
+      - expr: &firing 'group by (alertname, job, namespace) (ALERTS{alertstate="firing"})'
         eval_time: 15m
         exp_samples: []
 
@@ -25,6 +27,8 @@ tests:
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x20}
       - {series: 'up{job="etch-replicas", instance="b"}', values: 0x20}
+      - {series: 'up{job="etch-replicas", instance="c"}', values: 1x20}
+      - {series: 'etcd_server_has_leader{job="etch-replicas", instance="c"}', values: 0x20}
       - {series: 'etch_join_state{job="etch-replicas", instance="c", state="joining"}', values: 1x20}
       - {series: 'etch_replica_lag_milliseconds{job="etch-replicas", instance="c"}', values: 0+60000x20}
       - {series: 'etch_replica_copies_total{job="etch-replicas", instance="c"}', values: 0+1x20}
@@ -32,10 +36,26 @@ tests:
       - expr: *firing
         eval_time: 15m
         exp_samples:
+          - {labels: '{alertname="EtchMemberDown", job="etch-replicas"}', value: 1}
           - {labels: '{alertname="EtchReplicaLags", job="etch-replicas"}', value: 1}
           - {labels: '{alertname="EtchReplicaCopiesOften", job="etch-replicas"}', value: 1}
 
-  - name: a member raises the alerts that other services must not
+  - name: all replicas are down, or have left service discovery
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'up{job="etch-replicas", instance="b"}', values: 1 1 0x18}
+      - {series: 'up{job="etch-replicas", instance="c"}', values: 1 1 0x18}
+      - {series: 'up{job="etch-replicas", namespace="pending", instance="b"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="EtchMemberDown", job="etch-replicas"}', value: 1}
+          - {labels: '{alertname="EtchAllReplicasDown", job="etch-replicas"}', value: 1}
+          - {labels: '{alertname="EtchAllReplicasDown", job="etch-replicas", namespace="pending"}', value: 1}
+
+  - name: a member or a replica raises the alerts that other services must not
     interval: 1m
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x20}
@@ -43,10 +63,17 @@ tests:
       - {series: 'process_max_fds{job="etch", instance="a"}', values: 100x20}
       - {series: 'process_start_time_seconds{job="etch", instance="a"}', values: 0+60x20}
       - {series: 'grpc_server_handled_total{job="etch", instance="a", grpc_type="unary", grpc_code="Unavailable"}', values: 0+60x20}
+      - {series: 'process_open_fds{job="etch-replicas", instance="b"}', values: 90x20}
+      - {series: 'process_max_fds{job="etch-replicas", instance="b"}', values: 100x20}
+      - {series: 'process_start_time_seconds{job="etch-replicas", instance="b"}', values: 0+60x20}
+      - {series: 'grpc_server_handled_total{job="etch-replicas", instance="b", grpc_type="unary", grpc_code="Unavailable"}', values: 0+60x20}
     promql_expr_test:
       - expr: *firing
         eval_time: 15m
         exp_samples:
+          - {labels: '{alertname="EtchFilesLow", job="etch-replicas"}', value: 1}
+          - {labels: '{alertname="EtchRequestErrors", job="etch-replicas"}', value: 1}
+          - {labels: '{alertname="EtchRestarts", job="etch-replicas"}', value: 1}
           - {labels: '{alertname="EtchFilesLow", job="etch"}', value: 1}
           - {labels: '{alertname="EtchRequestErrors", job="etch"}', value: 1}
           - {labels: '{alertname="EtchRestarts", job="etch"}', value: 1}
@@ -54,25 +81,28 @@ tests:
   - name: members are down
     interval: 1m
     input_series:
-      - {series: 'up{job="kube-etcd", instance="a"}', values: 0x20}
-      - {series: 'up{job="kube-etcd", instance="b"}', values: 1x4 0x15}
-      - {series: 'up{job="kube-etcd", instance="c"}', values: 1x20}
+      - {series: 'up{job="etch", instance="a"}', values: 0x20}
+      - {series: 'up{job="etch", instance="b"}', values: 1x4 0x15}
+      - {series: 'up{job="etch", instance="c"}', values: 1x20}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
         exp_samples:
-          - {labels: '{alertname="EtchMemberDown", job="kube-etcd"}', value: 1}
+          - {labels: '{alertname="EtchMemberDown", job="etch"}', value: 1}
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - {labels: '{alertname="EtchMemberDown", job="kube-etcd"}', value: 1}
-          - {labels: '{alertname="EtchQuorumLost", job="kube-etcd"}', value: 1}
+          - {labels: '{alertname="EtchMemberDown", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchQuorumLost", job="etch"}', value: 1}
 
-  - name: all targets leave service discovery
+  - name: all members of two clusters leave service discovery, and those of a third get new addresses
     interval: 1m
     input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1 1 stale}
+      - {series: 'up{job="kube-etcd", instance="a"}', values: 1 1 stale}
       - {series: 'up{job="myetcd", instance="a"}', values: 1 1 stale}
-      - {series: 'up{job="image-fetcher", instance="a"}', values: 1x20}
+      - {series: 'up{job="myetcd", instance="b"}', values: _ _ _ _ 1x10}
+      - {series: 'up{job="image-fetcher", instance="a"}', values: 1 1 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 5m
@@ -80,7 +110,8 @@ tests:
       - expr: *firing
         eval_time: 8m
         exp_samples:
-          - {labels: '{alertname="EtchNoTargets"}', value: 1}
+          - {labels: '{alertname="EtchClusterGone", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchClusterGone", job="kube-etcd"}', value: 1}
 
   - name: elections fail
     interval: 1m

@@ -1,5 +1,6 @@
 # The rules that take hours to fire, in the form of alerts_test.yaml. An evaluation each minute would take seconds.
-rule_files: [../../docs/monitoring/alerts.yaml]
+rule_files: [rules/healthy-clusters.yaml, ../../docs/monitoring/alerts.yaml]
+group_eval_order: [healthy-clusters, etch]
 evaluation_interval: 1h
 
 tests:
@@ -7,16 +8,48 @@ tests:
     interval: 1h
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x2}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x2}
+      - {series: 'etcd_server_id{job="etch", instance="a", server_id="1a"}', values: 1x2}
     promql_expr_test:
-      - expr: &firing 'group by (alertname, job) (ALERTS{alertstate="firing"})'
+      - expr: &firing 'group by (alertname, job, namespace) (ALERTS{alertstate="firing"})'
         eval_time: 2h
         exp_samples:
-          - {labels: '{alertname="EtchBackupMissing"}', value: 1}
+          - {labels: '{alertname="EtchBackupMissing", job="etch"}', value: 1}
 
-  - name: backups stop, and a removed CA stays in use
+  - name: a backup counts for the cluster of its source, which is a replaced member or a replica
+    interval: 1h
+    input_series:
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x4}
+      - {series: 'etcd_server_id{job="etch", instance="a", server_id="1a"}', values: 1 stale}
+      - {series: 'etcd_server_id{job="etch", instance="a", server_id="1b"}', values: _ 1x3}
+      - {series: 'etch_backup_last_success_seconds{job="node", instance="n", server_id="1a"}', values: 0x4}
+      - {series: 'etcd_server_has_leader{job="shop-etch", instance="a"}', values: 1x4}
+      - {series: 'etcd_server_has_leader{job="shop-etch-replicas", instance="b"}', values: 1x4}
+      - {series: 'etcd_server_id{job="shop-etch-replicas", instance="b", server_id="2b"}', values: 1x4}
+      - {series: 'etch_backup_last_success_seconds{job="node", instance="n", server_id="2b"}', values: 0x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4h
+        exp_samples: []
+
+  - name: a cluster that was removed raises an alert for one day
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples:
+          - {labels: '{alertname="EtchClusterGone", job="etch"}', value: 1}
+      - expr: *firing
+        eval_time: 25h
+        exp_samples: []
+
+  - name: backups of an older etchctl stop, and a removed CA stays in use
     interval: 1h
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x27}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x27}
       - {series: 'etch_backup_last_success_seconds{job="node", instance="a"}', values: 0x27}
       - {series: 'etch_tls_untrusted_connections{job="etch", instance="a"}', values: 2x27}
     promql_expr_test:
@@ -54,17 +87,21 @@ tests:
       - {series: 'etch_archive_overdue_seconds{job="etch", instance="a"}', values: 0+3600x3}
       - {series: 'etch_archive_verify_failures_total{job="etch", instance="a"}', values: 0 0 1 1}
       - {series: 'etch_archive_gaps_total{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_holes{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_prune_failing_seconds{job="etch", instance="a"}', values: 1+3600x3}
       - {series: 'etch_archive_foreign_timelines{job="etch", instance="a"}', values: 1x3}
     promql_expr_test:
       - expr: *firing
         eval_time: 3h
         exp_samples:
           - {labels: '{alertname="EtchArchiveGap", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveHole", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveNotPruned", job="etch"}', value: 1}
           - {labels: '{alertname="EtchArchiveLag", job="etch"}', value: 1}
           - {labels: '{alertname="EtchArchiveOverdue", job="etch"}', value: 1}
           - {labels: '{alertname="EtchArchiveShared", job="etch"}', value: 1}
           - {labels: '{alertname="EtchArchiveTrialFailed", job="etch"}', value: 1}
-          - {labels: '{alertname="EtchBackupMissing"}', value: 1}
+          - {labels: '{alertname="EtchBackupMissing", job="etch"}', value: 1}
 
   - name: a young member gets its checksums, and later repairs itself
     interval: 1h

@@ -1,13 +1,14 @@
 # Prometheus alerting rules for etch and etcd. See docs/monitoring.md.
 # Alerts with the severity "critical" should wake a person; a "warning" can wait for working hours.
 # Rules on metrics that other services have too select the scrape job: its name must have "etcd" or the word "etch".
+# Each cluster is judged by itself. A cluster is identified by the labels `job` and `namespace`; `namespace` may be missing.
 groups:
   - name: etch
     rules:
       # Availability
 
       - alert: EtchMemberDown
-        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"} == 0
+        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -20,17 +21,27 @@ groups:
         annotations:
           summary: "Prometheus scrapes no member, so the other alerts cannot fire: check service discovery and the job's name"
 
+      # Pods without an address are no targets, so they have no `up == 0`.
+      - alert: EtchClusterGone
+        expr: |
+          group by (job, namespace) (max_over_time(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}[1d]))
+            unless group by (job, namespace) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "All members of {{ $labels.job }} have disappeared from Prometheus' targets. If the cluster was removed, silence this alert for a day"
+
       - alert: EtchQuorumLost
         expr: |
-          sum by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"})
-            <= count by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}) / 2
+          sum by (job, namespace) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"})
+            <= count by (job, namespace) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Half or more of the members of {{ $labels.job }} are down: no writes are possible"
 
       - alert: EtchNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: etcd_server_has_leader{job!~".*-replicas"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -38,11 +49,20 @@ groups:
 
       # A repair passes through several states, so the rule adds them up.
       - alert: EtchMemberWaits
-        expr: sum by (job, instance) (etch_join_state{state!~"voter|observer|replica", job!~".*-replicas"}) > 0
+        expr: sum by (job, namespace, instance) (etch_join_state{state!~"voter|observer|replica", job!~".*-replicas"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs but has no vote: etchctl cluster status shows what it waits for"
+
+      - alert: EtchAllReplicasDown
+        expr: |
+          group by (job, namespace) (max_over_time(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job=~".*-replicas"}[1d]))
+            unless group by (job, namespace) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job=~".*-replicas"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No read replica of {{ $labels.job }} answers. If the replicas were removed, silence this alert for a day"
 
       - alert: EtchReplicaLags
         expr: etch_replica_lag_milliseconds > 5000
@@ -59,7 +79,7 @@ groups:
 
       # Each member judges the whole cluster. Those without a leader have the alerts above.
       - alert: EtchClusterUnhealthy
-        expr: min by (job) (etch_cluster_healthy and etcd_server_has_leader == 1) == 0
+        expr: min by (job, namespace) (etch_cluster_healthy and etcd_server_has_leader == 1) == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -67,7 +87,7 @@ groups:
 
       # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
       - alert: EtchAlarm
-        expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms) > 0
+        expr: max by (job, namespace, alarm_type, server_id) (etcd_debugging_server_alarms) > 0
         labels: {severity: critical}
         annotations:
           summary: "Member {{ $labels.server_id }} of {{ $labels.job }} has the alarm {{ $labels.alarm_type }}: the cluster refuses writes"
@@ -101,7 +121,7 @@ groups:
       # Integrity
 
       - alert: EtchDataDiffers
-        expr: max by (job) (etch_integrity_difference) > 0
+        expr: max by (job, namespace) (etch_integrity_difference) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -151,21 +171,21 @@ groups:
       # Disk and network
 
       - alert: EtchSlowDisk
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: syncing the log takes {{ $value | humanizeDuration }} (99th percentile)"
 
       - alert: EtchSlowCommit
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: a database commit takes {{ $value | humanizeDuration }} (99th percentile)"
 
       - alert: EtchSlowPeer
-        expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        expr: histogram_quantile(0.99, sum by (job, namespace, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -181,15 +201,15 @@ groups:
 
       - alert: EtchRequestErrors
         expr: |
-          sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
-            / sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)", grpc_type="unary"}[5m])) > 0.05
+          sum by (job, namespace, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (job, namespace, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the requests fail"
 
       - alert: EtchFilesLow
-        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"} / process_max_fds > 0.8
+        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -203,7 +223,7 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit, and refuses large reads"
 
       - alert: EtchRestarts
-        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}[30m]) > 2
+        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes"
@@ -240,12 +260,20 @@ groups:
 
       # Backups. The metric etch_backup_* comes from `etchctl backup --metrics-file`.
 
+      # The label `server_id` of a backup names its source: a member, which may have been replaced since, or a replica in the
+      # job JOB-replicas. Older versions of etchctl write no such label, so their backups count for every cluster.
       - alert: EtchBackupMissing
-        expr: absent(etch_backup_last_success_seconds or etch_archive_last_base_timestamp_seconds > 0)
+        expr: |
+          group by (job, namespace) (etcd_server_has_leader{job!~".*-(backup|operator|proxy|replicas)"})
+            unless on (job, namespace) etch_archive_last_base_timestamp_seconds > 0
+            unless on (job, namespace) label_replace(
+              group by (job, namespace, server_id) (max_over_time(etcd_server_id[2d])) and on (server_id) etch_backup_last_success_seconds,
+              "job", "$1", "job", "(.*)-replicas")
+            unless on () etch_backup_last_success_seconds{server_id=""}
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "There is no archive and no backup, or the backup's metrics file is not scraped"
+          summary: "{{ $labels.job }} has no archive and no backup, or the backup's metrics file is not scraped"
 
       - alert: EtchBackupOld
         expr: time() - etch_backup_last_success_seconds > 26 * 3600
@@ -253,17 +281,17 @@ groups:
         annotations:
           summary: "The newest backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
 
-      # The archive. One member that uploads is enough, so delays count by the best of a job.
+      # The archive. One member that uploads is enough, so delays count by the best member of a cluster.
 
       - alert: EtchArchiveLag
-        expr: min by (job) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 10
+        expr: min by (job, namespace) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the writes of the last {{ $value | humanizeDuration }} are not archived. The members' logs have the reason"
 
       - alert: EtchArchiveOverdue
-        expr: min by (job) (etch_archive_overdue_seconds and etcd_server_has_leader == 1) > 2 * 3600
+        expr: min by (job, namespace) (etch_archive_overdue_seconds and etcd_server_has_leader == 1) > 2 * 3600
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a base or a trial restore is overdue by {{ $value | humanizeDuration }}. The members' logs have the reason"
@@ -275,20 +303,20 @@ groups:
           summary: "{{ $labels.instance }}: a trial restore has failed: an object is damaged or has vanished, or a base differs from the log. etch archive verify --all names it"
 
       - alert: EtchArchiveSuspect
-        expr: min by (job) (etch_archive_suspect_bases and etch_archive_last_base_timestamp_seconds > 0) > 0
+        expr: min by (job, namespace) (etch_archive_suspect_bases and etch_archive_last_base_timestamp_seconds > 0) > 0
         for: 2h
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the newest bases differ from the archived log. Either a member or the archive has wrong data"
 
       - alert: EtchArchiveHole
-        expr: max by (job) (etch_archive_holes) > 0
+        expr: max by (job, namespace) (etch_archive_holes) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: some moments within the retention cannot be restored. etch archive list names them"
 
       - alert: EtchArchiveNotPruned
-        expr: max by (job) (etch_archive_prune_failing_seconds) > 0
+        expr: max by (job, namespace) (etch_archive_prune_failing_seconds) > 0
         for: 2h
         labels: {severity: warning}
         annotations:
@@ -301,7 +329,7 @@ groups:
           summary: "{{ $labels.instance }} could not continue the archive, and has begun a new timeline"
 
       - alert: EtchArchiveShared
-        expr: max by (job) (etch_archive_foreign_timelines) > 0
+        expr: max by (job, namespace) (etch_archive_foreign_timelines) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -1,0 +1,59 @@
+# Two healthy clusters, as recording rules, for the tests to run beside their own clusters. One has the tests' job name
+# and instance names in another namespace. The other has another job name. Both have three members and a read replica.
+groups:
+  - name: healthy-clusters
+    rules:
+      - {record: member, expr: vector(1), labels: {job: etch, namespace: healthy, instance: a}}
+      - {record: member, expr: vector(1), labels: {job: etch, namespace: healthy, instance: b}}
+      - {record: member, expr: vector(1), labels: {job: etch, namespace: healthy, instance: c}}
+      - {record: member, expr: vector(1), labels: {job: healthy-etch, instance: a}}
+      - {record: member, expr: vector(1), labels: {job: healthy-etch, instance: b}}
+      - {record: member, expr: vector(1), labels: {job: healthy-etch, instance: c}}
+      - {record: replica, expr: vector(1), labels: {job: etch-replicas, namespace: healthy, instance: d}}
+      - {record: replica, expr: vector(1), labels: {job: healthy-etch-replicas, instance: d}}
+
+      - {record: up, expr: member or replica}
+      - {record: etcd_server_has_leader, expr: member or replica}
+      - {record: etcd_server_id, expr: member, labels: {server_id: ff}}
+      - {record: etch_join_state, expr: member, labels: {state: voter}}
+      - {record: etch_cluster_healthy, expr: member}
+      - {record: etch_replica_lag_milliseconds, expr: replica}
+      - {record: etch_replica_copies_total, expr: replica}
+      - {record: etcd_debugging_server_alarms, expr: member * 0, labels: {alarm_type: NOSPACE, server_id: ff}}
+      - {record: etcd_server_leader_changes_seen_total, expr: member}
+      - {record: etcd_mvcc_db_total_size_in_bytes, expr: member}
+      - {record: etcd_mvcc_db_total_size_in_use_in_bytes, expr: member}
+      - {record: etch_memory_used_bytes, expr: member}
+      - {record: process_open_fds, expr: member}
+      - {record: process_start_time_seconds, expr: member}
+      - {record: etcd_server_quota_backend_bytes, expr: member * 100}
+      - {record: etch_memory_limit_bytes, expr: member * 100}
+      - {record: process_max_fds, expr: member * 100}
+      - {record: etch_integrity_checksummed_percent, expr: member * 100}
+      - {record: etcd_disk_wal_fsync_duration_seconds_bucket, expr: member * time() * 1000, labels: {le: "0.001"}}
+      - {record: etcd_disk_wal_fsync_duration_seconds_bucket, expr: member * time() * 1000, labels: {le: "+Inf"}}
+      - {record: etcd_disk_backend_commit_duration_seconds_bucket, expr: member * time() * 1000, labels: {le: "0.001"}}
+      - {record: etcd_disk_backend_commit_duration_seconds_bucket, expr: member * time() * 1000, labels: {le: "+Inf"}}
+      - {record: etcd_network_peer_round_trip_time_seconds_bucket, expr: member * time() * 1000, labels: {le: "0.001"}}
+      - {record: etcd_network_peer_round_trip_time_seconds_bucket, expr: member * time() * 1000, labels: {le: "+Inf"}}
+      - {record: grpc_server_handled_total, expr: member * time() * 1000, labels: {grpc_type: unary, grpc_code: OK}}
+      - {record: etch_tls_certificate_expiry_timestamp_seconds, expr: member * 365 * 86400}
+      - {record: etch_backup_last_success_seconds, expr: vector(time()), labels: {job: node, instance: healthy, server_id: ff}}
+      - {record: etch_archive_last_base_timestamp_seconds, expr: member}
+      - {record: etcd_server_proposals_failed_total, expr: member * 0}
+      - {record: etch_integrity_difference, expr: member * 0}
+      - {record: etch_integrity_damaged, expr: member * 0}
+      - {record: etch_integrity_repairs_total, expr: member * 0}
+      - {record: etch_integrity_scrub_overdue_seconds, expr: member * 0}
+      - {record: etch_integrity_uncompared, expr: member * 0}
+      - {record: etch_integrity_checks_off, expr: member * 0}
+      - {record: etch_tls_untrusted_connections, expr: member * 0}
+      - {record: etch_reload_failed, expr: member * 0}
+      - {record: etch_archive_lag_seconds, expr: member * 0}
+      - {record: etch_archive_overdue_seconds, expr: member * 0}
+      - {record: etch_archive_verify_failures_total, expr: member * 0}
+      - {record: etch_archive_suspect_bases, expr: member * 0}
+      - {record: etch_archive_holes, expr: member * 0}
+      - {record: etch_archive_prune_failing_seconds, expr: member * 0}
+      - {record: etch_archive_gaps_total, expr: member * 0}
+      - {record: etch_archive_foreign_timelines, expr: member * 0}
