@@ -1,7 +1,8 @@
 //! Checks the library crates: a module may import only from lower layers, and must not change
 //! process-wide state, for example by exiting or handling signals.
 
-/// The modules of a crate. Each may import only those before it.
+/// The modules of a crate. Each may import only those before it. The modules in the folder
+/// `process` are listed one by one, since its state lies below the ports and its loops above them.
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
@@ -11,7 +12,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "server",
         "memory health auth usage replica_state join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
-         gauges archive run host auto_join replica features server cluster",
+         gauges archive run host room auto_join replica features server cluster",
     ),
 ];
 
@@ -31,7 +32,8 @@ pub fn check(name: &str, text: &str, found: &mut Vec<String>) {
         Some((name.strip_prefix(&format!("crates/{krate}/src/"))?, *layers))
     };
     let Some((path, layers)) = LAYERS.iter().find_map(within) else { return };
-    if path == "lib.rs" || path.ends_with("tests.rs") {
+    let path = path.strip_prefix("process/").unwrap_or(path);
+    if path == "lib.rs" || path == "mod.rs" || path.ends_with("tests.rs") {
         return;
     }
     let own = first_word(path);
@@ -40,7 +42,7 @@ pub fn check(name: &str, text: &str, found: &mut Vec<String>) {
     };
     let code = text.split("#[cfg(test)]\nmod ").next().unwrap_or(text);
     let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let code = lines.collect::<Vec<_>>().join("\n");
+    let code = lines.collect::<Vec<_>>().join("\n").replace("crate::process::", "crate::");
     for (word, why) in BANNED.iter().filter(|(word, _)| code.contains(word)) {
         found.push(format!("{name}: `{word}`: {why}"));
     }
@@ -69,6 +71,9 @@ mod tests {
             ("crates/server/src/calls/mod.rs", "use crate::shared::Shared;", 0),
             ("crates/server/src/calls/mod.rs", "use crate::services::kv;", 1),
             ("crates/server/src/calls/mod.rs", "use crate::{auth, ports};", 1),
+            ("crates/server/src/shared.rs", "use crate::process::join_state::JoinState;", 0),
+            ("crates/server/src/shared.rs", "use crate::process::host::Host;", 1),
+            ("crates/server/src/process/join_state.rs", "use crate::shared::Shared;", 1),
             ("crates/server/src/unknown.rs", "", 1),
             ("crates/member/src/clock.rs", "fn a() { std::process::exit(1) }", 1),
             ("crates/etch/src/main.rs", "fn a() { std::process::exit(1) }", 0),

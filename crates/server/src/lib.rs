@@ -23,22 +23,18 @@
 #[cfg(feature = "archive")]
 mod archive;
 mod auth;
-mod auto_join;
 mod calls;
 mod cluster;
 mod console;
 mod features;
 mod gauges;
 mod health;
-mod host;
 mod http;
-mod join_state;
 mod judgment;
 mod limits_thread;
 mod memory;
 mod ports;
-mod replica;
-mod replica_state;
+mod process;
 mod run;
 mod server;
 mod services;

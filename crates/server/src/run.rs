@@ -20,12 +20,12 @@ use tokio::sync::{mpsc, watch};
 
 #[cfg(feature = "archive")]
 use crate::archive::Archiver;
-use crate::join_state::{JoinState, MemberPorts};
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
+use crate::process::join_state::{JoinState, MemberPorts};
 use crate::shared::Shared;
 use crate::{gauges, judgment, limits_thread, memory};
 

@@ -10,10 +10,9 @@ use etch_host::logging::{Callback, Level, Logger};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_member::start::{StartError as Cause, StartFailure};
 
-use crate::auto_join;
 use crate::features::check_features;
+use crate::process::{auto_join, host, replica};
 use crate::run::{self, Deployment, Event, Threads};
-use crate::{host, replica};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
 /// be called from within a runtime.

@@ -16,9 +16,9 @@ use etch_state::Reply;
 
 use crate::auth::Guard;
 use crate::health::Health;
-use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
-use crate::replica_state::Source;
+use crate::process::join_state::{JoinState, bare_status, random};
+use crate::process::replica_state::Source;
 use crate::slow_requests::Recent;
 use crate::usage::UsageTracker;
 use crate::vitals;

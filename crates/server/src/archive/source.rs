@@ -17,8 +17,8 @@ use etch_node::Position;
 use tokio::runtime::{Builder, Runtime};
 
 use super::Context;
-use crate::join_state::random;
 use crate::memory;
+use crate::process::join_state::random;
 use crate::vitals::READ_INTERVAL;
 
 /// The least time between two log lines for failures of one operation.

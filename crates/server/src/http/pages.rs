@@ -19,7 +19,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
-use crate::join_state::JoinState;
+use crate::process::join_state::JoinState;
 
 /// An active alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use etch_member::clock::unix_ms;
 use etch_membership::{ArchiveEnd, ArchivedMoment};
 use tokio::sync::oneshot;
 
-use crate::join_state::JoinState;
+use crate::process::join_state::JoinState;
 
 /// The timeout for reading the archive, so that an unavailable object store does not hold up a
 /// recovery.

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::calls::Net;
 use crate::http::error;
-use crate::join_state::JoinState;
+use crate::process::join_state::JoinState;
 use crate::services::auth::check_password;
 
 /// The maximum number of replicas that follow one source directly. Further replicas must follow

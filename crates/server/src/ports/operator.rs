@@ -23,8 +23,8 @@ use http_body_util::BodyExt as _;
 use super::peer;
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
-use crate::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
 use crate::judgment;
+use crate::process::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
 use crate::services::auth::check_password;
 use crate::vitals::VITALS_PATH;
 

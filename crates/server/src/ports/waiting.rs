@@ -32,7 +32,7 @@ use crate::http::{
     Http1Limits, Pages, Settings, error, finish, metrics_page, page, serve_streaming, text,
     unhealthy, whole,
 };
-use crate::join_state::{JoinState, MemberPorts};
+use crate::process::join_state::{JoinState, MemberPorts};
 
 /// The state that the connections share.
 struct Waiting {

@@ -25,7 +25,7 @@ use tokio::time::MissedTickBehavior;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal};
-use crate::join_state::random;
+use crate::process::join_state::random;
 
 /// The number of snapshot bytes in one response message.
 const BLOB_BYTES: usize = 32 << 10;

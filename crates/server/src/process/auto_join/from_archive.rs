@@ -12,9 +12,9 @@ use etch_gotext as go;
 use etch_host::{log_info, log_warn};
 use etch_membership::{ArchivedMoment, CommandError, ReasonKind, Report};
 
-use crate::host::blocking;
-use crate::join_state::{Data, JoinState, Upload};
 use crate::ports::archive_end::{CancelOnDrop, archived_moment};
+use crate::process::host::blocking;
+use crate::process::join_state::{Data, JoinState, Upload};
 
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -15,9 +15,9 @@ use etch_member::start::{StartError, Stopped};
 use futures_util::future::OptionFuture;
 use tokio::time::sleep;
 
-use crate::join_state::{JoinState, MemberPorts, Requests};
 use crate::ports::accept::Listener;
 use crate::ports::{bind, early, thread, waiting};
+use crate::process::join_state::{JoinState, MemberPorts, Requests};
 use crate::run::{self, Deployment, Event, Threads};
 
 /// How often a stop checks whether the last request has let go of the database.

@@ -20,8 +20,8 @@ use tokio::time::sleep;
 use self::connect::Connection;
 use self::directory::Directory;
 pub use self::directory::check_unused;
-use crate::host::{Host, Role, blocking};
-use crate::join_state::{Requests, random};
+use crate::process::host::{Host, Role, blocking};
+use crate::process::join_state::{Requests, random};
 
 /// The pause after refused credentials or a refused copy. Each attempt makes the source write log
 /// lines and hash a password.

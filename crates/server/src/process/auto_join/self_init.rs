@@ -7,7 +7,7 @@ use std::time::Duration;
 use etch_host::log_warn;
 use etch_membership::{CommandError, State};
 
-use crate::join_state::{Data, Init, JoinState, Request};
+use crate::process::join_state::{Data, Init, JoinState, Request};
 
 /// The pause between two attempts. It doubles while they fail, since each may read the archive.
 const RETRY_MIN: Duration = Duration::from_millis(500);

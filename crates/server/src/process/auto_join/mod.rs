@@ -4,8 +4,7 @@ mod directory;
 #[cfg(feature = "archive")]
 mod from_archive;
 mod machine;
-mod repair_test;
-pub(crate) mod room;
+mod repair_check;
 mod self_init;
 
 pub use self::machine::Process;

@@ -22,9 +22,10 @@ use tokio::time::{sleep, timeout};
 
 use super::directory::Directory;
 use crate::auth::password::Passwords;
-use crate::host::{Host, Role, blocking};
-use crate::join_state::{Init, JoinState, Reply, Request, Requests, random};
 use crate::ports::founder;
+use crate::process::host::{Host, Role, blocking};
+use crate::process::join_state::{Init, JoinState, Reply, Request, Requests, random};
+use crate::process::room;
 use crate::run;
 
 /// A server process that runs with `--auto-join` or `--observer`.
@@ -76,7 +77,7 @@ impl Role for Process {
         let founds = join.config.auto_join.founds && join.config.auto_join.is_on;
         let beside = async {
             tokio::select! {
-                () = super::repair_test::run(join) => {}
+                () = super::repair_check::run(join) => {}
                 () = super::self_init::run(join), if founds => {}
             }
             std::future::pending().await
@@ -206,7 +207,7 @@ impl Machine for Process {
 
     async fn check_room(&self, database_bytes: u64) -> Result<(), String> {
         let join = Arc::clone(&self.join);
-        blocking(move || super::room::check(&join.config, database_bytes)).await
+        blocking(move || room::check(&join.config, database_bytes)).await
     }
 
     async fn found(&self) -> Result<(), CommandError> {

@@ -17,7 +17,7 @@ use http::{Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
 use super::Replica;
-use crate::replica_state::{is_local, unguarded_urls};
+use crate::process::replica_state::{is_local, unguarded_urls};
 
 /// The delay between starting concurrent connection attempts to successive sources.
 const STAGGER: Duration = Duration::from_millis(100);

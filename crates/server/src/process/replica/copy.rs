@@ -17,8 +17,8 @@ use tokio::time::sleep;
 
 use super::Replica;
 use super::connect::Connection;
-use crate::auto_join::room;
-use crate::host::blocking;
+use crate::process::host::blocking;
+use crate::process::room;
 use crate::run;
 
 impl Replica {

@@ -14,8 +14,8 @@ use etch_membership::{Row, Stored};
 use etch_node::Recovery;
 
 use crate::auth::password::Passwords;
-use crate::host::blocking;
-use crate::join_state::{Data, Init, NEEDS_PASSWORD, random};
+use crate::process::host::blocking;
+use crate::process::join_state::{Data, Init, NEEDS_PASSWORD, random};
 use crate::run::memory_shares;
 
 /// The files of the member.

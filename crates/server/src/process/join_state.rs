@@ -22,7 +22,7 @@ use etch_membership::{
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
-use crate::replica_state::Lag;
+use crate::process::replica_state::Lag;
 
 /// The member list in `--auto-join-file` is read at most this often.
 const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,7 +154,7 @@ pub struct Current {
     waiting_since: Option<Instant>,
 }
 
-/// The result of a dry run of self-repair (`auto_join::repair_test`).
+/// The result of a dry run of self-repair (`auto_join::repair_check`).
 pub struct Tested {
     /// When the result was last confirmed.
     pub at: Instant,

@@ -10,9 +10,9 @@ use etch_member::Member;
 use etch_member::auto_join::{Calls, probe};
 use etch_membership::{Answer, CallError, Row};
 
-use super::room;
-use crate::host::blocking;
-use crate::join_state::{Admins, JoinState, Tested};
+use crate::process::host::blocking;
+use crate::process::join_state::{Admins, JoinState, Tested};
+use crate::process::room;
 
 /// How often to check whether the credentials or the voters have changed since the last dry run.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,12 @@
+//! The supervision of a process that outlives its member: `--auto-join`, `--observer` and
+//! `--replica-of`.
+//!
+//! [`host`] keeps the ports, and starts and stops members. [`auto_join`] and [`replica`] decide when
+//! it does so. [`join_state`] and [`replica_state`] hold what they share with the request handlers.
+
+pub mod auto_join;
+pub mod host;
+pub mod join_state;
+pub mod replica;
+pub mod replica_state;
+mod room;
