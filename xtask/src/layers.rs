@@ -7,7 +7,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "member",
         "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
-         refusal member scrubber report cluster join auto_join damage start",
+         refusal member serving scrubber report cluster join auto_join damage start",
     ),
     (
         "server",

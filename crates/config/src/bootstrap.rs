@@ -80,7 +80,7 @@ impl Config {
     /// default `--initial-cluster`. Returns the default host if it was used.
     pub(super) fn complete(&mut self) -> Option<String> {
         // With `--auto-join` or `--observer`, these values come from the member list.
-        if self.auto_join.is_active() {
+        if self.mode().joins_by_itself() {
             return None;
         }
         let host = default_host();

@@ -51,7 +51,7 @@ struct Report {
 
 impl Report {
     fn check_files(&mut self, config: &Config) {
-        if config.auto_join.is_active() {
+        if config.mode().joins_by_itself() {
             let peer = urls::join(&config.initial_advertise_peer_urls);
             let client = urls::join(&config.advertise_client_urls);
             let name = &config.name;

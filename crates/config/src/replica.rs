@@ -5,14 +5,9 @@ use serde_json::json;
 
 use crate::extension::require_read;
 use crate::parse::Note;
-use crate::{Config, urls};
+use crate::{Config, Mode, urls};
 
 impl Config {
-    /// Whether the server is a read replica.
-    pub fn is_replica(&self) -> bool {
-        !self.replica_of.is_empty()
-    }
-
     /// Returns the peer URLs in `--replica-of`, which the replica may follow.
     pub fn replica_sources(&self) -> Result<Vec<String>, String> {
         let given: Vec<&str> = self.replica_of.split(',').map(str::trim).collect();
@@ -32,7 +27,7 @@ impl Config {
         notes: &mut Vec<Note>,
     ) -> Result<(), String> {
         require_read("replica-of", |config| &config.replica_of, [self, command_line], env, notes)?;
-        if !self.is_replica() {
+        if self.mode() != Mode::Replica {
             return Ok(());
         }
         self.replica_sources()?;

@@ -22,6 +22,7 @@ pub mod peers;
 pub mod refusal;
 mod report;
 mod scrubber;
+pub mod serving;
 pub mod start;
 mod start_error;
 pub mod tasks;

@@ -12,6 +12,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use etch_config::Mode;
 use etch_disk::backend::{Backend, Bolt, DatabaseReader};
 use etch_host::logging::Logger;
 use etch_membership::Integrity;
@@ -34,6 +35,7 @@ use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
 use crate::peers::{Peers, Source};
 use crate::refusal::Refusal;
+use crate::serving::AtomicStage;
 
 tokio::task_local! {
     /// The client's call that this task serves. If the call ends, the task's proposals that have not been sent yet are
@@ -45,6 +47,8 @@ tokio::task_local! {
 pub struct Member {
     /// The ids of the member and its cluster.
     pub identity: Identity,
+    /// The run mode of the process.
+    pub mode: Mode,
     /// Leader, term and indexes, as of the node's last turn.
     pub view: Arc<View>,
     /// Wakes the task that checks the members' versions.
@@ -70,8 +74,9 @@ pub struct Member {
     pub quota: Arc<Quota>,
     /// The B+tree, for reads of the whole file.
     pub backend: Arc<Bolt>,
-    /// Whether the member refuses clients because its data is damaged or differs from the voters'.
+    /// The faults of the data for which the member refuses clients. See [`Member::serving`].
     pub refusal: Arc<Refusal>,
+    pub(crate) stage: AtomicStage,
     /// The directory of the B+tree's file.
     pub snap_dir: PathBuf,
     /// The connections to the other members.
@@ -167,7 +172,7 @@ impl Member {
     /// The leader's peer URLs; empty if there is no leader, or if it is this member. A replica reaches it through its source.
     pub fn leader_urls(&self) -> Vec<String> {
         let leader = self.view.leader();
-        if self.view.is_replica() {
+        if !self.mode.is_member() {
             return self.peers.links.source().into_iter().filter(|_| leader != 0).collect();
         }
         let members = self.members();

@@ -1,4 +1,5 @@
-//! Tracks whether a member refuses clients, so that they fail over to other members.
+//! The faults of its data for which a member refuses clients, so that they fail over to other
+//! members. They are one input of the member's state in `serving`.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -6,10 +7,10 @@ use tokio::sync::Notify;
 
 /// Why clients are refused.
 #[derive(Clone, Copy)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// A checksum is wrong.
     Damage = 1,
-    /// The data differs from that of other voters.
+    /// The keys differ from those of a majority of the voters.
     Difference = 2,
 }
 
@@ -30,7 +31,7 @@ impl Refusal {
     }
 
     /// Whether clients are refused for this cause.
-    pub fn has(&self, cause: Cause) -> bool {
+    pub(crate) fn has(&self, cause: Cause) -> bool {
         self.causes.load(Ordering::Acquire) & cause as u8 != 0
     }
 

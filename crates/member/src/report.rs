@@ -119,7 +119,7 @@ pub fn ignored_flags(config: &Config, member: &Member) {
 fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     // With auto-join, the configured list is expected to differ from the stored members while
     // members join and leave.
-    if config.auto_join.is_active() {
+    if config.mode().joins_by_itself() {
         return false;
     }
     let advertised = &config.initial_advertise_peer_urls;
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn the_list_of_auto_join_is_no_difference() {
         let mut config = flags("http://a:1", "a=http://a:1,b=http://b:1,c=http://c:1");
-        config.auto_join.is_on = true;
+        config.auto_join.file = "members".into();
         assert!(!flags_differ(&config, 1, &stored()));
     }
 

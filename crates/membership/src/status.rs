@@ -47,7 +47,7 @@ impl ReasonKind {
     }
 }
 
-/// How the membership of a process is managed.
+/// The run mode of a process: how its membership is managed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
@@ -61,6 +61,24 @@ pub enum Mode {
     #[default]
     #[serde(other)]
     Manual,
+}
+
+impl Mode {
+    /// Whether the process is in the cluster's member table, and takes part in raft.
+    pub fn is_member(self) -> bool {
+        match self {
+            Self::Manual | Self::AutoJoin | Self::Observer => true,
+            Self::Replica => false,
+        }
+    }
+
+    /// Whether the process adds itself to a cluster, and replaces its member if the data is wrong.
+    pub fn joins_by_itself(self) -> bool {
+        match self {
+            Self::AutoJoin | Self::Observer => true,
+            Self::Manual | Self::Replica => false,
+        }
+    }
 }
 
 /// The membership state of a process.

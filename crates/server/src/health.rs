@@ -1,15 +1,14 @@
 //! `grpc.health.v1.Health` for the server as a whole (the service named ""). Not here: the health pages over
 //! HTTP.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::grpc::health::v1::health_check_response::ServingStatus;
 use etch_api::pb::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
-use etch_member::refusal::Refusal;
+use etch_member::Member;
+use etch_member::serving::Serving;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -20,7 +19,6 @@ pub struct Health {
     stops_on_defragment: bool,
     /// The number of running defragmentations that set NOT_SERVING.
     stopped: watch::Sender<usize>,
-    refusal: Arc<Refusal>,
     log: Logger,
 }
 
@@ -30,22 +28,16 @@ pub struct Defragmenting<'a>(Option<&'a Health>);
 impl Health {
     /// Starts as SERVING.
     pub fn new(stops_on_defragment: bool, log: &Logger) -> Self {
-        Self {
-            stops_on_defragment,
-            stopped: watch::Sender::new(0),
-            refusal: Arc::default(),
-            log: log.clone(),
+        Self { stops_on_defragment, stopped: watch::Sender::new(0), log: log.clone() }
+    }
+
+    fn status(&self, serving: Serving) -> ServingStatus {
+        let is_defragmenting = *self.stopped.borrow() > 0;
+        if is_defragmenting || serving.sends_clients_away() {
+            ServingStatus::NotServing
+        } else {
+            ServingStatus::Serving
         }
-    }
-
-    /// Also reports NOT_SERVING while a damaged member refuses clients.
-    pub fn with_refusal(self, refusal: &Arc<Refusal>) -> Self {
-        Self { refusal: Arc::clone(refusal), ..self }
-    }
-
-    fn status(&self) -> ServingStatus {
-        let serves = *self.stopped.borrow() == 0 && !self.refusal.is_on();
-        if serves { ServingStatus::Serving } else { ServingStatus::NotServing }
     }
 
     /// Marks a defragmentation as running until the guard is dropped.
@@ -58,29 +50,35 @@ impl Health {
         Defragmenting(Some(self))
     }
 
+    /// Logs the status that follows from defragmentations alone.
     fn log_status(&self, reason: &str) {
-        let status = self.status().as_str_name();
+        let status = self.status(Serving::Ready).as_str_name();
         log_warn!(self.log, "grpc service status changed", "service" => "", "status" => status, "reason" => reason);
     }
 
     /// Handles the `Check` RPC, which returns the current serving status.
-    pub fn check(&self, request: &HealthCheckRequest) -> Result<Bytes, Status> {
+    pub fn check(&self, serving: Serving, request: &HealthCheckRequest) -> Result<Bytes, Status> {
         if request.service.is_empty() {
-            Ok(encoded(self.status()))
+            Ok(encoded(self.status(serving)))
         } else {
             Err(Status::new(Code::NotFound, "unknown service"))
         }
     }
 
     /// `List`: every service that `Check` knows.
-    pub fn list(&self) -> Bytes {
-        let whole = HealthCheckResponse { status: self.status().into() };
+    pub fn list(&self, serving: Serving) -> Bytes {
+        let whole = HealthCheckResponse { status: self.status(serving).into() };
         HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec().into()
     }
 
     /// `Watch`: sends the current status, then every change. It ends with the connection.
-    pub async fn watch(&self, mut messages: MessageStream, sender: StreamSender) -> Status {
-        match self.serve(&mut messages, &sender).await {
+    pub async fn watch(
+        &self,
+        member: &Member,
+        mut messages: MessageStream,
+        sender: StreamSender,
+    ) -> Status {
+        match self.serve(member, &mut messages, &sender).await {
             Ok(()) => Status::new(Code::Canceled, "context canceled"),
             Err(status) => status,
         }
@@ -88,6 +86,7 @@ impl Health {
 
     async fn serve(
         &self,
+        member: &Member,
         messages: &mut MessageStream,
         sender: &StreamSender,
     ) -> Result<(), Status> {
@@ -100,14 +99,15 @@ impl Health {
         let mut changes = self.stopped.subscribe();
         let mut last_sent = None;
         loop {
-            let (refuses, now) = (self.refusal.is_on(), self.status());
+            let refuses = member.refusal.is_on();
+            let now = self.status(member.serving());
             if last_sent != Some(now) {
                 sender.send(encoded(now)).await?;
                 last_sent = Some(now);
             }
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return Ok(()) },
-                () = self.refusal.becomes(!refuses) => {}
+                () = member.refusal.becomes(!refuses) => {}
                 () = sender.closed() => return Ok(()),
             }
         }
@@ -140,7 +140,7 @@ mod tests {
             let health = Health::new(stops, &log);
             let reports = |status| {
                 assert_eq!(
-                    health.check(&HealthCheckRequest::default()).expect("known"),
+                    health.check(Serving::Ready, &HealthCheckRequest::default()).expect("known"),
                     encoded(status)
                 );
             };

@@ -26,7 +26,7 @@ const JUDGMENT_AGE_MAX_MS: u64 = 30_000;
 pub fn status(shared: &Shared) -> Status {
     let member = &shared.member;
     let status = match &shared.join {
-        Some(join) if member.view.is_replica() => return join.status(),
+        Some(join) if member.mode == Mode::Replica => return join.status(),
         Some(join) => join.status(),
         None => {
             let us = member_status(member);
@@ -82,7 +82,7 @@ pub async fn survey(shared: &Shared, config: &Config) -> Survey {
 pub fn is_healthy(shared: &Shared) -> bool {
     let (member, judged_ms) = (&shared.member, shared.monitored().healthy_ms);
     let is_recent = judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS);
-    member.view.leader() != 0 && (is_recent || member.view.is_replica())
+    member.view.leader() != 0 && (is_recent || member.mode == Mode::Replica)
 }
 
 /// Periodically runs a linearizable read and evaluates the cluster's health. Never returns.

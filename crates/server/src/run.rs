@@ -6,12 +6,13 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use etch_config::Config;
+use etch_config::{Config, Mode};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
+use etch_member::serving::Stage;
 use etch_member::start::{Running, StartError, Startup, Stopped};
 use etch_member::{Member, damage};
 use etch_node::MemoryShares;
@@ -177,7 +178,7 @@ impl Supervisor {
         let (thread, peers) = new_thread(clients.len());
         let (shared, config) = (Arc::clone(&self.shared), config.clone());
         let run_tasks = async move || {
-            if config.is_replica() {
+            if !config.mode().is_member() {
                 // A replica needs neither monitor: it does not poll the members' health, and it
                 // replaces damaged data by itself.
                 return tasks.run().await;
@@ -223,7 +224,8 @@ impl Supervisor {
     /// quorum, the ports open earlier for requests that need only local state. Returns `false` if
     /// the member stops before it is published.
     fn wait_until_published(&self, open_ports: Sender<()>) -> bool {
-        let (member, is_isolated) = (&self.shared.member, &self.shared.is_isolated);
+        let member = &self.shared.member;
+        let mut is_open = false;
         // Until this timeout expires, clients wait, as with etcd: the other members may be starting
         // too.
         let timeout = Duration::from_millis(member.request_timeout_ms);
@@ -235,12 +237,13 @@ impl Supervisor {
                 return false;
             }
             if is_published {
-                is_isolated.store(false, Ordering::Release);
+                member.reach(Stage::Published);
                 let _ = open_ports.send(());
                 return true;
             }
             let cannot_publish = has_data_but_no_leader(member) || member.view.is_stalled();
-            if cannot_publish && !is_isolated.swap(true, Ordering::AcqRel) {
+            if cannot_publish && !is_open {
+                is_open = true;
                 log_warn!(
                     member.log,
                     "no quorum since the start; serving only status, serializable reads and snapshots"
@@ -275,16 +278,22 @@ impl Supervisor {
         let progress = lifecycle.wait(Duration::MAX, Progress::is_ending);
         let end = progress.end.filter(|_| !progress.is_halted);
         drop(progress);
+        if is_serving {
+            member.reach(Stage::Stopping);
+        }
         match end {
             Some(End::Removed) => {
-                self.shared.is_removed.store(self.shared.join.is_some(), Ordering::Release);
+                let is_replaced = member.mode != Mode::Manual;
+                if is_replaced {
+                    member.reach(Stage::Removed);
+                }
                 if is_serving {
                     drop(lifecycle.wait(REMOVAL_GRACE, |progress| progress.is_halted));
                 }
-                self.shared.is_removed.store(true, Ordering::Release);
+                member.reach(Stage::Removed);
                 const REMOVED: &str = "the member has been permanently removed from the cluster";
                 log_warn!(log, "server error", "error" => REMOVED);
-                if self.shared.join.is_none() {
+                if !is_replaced {
                     log_warn!(log, "data-dir used by this member must be removed");
                 }
                 on_event(Event::Stopping);

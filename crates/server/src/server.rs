@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{error, fmt, panic, thread};
 
 use etch_client::Client;
-use etch_config::Config;
+use etch_config::{Config, Mode};
 use etch_host::logging::{Callback, Level, Logger};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_member::start::{StartError as Cause, StartFailure};
@@ -22,14 +22,15 @@ pub fn start(
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), Cause> {
-    if config.is_replica() {
-        return host::start::<replica::Replica>(config, log, deployment, on_event);
+    if config.mode().is_member() {
+        replica::check_unused(config.data_dir.as_ref())?;
     }
-    replica::check_unused(config.data_dir.as_ref())?;
-    if config.auto_join.is_active() {
-        host::start::<auto_join::Process>(config, log, deployment, on_event)
-    } else {
-        run::start(config, log, deployment, on_event)
+    match config.mode() {
+        Mode::Manual => run::start(config, log, deployment, on_event),
+        Mode::AutoJoin | Mode::Observer => {
+            host::start::<auto_join::Process>(config, log, deployment, on_event)
+        }
+        Mode::Replica => host::start::<replica::Replica>(config, log, deployment, on_event),
     }
 }
 

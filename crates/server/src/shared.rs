@@ -1,6 +1,6 @@
 //! The state that all network threads share for their clients' calls.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -115,10 +115,6 @@ pub struct Shared {
     monitored: Mutex<Monitored>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: AtomicUsize,
-    /// Whether the client ports were opened without a quorum, and the member is not published yet.
-    pub is_isolated: AtomicBool,
-    /// Whether the member was removed from the cluster and serves no more clients.
-    pub is_removed: AtomicBool,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
     pub removal_calls: tokio::sync::RwLock<()>,
     /// The next lease id.
@@ -144,8 +140,7 @@ impl Shared {
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
             scans: pool("scan"),
-            health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log)
-                .with_refusal(&member.refusal),
+            health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
             source: Source::new(config, member.identity.cluster),
             limits: RequestLimits::new(config),
@@ -155,30 +150,9 @@ impl Shared {
             vitals: vitals::Sources::default(),
             monitored: Mutex::default(),
             clients: AtomicUsize::new(0),
-            is_isolated: AtomicBool::new(false),
-            is_removed: AtomicBool::new(false),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
-    }
-
-    /// Whether the member was removed from the cluster and serves no more clients.
-    pub fn is_removed(&self) -> bool {
-        self.is_removed.load(Ordering::Acquire)
-    }
-
-    /// Whether the member runs with `--auto-join`. Clients treat such a member as a voter even
-    /// while it is a learner.
-    pub fn is_listed(&self) -> bool {
-        self.join.as_ref().is_some_and(|join| join.config.auto_join.is_on)
-    }
-
-    /// Whether this member refuses ordinary calls, which another member may serve.
-    pub fn sends_clients_away(&self) -> bool {
-        self.member.refusal.is_on()
-            || self.is_isolated.load(Ordering::Acquire)
-            || self.is_removed()
-            || self.is_listed() && self.member.view.is_learner()
     }
 
     /// The last results of the monitor. The caller must not keep the guard.

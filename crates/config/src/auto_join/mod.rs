@@ -21,10 +21,10 @@ use crate::{Config, Url};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AutoJoin {
     /// Whether the member joins, repairs itself and leaves automatically, following the member
-    /// list. Never set together with `is_observer`.
-    pub is_on: bool,
+    /// list. Never set together with `is_observer`. Other crates use [`Config::mode`].
+    pub(crate) is_on: bool,
     /// Whether the member joins the listed cluster as a permanent learner.
-    pub is_observer: bool,
+    pub(crate) is_observer: bool,
     /// `--auto-join-init`: the first listed member creates the cluster without waiting for
     /// `etchctl cluster init`.
     pub founds: bool,
@@ -43,8 +43,8 @@ pub struct AutoJoin {
 }
 
 impl AutoJoin {
-    /// Whether the process joins by itself, as a voter or as an observer.
-    pub fn is_active(&self) -> bool {
+    /// Whether `--auto-join` or `--observer` is given.
+    pub(crate) fn is_active(&self) -> bool {
         self.is_on || self.is_observer
     }
 
@@ -220,7 +220,8 @@ impl Config {
 
     fn warn_of_unused_credentials(&self, notes: &mut Vec<Note>) {
         let names = self.given.iter().filter(|name| name.starts_with("auto-join-"));
-        let names = names.filter(|name| !(self.is_replica() && name.ends_with("password-file")));
+        let names =
+            names.filter(|name| self.mode().is_member() || !name.ends_with("password-file"));
         let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !unused.is_empty() {
             let message = "these flags have no effect without --auto-join or --observer";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_config::Config;
+use etch_config::{Config, Mode};
 use etch_membership::{Answer, Roster, STATUS_PATH};
 use etch_peer::{CallLimits, Client};
 use futures_util::future::join_all;
@@ -58,7 +58,8 @@ async fn status(
     config: &Config,
 ) -> Result<Answer, String> {
     let mut request = Request::get(STATUS_PATH);
-    if let Some(own) = config.initial_advertise_peer_urls.first().filter(|_| config.auto_join.is_on)
+    if let Some(own) =
+        config.initial_advertise_peer_urls.first().filter(|_| config.mode() == Mode::AutoJoin)
     {
         request = request.header(FROM, own.to_string());
     }

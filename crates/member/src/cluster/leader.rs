@@ -60,7 +60,7 @@ async fn call(
     mut request: Request<Bytes>,
     timeout_ms: u64,
 ) -> Option<Response<Bytes>> {
-    if member.view.is_replica() {
+    if !member.mode.is_member() {
         request.headers_mut().insert(RELAY, HeaderValue::from_static("1"));
     }
     let limits = CallLimits { time: Duration::from_millis(timeout_ms), body: MAX_RESPONSE_BYTES };

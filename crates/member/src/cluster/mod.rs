@@ -18,7 +18,7 @@ mod versions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_config::{AutoCompaction, Config};
+use etch_config::{AutoCompaction, Config, Mode};
 use etch_host::log_info;
 use tokio::task::JoinSet;
 
@@ -43,12 +43,16 @@ impl ClusterTasks {
     /// a message and its answer stay on one thread.
     pub async fn run(self) {
         let Self { config, compaction, member, driver, received } = self;
-        if member.view.is_replica() {
-            // A read replica has no peers and runs no cluster tasks.
-            return Arc::clone(&member.peers.transport).run().await;
-        }
         let shared = || Arc::clone(&member);
         let mut tasks = JoinSet::new();
+        match member.mode {
+            // A read replica has no peers and runs no cluster tasks.
+            Mode::Replica => return Arc::clone(&member.peers.transport).run().await,
+            Mode::Observer => {
+                tasks.spawn_local(observer::monitor(shared(), observer::interval(&config)));
+            }
+            Mode::Manual | Mode::AutoJoin => {}
+        }
         if config.initial_election_tick_advance {
             let ticks = config.election_timeout / config.heartbeat_interval.max(1);
             tasks.spawn_local(skip_ticks(shared(), ticks.saturating_sub(2)));
@@ -60,9 +64,6 @@ impl ClusterTasks {
         tasks.spawn_local(alarms::monitor(shared()));
         if config.integrity.is_on() {
             tasks.spawn_local(compare::monitor(shared(), config.clone()));
-        }
-        if config.auto_join.is_observer {
-            tasks.spawn_local(observer::monitor(shared(), observer::interval(&config)));
         }
         if !config.corrupt_check_time.is_zero() {
             tasks.spawn_local(corruption::monitor(shared(), config.corrupt_check_time));

@@ -46,13 +46,13 @@ impl<'a> Startup<'a> {
         let (disk, recovery) = (disk(config), recovery(config, memory)?);
         let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
-        if is_new && !config.is_replica() {
+        if is_new && config.mode().is_member() {
             report::data_nearby(config, disk.as_ref(), log);
         }
         // Ignore damage markers if the WAL is gone, since an operator may have removed it to reset
         // the member. With `--auto-join` the markers always count, because the member resets
         // itself.
-        if !is_new || config.auto_join.is_active() {
+        if !is_new || config.mode().joins_by_itself() {
             check_not_marked(&recovery, disk.as_ref())
                 .map_err(|why| StartError::Damaged(StartFailure::new(why, None)))?;
         }
@@ -108,7 +108,7 @@ impl<'a> Startup<'a> {
                 let dir = self.recovery.member_dir().display();
                 return Err(format!("cannot join as a new member: {dir} is not empty").into());
             }
-        } else if self.config.auto_join.is_active() {
+        } else if self.config.mode().joins_by_itself() {
             // With auto-join, never bootstrap from the flags: that could create a second cluster.
             return self.recovery.open_existing(&self.disk).map_err(|e| explain(e, &self.recovery));
         } else if self.is_new {

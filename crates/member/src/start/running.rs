@@ -22,6 +22,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
 use crate::refusal::Cause;
+use crate::serving::AtomicStage;
 use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, damage, lease_times, scrubber};
@@ -71,7 +72,7 @@ impl<'a> Stopped<'a> {
         let Startup { dialer, remotes, recovery, .. } = startup;
         let transport =
             Transport::new(settings::transport(config, identity), Arc::new(link), dialer.clone());
-        for row in state.members().iter().filter(|row| row.id != us && !config.is_replica()) {
+        for row in state.members().iter().filter(|row| row.id != us && config.mode().is_member()) {
             transport.set_peer(row.id, row.peer_urls.clone());
         }
         for row in remotes.into_iter().filter(|row| row.id != us) {
@@ -79,6 +80,7 @@ impl<'a> Stopped<'a> {
         }
         let member = Arc::new(Member {
             identity,
+            mode: config.mode(),
             view: node.view(),
             leader_changed: Arc::default(),
             inbox,
@@ -97,6 +99,7 @@ impl<'a> Stopped<'a> {
             quota: Arc::clone(state.quota()),
             backend,
             refusal: Arc::default(),
+            stage: AtomicStage::default(),
             snap_dir: recovery.snap_dir,
             peers: Peers {
                 transport,

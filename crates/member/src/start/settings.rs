@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_config::Config;
+use etch_config::{Config, Mode};
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::{backend, wal};
 use etch_node::{Identity, MemoryShares, Recovery};
@@ -45,7 +45,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
         new_member,
         others: Vec::new(),
         joins: None,
-        may_create: config.auto_join.is_active() || config.initial_cluster_state != "existing",
+        may_create: config.mode().joins_by_itself() || config.initial_cluster_state != "existing",
         force_new_cluster: config.force_new_cluster,
         memory,
         wal: wal::Options::default(),
@@ -89,7 +89,7 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config
             _ => 10_000,
         },
         seed: RandomState::new().hash_one(id),
-        is_observer: config.auto_join.is_observer,
+        is_observer: config.mode() == Mode::Observer,
     }
 }
 

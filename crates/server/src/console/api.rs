@@ -158,7 +158,7 @@ async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
     let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_starts(&members);
     if let Some(join) = &net.shared.join
-        && net.member.view.is_replica()
+        && !net.member.mode.is_member()
         && net.member.view.leader() == 0
     {
         let text = format!(

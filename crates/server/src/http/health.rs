@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use etch_host::logging::push_json_string;
 use etch_host::{log_debug, log_error, log_warn};
+use etch_member::serving::Serving;
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
@@ -215,13 +216,22 @@ impl<M: Member> Site<M> {
             }
             // Fail only if the member refuses clients. A damaged member whose clients no other
             // member can take over must stay in its load balancer's pool.
-            Check::DataCorruption if self.member.refuses_clients() => {
-                Err(format!("damaged: {}", self.member.damage().unwrap_or_default()))
-            }
+            Check::DataCorruption => match self.member.serving() {
+                Serving::Outvoted | Serving::Damaged => {
+                    Err(format!("damaged: {}", self.member.damage().unwrap_or_default()))
+                }
+                // The other checks cover these states.
+                Serving::Removed
+                | Serving::Starting
+                | Serving::Joining
+                | Serving::Stopping
+                | Serving::Leaderless
+                | Serving::Ready => Ok(()),
+            },
             Check::NonLearner if self.member.is_learner() => {
                 Err("not supported for learner".to_owned())
             }
-            Check::DataCorruption | Check::NonLearner => Ok(()),
+            Check::NonLearner => Ok(()),
             // A replica still reports a leader while it briefly switches to another source, and so
             // stays ready.
             Check::Replica if self.member.leader() != 0 => Ok(()),
@@ -229,7 +239,7 @@ impl<M: Member> Site<M> {
             // for the read timeout.
             Check::LinearizableRead
                 if self.member.leader() == 0
-                    && self.join.as_ref().is_some_and(|join| join.config.is_replica()) =>
+                    && self.join.as_ref().is_some_and(|join| !join.config.mode().is_member()) =>
             {
                 Err(etch_api::Error::NoLeader.message().to_owned())
             }

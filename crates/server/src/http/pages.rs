@@ -12,6 +12,7 @@ use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_host::metrics::process::open_files;
 use etch_member::metrics::Metrics;
+use etch_member::serving::Serving;
 use etch_node::{Progress, RaftStatus};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
 use http::request::Parts;
@@ -73,9 +74,9 @@ pub trait Member {
     fn damage(&self) -> Option<String> {
         None
     }
-    /// Whether the member refuses clients because its data is damaged.
-    fn refuses_clients(&self) -> bool {
-        false
+    /// The member's serving state.
+    fn serving(&self) -> Serving {
+        Serving::Ready
     }
     /// The active alarms of all members.
     fn alarms(&self) -> Vec<Alarm>;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest};
 use etch_member::Member;
 use etch_member::inbox::{Command, answer_channel};
+use etch_member::serving::Serving;
 use etch_node::RaftStatus;
 
 use super::pages;
@@ -31,8 +32,8 @@ impl pages::Member for Arc<Member> {
             .or_else(|| integrity.difference.clone().filter(|_| integrity.is_withheld))
     }
 
-    fn refuses_clients(&self) -> bool {
-        self.refusal.is_on()
+    fn serving(&self) -> Serving {
+        Member::serving(self)
     }
 
     fn alarms(&self) -> Vec<pages::Alarm> {

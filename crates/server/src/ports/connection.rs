@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use etch_host::logging::Logger;
 use etch_host::tcp;
+use etch_member::serving::Serving;
 use etch_peer::Deadline;
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, Bounds, HandshakeLimiter, Refused};
@@ -55,7 +56,7 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Rec
         // only time out.
         let removed = async {
             stopped(stop.clone()).await;
-            if !kind.has_api() || !shared.is_removed() {
+            if !kind.has_api() || shared.member.serving() != Serving::Removed {
                 return false;
             }
             // A leader may need an election timeout to answer its own removal.
@@ -69,7 +70,7 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Rec
             true = removed => {}
         }
     };
-    let is_serving = !shared.sends_clients_away() && shared.member.view.leader() != 0;
+    let is_serving = shared.member.serving() == Serving::Ready;
     thread.opener.serve(accepted, is_serving, stop.clone(), protocol).await;
 }
 
@@ -210,7 +211,7 @@ async fn serve_protocol(
     };
     if protocol == Protocol::Http2 {
         if kind.has_grpc()
-            && net.shared.sends_clients_away()
+            && net.member.serving().sends_clients_away()
             && apis.failover.refuses(&peer, &mut io).await
         {
             return;
@@ -232,7 +233,7 @@ async fn serve_protocol(
             let handled = while_busy(slot, router.respond(head, body)).await;
             let has_failed =
                 handled.as_ref().is_ok_and(|response| response.status().is_server_error());
-            if has_failed && kind.has_api() && net.shared.is_removed() {
+            if has_failed && kind.has_api() && net.member.serving() == Serving::Removed {
                 dismissal.set();
             }
             dismissal.withhold_response().await;

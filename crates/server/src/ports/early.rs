@@ -62,7 +62,7 @@ pub fn check_hashes(
     };
     let check = corruption::check_at_start(
         member,
-        config.auto_join.is_active() && config.integrity.is_on(),
+        config.mode().joins_by_itself() && config.integrity.is_on(),
     );
     serve_during(check, listeners, handler)?
 }

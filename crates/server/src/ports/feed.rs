@@ -14,7 +14,7 @@ use etch_host::{log_info, log_warn};
 use etch_member::Member;
 use etch_member::peers::frames::{self, CLUSTER, Frame, UPSTREAM, Welcome};
 use etch_member::peers::replicas::{OpenLink, Outbox};
-use etch_member::refusal::Cause;
+use etch_member::serving::Serving;
 use etch_node::replica::{End, Message};
 use etch_peer::SnapshotSource as _;
 use etch_peer::duplex::{self, Receiver, Sender};
@@ -42,7 +42,7 @@ pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Respons
     let status = if has_withdrawn { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
     let refusal = |why: String| error(status, &why);
     let mut response = obstacle.map(refusal).unwrap_or_default();
-    let is_waiting = join.is_some_and(|join| join.config.is_replica())
+    let is_waiting = join.is_some_and(|join| !join.config.mode().is_member())
         && member.is_none_or(|member| member.view.leader() == 0);
     let cluster = if is_waiting { Some(0) } else { member.map(|member| member.identity.cluster) };
     if let Some(cluster) = cluster {
@@ -57,24 +57,25 @@ pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Respons
 
 /// Why this member takes no new replica.
 fn obstacle(member: &Member) -> Option<String> {
-    let progress = member.lifecycle.progress();
-    let is_serving = progress.is_published && !progress.is_ending();
-    drop(progress);
-    Some(match () {
-        () if !is_serving => "it is starting or stopping".into(),
-        () if member.view.leader() == 0 => "it has no leader".into(),
-        () if check_data(member).is_err() => {
-            "its data is damaged, or differs from that of other members".into()
+    const WRONG_DATA: &str = "its data is damaged, or differs from that of other members";
+    Some(match member.serving() {
+        Serving::Starting | Serving::Stopping | Serving::Removed => {
+            "it is starting or stopping".into()
         }
-        () if member.peers.links.feeds() >= FEEDS_MAX => {
+        Serving::Joining => "it is joining the cluster".into(),
+        Serving::Leaderless => "it has no leader".into(),
+        Serving::Outvoted | Serving::Damaged => WRONG_DATA.into(),
+        // A damaged member keeps its clients if no intact voter can take them.
+        Serving::Ready if check_data(member).is_err() => WRONG_DATA.into(),
+        Serving::Ready if member.peers.links.feeds() >= FEEDS_MAX => {
             format!("it has {FEEDS_MAX} replicas already; follow one of those")
         }
-        () => return None,
+        Serving::Ready => return None,
     })
 }
 
 fn check_data(member: &Member) -> Result<(), End> {
-    if member.refusal.has(Cause::Difference) {
+    if member.serving() == Serving::Outvoted {
         // This member's data differs from the cluster's, so the replica's copy differs too.
         return Err(End::Differs);
     }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_host::{log_info, log_warn};
 use etch_membership::{
-    ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH,
-    State,
+    ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, Mode, RECOVER_PATH, RecoverRequest,
+    STATUS_PATH, State,
 };
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
@@ -83,7 +83,7 @@ pub(super) async fn respond(
         (ARCHIVE_PATH, _) => return archive_page(join, head).await,
         #[cfg(not(feature = "archive"))]
         (ARCHIVE_PATH, _) => return not_found(),
-        _ if !join.config.auto_join.is_on => return not_found(),
+        _ if join.config.mode() != Mode::AutoJoin => return not_found(),
         (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
         (INIT_PATH, Process::Running(net)) => conflict(CommandError::temporary(format!(
             "cluster {:x} exists already",

@@ -48,7 +48,7 @@ pub async fn respond(
         frames::PATH => {
             return Ok(whole(feed::page(net.shared.join.as_deref(), Some(&net.member))));
         }
-        path if net.member.view.is_replica() && (path.starts_with("/raft") || path == HASH) => {
+        path if !net.member.mode.is_member() && (path.starts_with("/raft") || path == HASH) => {
             return Ok(whole(error(StatusCode::SERVICE_UNAVAILABLE, "a replica is no member")));
         }
         _ => {}

@@ -69,7 +69,7 @@ impl Host {
             join.add_source(&member.metrics);
             join.current().member = Some(Arc::clone(&member));
             // During the check, `ports::waiting` answers the hash requests of other members.
-            if !config.is_replica() {
+            if config.mode().is_member() {
                 early::check_hashes(&config, &member, &[])?;
             }
             let threads = run::serve(
@@ -203,7 +203,7 @@ async fn live(
     }
     // Keep a replica's role running during shutdown, since calls in progress need the connection to
     // its source.
-    let running = OptionFuture::from(join.config.is_replica().then_some(running));
+    let running = OptionFuture::from((!join.config.mode().is_member()).then_some(running));
     if !lifecycle.progress().is_halted {
         on_event(Event::Stopping);
     }

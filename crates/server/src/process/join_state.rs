@@ -207,7 +207,8 @@ impl JoinState {
     /// Creates the state and reads the member list. Also returns the queue of operator requests.
     /// While the queue is full, further requests wait.
     pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
-        let list = if config.is_replica() { List::default() } else { config.member_list()? };
+        let list =
+            if config.mode().joins_by_itself() { config.member_list()? } else { List::default() };
         let list = ListCache { list, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // Remove an uploaded snapshot that a crash may have left behind.
@@ -275,7 +276,10 @@ impl JoinState {
         self.repairs.add((state == State::Damaged && last.state != state).into());
         let is_wrong = matches!(state, State::Damaged | State::Removed | State::Held);
         let level = if is_wrong { Level::Warn } else { Level::Info };
-        let message = if self.config.is_replica() { "replica state" } else { "auto-join state" };
+        let message = match self.config.mode() {
+            Mode::Replica => "replica state",
+            Mode::Manual | Mode::AutoJoin | Mode::Observer => "auto-join state",
+        };
         log_at!(self.log, level, message, "state" => state.name(), "reason" => reason.unwrap_or_default());
     }
 
@@ -290,17 +294,11 @@ impl JoinState {
 
     /// The body of `/etch/status`.
     pub fn status(&self) -> Status {
-        if self.config.is_replica() {
+        if !self.config.mode().is_member() {
             // Report no member, so that membership decisions never count a replica.
             let Report { state, reason, .. } = self.report.borrow().clone();
             let checks = Some(Checks { replicas: self.replicas(), ..Checks::default() });
-            return Status {
-                mode: Mode::Replica,
-                state,
-                reason,
-                checks,
-                ..bare_status(&self.config)
-            };
+            return Status { state, reason, checks, ..bare_status(&self.config) };
         }
         let list = self.list();
         let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
@@ -316,10 +314,8 @@ impl JoinState {
             reason_kind = ReasonKind::RecoveryFailed;
             reason = Some(format!("{}: {why}", reason_kind.prefix()));
         }
-        let is_observer = self.config.auto_join.is_observer;
         Status {
             instance: current.instance,
-            mode: if is_observer { Mode::Observer } else { Mode::AutoJoin },
             state,
             reason,
             reason_kind: Some(reason_kind),
@@ -354,7 +350,10 @@ impl JoinState {
 
     /// The name of the `/readyz` check that reports the join or replica state.
     pub fn check_name(&self) -> &'static str {
-        if self.config.is_replica() { "replica" } else { "auto_join" }
+        match self.config.mode() {
+            Mode::Replica => "replica",
+            Mode::Manual | Mode::AutoJoin | Mode::Observer => "auto_join",
+        }
     }
 
     /// Passes an operator request to the auto-join thread, and waits for its result.
@@ -370,7 +369,10 @@ impl JoinState {
         // A weak reference avoids a cycle: this state owns the member, which owns the metrics.
         let weak = Arc::downgrade(self);
         metrics.add_source(move |metrics| {
-            let Some(join) = weak.upgrade().filter(|join| join.config.is_replica()) else { return };
+            let Some(join) = weak.upgrade().filter(|join| join.config.mode() == Mode::Replica)
+            else {
+                return;
+            };
             let us = join.replicas().swap_remove(0);
             metrics.replica.copies.set(join.copies.get());
             metrics.replica.lag.set_size(us.lag_ms);
@@ -391,6 +393,7 @@ impl JoinState {
 pub fn bare_status(config: &Config) -> Status {
     Status {
         name: config.name.clone(),
+        mode: config.mode(),
         version: env!("CARGO_PKG_VERSION").into(),
         ..Status::default()
     }

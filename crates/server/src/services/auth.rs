@@ -14,6 +14,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Code, Error, Method, Status};
 use etch_host::{log_info, log_warn};
 use etch_member::clock::unix_ms;
+use etch_member::serving::Serving;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::Reply;
@@ -235,9 +236,7 @@ pub async fn authenticate(
         let simple_token = match net.shared.guard.tokens {
             // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
             // token that is easy to guess.
-            TokenKind::Jwt(_)
-                if !net.member.view.is_observer() && !net.member.view.is_replica() =>
-            {
+            TokenKind::Jwt(_) if !net.member.view.is_observer() && net.member.mode.is_member() => {
                 String::new()
             }
             TokenKind::Simple | TokenKind::Jwt(_) => {
@@ -283,7 +282,7 @@ async fn across_elections<T>(
     for _ in 0..ATTEMPTS_MAX {
         let term = net.member.view.term();
         let interrupted = async {
-            while net.member.view.term() == term && !net.shared.is_removed() {
+            while net.member.view.term() == term && net.member.serving() != Serving::Removed {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -296,7 +295,7 @@ async fn across_elections<T>(
             }
             () = interrupted => {}
         }
-        if net.shared.is_removed() {
+        if net.member.serving() == Serving::Removed {
             return Err(Status::NOT_PROCESSED);
         }
     }

@@ -38,7 +38,7 @@ fn to_proto(member: &Member) -> pb::Member {
 /// own client URLs to keep its clients off the voters.
 fn members(net: &Net) -> Vec<pb::Member> {
     let mut members: Vec<_> = net.member.members().iter().map(to_proto).collect();
-    if let Some(join) = net.shared.join.as_ref().filter(|_| net.member.view.is_replica()) {
+    if let Some(join) = net.shared.join.as_ref().filter(|_| !net.member.mode.is_member()) {
         for member in members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()) {
             member.client_ur_ls = urls::strings(&join.config.advertise_client_urls);
         }

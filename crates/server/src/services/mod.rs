@@ -14,15 +14,15 @@ pub mod usage;
 pub mod watch;
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method, Status};
+use etch_config::Mode;
 use etch_member::CALL;
-use etch_member::refusal::Cause;
+use etch_member::serving::Serving;
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 use etch_state::txn;
@@ -33,24 +33,25 @@ use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Answer, Call};
 use crate::calls::{Flow, Net, claim, reads, reserve};
 
-/// The checks before every method: an isolated member and a learner serve only local requests, the client's API version
-/// must be UTF-8, and a call that requires a leader fails without one.
+/// The checks before every method: the member's serving state must allow the method, a learner serves only local
+/// requests, the client's API version must be UTF-8, and a call that requires a leader fails without one.
 fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
-    if net.shared.is_removed() && method != Method::Status {
-        return Err(Status::NOT_PROCESSED);
-    }
-    if net.member.refusal.is_on() && !outlasts_damage(net, method) {
-        // While the CORRUPT alarm is active, retrying on another member would not help.
-        let has_alarm = net.member.alarms().is_up(pb::AlarmType::Corrupt);
-        return Err(if has_alarm { Error::Corrupt.into() } else { Status::NOT_PROCESSED });
-    }
-    if net.shared.is_isolated.load(Ordering::Acquire) && !is_local(method, info, message) {
-        return Err(Status::NOT_PROCESSED);
+    match net.member.serving() {
+        Serving::Ready | Serving::Leaderless | Serving::Stopping | Serving::Joining => {}
+        Serving::Starting if is_local(method, info, message) => {}
+        Serving::Removed if method == Method::Status => {}
+        Serving::Starting | Serving::Removed => return Err(Status::NOT_PROCESSED),
+        Serving::Outvoted | Serving::Damaged if outlasts_damage(net, method) => {}
+        Serving::Outvoted | Serving::Damaged => {
+            // While the CORRUPT alarm is active, retrying on another member would not help.
+            let has_alarm = net.member.alarms().is_up(pb::AlarmType::Corrupt);
+            return Err(if has_alarm { Error::Corrupt.into() } else { Status::NOT_PROCESSED });
+        }
     }
     match net.frontend().admit(method, message) {
         // Return a retryable error: clients treat an auto-join member as a voter, and the Go client
         // ends a watch permanently on the error for learners.
-        Err(Error::NotSupportedForLearner) if net.shared.is_listed() => {
+        Err(Error::NotSupportedForLearner) if net.member.mode == Mode::AutoJoin => {
             return Err(Status::NOT_PROCESSED);
         }
         admitted => admitted?,
@@ -65,20 +66,19 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
     Ok(())
 }
 
-/// Whether a damaged member that refuses clients still serves `method`. These methods concern this
+/// Whether a damaged or outvoted member still serves `method`. These methods concern this
 /// specific member, so no other member could answer them.
 fn outlasts_damage(net: &Net, method: Method) -> bool {
     match method {
         Method::Status | Method::Top | Method::MoveLeader => true,
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
-        // If all members refuse clients because their data differs, the operator needs these
-        // methods to find and remove the faulty member.
+        // The operator needs these methods to find and remove a member whose keys differ.
         Method::Alarm
         | Method::Hash
         | Method::HashKv
         | Method::MemberList
-        | Method::MemberRemove => !net.member.refusal.has(Cause::Damage),
-        Method::Snapshot if net.member.refusal.has(Cause::Difference) => false,
+        | Method::MemberRemove => net.member.serving() != Serving::Damaged,
+        Method::Snapshot if net.member.serving() == Serving::Outvoted => false,
         Method::Snapshot | Method::Authenticate => !net.member.view.is_stalled(),
         _ => false,
     }
@@ -281,8 +281,10 @@ async fn answer(
         Method::Proclaim => election::proclaim(caller(), message).await?.into(),
         Method::Leader => election::leader(caller(), message).await?.into(),
         Method::Resign => election::resign(caller(), message).await?.into(),
-        Method::HealthCheck => net.shared.health.check(&decode(message)?)?.into(),
-        Method::HealthList => net.shared.health.list().into(),
+        Method::HealthCheck => {
+            net.shared.health.check(net.member.serving(), &decode(message)?)?.into()
+        }
+        Method::HealthList => net.shared.health.list(net.member.serving()).into(),
         Method::Usage => usage::usage(net, claim, message).await?.into(),
         Method::Top => usage::top(net).into(),
         other => unreachable!("{other:?} is answered elsewhere"),
@@ -334,7 +336,7 @@ async fn serve(
         Method::RangeStream => range_stream::range_stream(net, call, messages, sender).await,
         Method::Snapshot => snapshot::snapshot(net, call, messages, sender).await,
         Method::Observe => election::observe(net, call, messages, sender).await,
-        Method::HealthWatch => net.shared.health.watch(messages, sender).await,
+        Method::HealthWatch => net.shared.health.watch(&net.member, messages, sender).await,
         other => unreachable!("{other:?} is not a stream"),
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etch_config::Config;
+use etch_config::{Config, Mode};
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::comparison::{Answer, Method, Part, Round, Verdict, question};
 use futures_util::future::join_all;
@@ -43,11 +43,12 @@ pub(super) async fn before_serving(member: &Member) {
 /// Compares this member's data with the voters' once a second, until the member stops.
 pub(super) async fn monitor(member: Arc<Member>, config: Config) {
     let shared = &member.comparison;
-    let interval =
-        if config.auto_join.is_observer { observer::interval(&config) } else { HASH_INTERVAL };
+    let interval = match member.mode {
+        Mode::Observer => observer::interval(&config),
+        Mode::Manual | Mode::AutoJoin | Mode::Replica => HASH_INTERVAL,
+    };
     let mut monitor = Monitor {
         member: &member,
-        repairs_itself: config.auto_join.is_active(),
         hashes: Schedule::new(interval),
         has_caught_up: false,
         searched_at: None,
@@ -70,7 +71,6 @@ pub(super) async fn monitor(member: Arc<Member>, config: Config) {
 
 struct Monitor<'a> {
     member: &'a Arc<Member>,
-    repairs_itself: bool,
     hashes: Schedule,
     has_caught_up: bool,
     searched_at: Option<Instant>,
@@ -101,7 +101,7 @@ impl Monitor<'_> {
         if self.has_caught_up && !is_stopping && self.hashes.is_due(&round, lacks_digests) {
             // Delay serving until HashKV finishes only if checksums are missing, and either the
             // digests have not confirmed the data or a mismatch would trigger a repair.
-            if is_sealed || is_equal && !self.repairs_itself {
+            if is_sealed || is_equal && !member.mode.joins_by_itself() {
                 self.allow_opening();
             }
             hashes::compare(member, &mut round).await;

@@ -14,8 +14,8 @@ use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_membership::{
-    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
-    Roster, Row, Settings, Start, Stored,
+    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode,
+    Report, Roster, Row, Settings, Start, Stored,
 };
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -52,9 +52,9 @@ impl Role for Process {
         let join = Arc::clone(&host.join);
         let (config, log) = (&join.config, &join.log);
         let url = config.initial_advertise_peer_urls.first().ok_or("no peer URL is advertised")?;
-        let (name, is_observer) = (config.name.clone(), config.auto_join.is_observer);
+        let is_observer = config.mode() == Mode::Observer;
         Ok(Self {
-            settings: Settings { name, url: url.to_string(), is_observer },
+            settings: Settings { name: config.name.clone(), url: url.to_string(), is_observer },
             clock: Clock::start(),
             directory: Directory::new(config, log)?,
             peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
@@ -74,7 +74,7 @@ impl Role for Process {
 
     async fn run(&self) -> String {
         let join = &self.join;
-        let founds = join.config.auto_join.founds && join.config.auto_join.is_on;
+        let founds = join.config.auto_join.founds && join.config.mode() == Mode::AutoJoin;
         let beside = async {
             tokio::select! {
                 () = super::repair_check::run(join) => {}

@@ -1,0 +1,85 @@
+//! Whether a member serves clients, and if not, why. Calls, new connections, health checks and the
+//! replica feed all decide by [`Member::serving`].
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use etch_config::Mode;
+
+use crate::Member;
+use crate::refusal::Cause;
+
+/// The serving state of a member. If several apply, the first one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serving {
+    /// The member was removed from the cluster.
+    Removed,
+    /// The member's keys differ from those of a majority of the voters.
+    Outvoted,
+    /// The database is damaged, and either an intact voter can take the clients or the member
+    /// cannot apply entries.
+    Damaged,
+    /// The member has not caught up with a quorum since its start.
+    Starting,
+    /// The member runs with `--auto-join`, and has no vote yet.
+    Joining,
+    /// The member stops, and finishes its running calls.
+    Stopping,
+    /// The member has no leader. It keeps its clients, since the other members may have none either.
+    Leaderless,
+    /// The member serves clients.
+    Ready,
+}
+
+impl Serving {
+    /// Whether the member refuses ordinary calls, which another member may serve.
+    pub fn sends_clients_away(self) -> bool {
+        match self {
+            Self::Removed | Self::Outvoted | Self::Damaged | Self::Starting | Self::Joining => true,
+            Self::Stopping | Self::Leaderless | Self::Ready => false,
+        }
+    }
+}
+
+/// The steps that a member takes after its start, in their order. A member can skip steps.
+#[derive(Clone, Copy, Debug)]
+pub enum Stage {
+    /// The member has caught up with a quorum, and has published its client URLs.
+    Published = 1,
+    /// A published member has begun to stop.
+    Stopping,
+    /// The member was removed, and its grace period is over.
+    Removed,
+}
+
+/// The [`Stage`] of a member, or 0 before the first one. Each call reads it, so it has no lock.
+#[derive(Default)]
+pub(crate) struct AtomicStage(AtomicU8);
+
+impl Member {
+    /// Returns the current serving state.
+    pub fn serving(&self) -> Serving {
+        let stage = self.stage.0.load(Ordering::Acquire);
+        if stage == Stage::Removed as u8 {
+            Serving::Removed
+        } else if self.refusal.has(Cause::Difference) {
+            Serving::Outvoted
+        } else if self.refusal.has(Cause::Damage) {
+            Serving::Damaged
+        } else if stage < Stage::Published as u8 {
+            Serving::Starting
+        } else if self.mode == Mode::AutoJoin && self.view.is_learner() {
+            Serving::Joining
+        } else if stage == Stage::Stopping as u8 {
+            Serving::Stopping
+        } else if self.view.leader() == 0 {
+            Serving::Leaderless
+        } else {
+            Serving::Ready
+        }
+    }
+
+    /// Records that the member has reached `stage`. A member never returns to an earlier stage.
+    pub fn reach(&self, stage: Stage) {
+        self.stage.0.fetch_max(stage as u8, Ordering::AcqRel);
+    }
+}
