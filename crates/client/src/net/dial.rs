@@ -30,6 +30,14 @@ pub(crate) type Sender = http2::SendRequest<Body>;
 /// The future that drives a connection until it ends.
 pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 
+/// An open connection.
+pub(crate) struct Connection {
+    pub sender: Sender,
+    pub driver: Driver,
+    /// Whether the server has turned a first connection away, so that other endpoints are better.
+    pub is_last_resort: bool,
+}
+
 /// How TCP connections reach their host.
 #[derive(Clone, Copy, Debug)]
 pub enum Route {
@@ -75,8 +83,29 @@ impl Dialer {
     }
 
     /// Opens an HTTP/2 connection. The caller must apply a timeout.
-    pub async fn dial(&self, address: &Address) -> io::Result<(Sender, Driver)> {
+    pub async fn dial(&self, address: &Address) -> io::Result<Connection> {
         let stream = self.stream(address, HTTP_2).await?;
+        let error = match self.greet(address, stream, false).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        if !matches!(DialFault::of(&error), DialFault::Other | DialFault::ClosedAfterHandshake) {
+            return Err(error);
+        }
+        // An etch member that has had no quorum since its start closes the connection of a client
+        // that waits for its settings. It still gives its status or a snapshot to one that does not.
+        let again = async { self.greet(address, self.stream(address, HTTP_2).await?, true).await };
+        again.await.or(Err(error))
+    }
+
+    /// Performs the HTTP/2 handshake. With `is_last_resort`, sends a request that has no effect
+    /// before the server's SETTINGS have arrived.
+    async fn greet(
+        &self,
+        address: &Address,
+        stream: Box<dyn Stream>,
+        is_last_resort: bool,
+    ) -> io::Result<Connection> {
         let (seen, settings) = oneshot::channel();
         let fault = Arc::default();
         let io = TokioIo::new(Sniff { stream, head: Head::new(seen), fault: Arc::clone(&fault) });
@@ -91,13 +120,19 @@ impl Dialer {
                 .keep_alive_timeout(self.keep_alive_timeout)
                 .keep_alive_while_idle(self.keep_alive_while_idle);
         }
-        let (sender, mut driver) = builder.handshake(io).await.map_err(io::Error::other)?;
+        let (mut sender, mut driver) = builder.handshake(io).await.map_err(io::Error::other)?;
+        // Dropping the response would cancel the request before it is sent.
+        let _response = is_last_resort.then(|| {
+            let mut request = http::Request::new(Body::empty());
+            *request.uri_mut() = http::Uri::from_static("http://localhost/livez");
+            sender.send_request(request)
+        });
         tokio::select! {
             biased;
             ended = &mut driver => {
                 Err(not_greeted(ended.err(), fault.get().copied(), address.tls))
             }
-            _ = settings => Ok((sender, driver)),
+            _ = settings => Ok(Connection { sender, driver, is_last_resort }),
         }
     }
 

@@ -1,6 +1,6 @@
 //! One endpoint: its health, and the task that reconnects to it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::dial::{Dialer, Sender, text_of};
+use super::dial::{Connection, Dialer, Sender, text_of};
 use crate::config::address::Address;
 
 /// The backoff between attempts to connect: first pause, maximum and factor.
@@ -35,6 +35,8 @@ pub(crate) struct Endpoint {
     born: Instant,
     /// The time until which the balancer avoids this endpoint, in milliseconds after `born`.
     suspect_until: AtomicU64,
+    /// See [`Connection::is_last_resort`].
+    is_last_resort: AtomicBool,
     /// Whether the endpoint was removed from the client.
     is_removed: watch::Sender<bool>,
     task: Mutex<Option<JoinHandle<()>>>,
@@ -61,6 +63,7 @@ impl Endpoint {
             changed,
             born: Instant::now(),
             suspect_until: AtomicU64::new(0),
+            is_last_resort: AtomicBool::new(false),
             is_removed: watch::Sender::new(false),
             task: Mutex::new(None),
         });
@@ -91,10 +94,11 @@ impl Endpoint {
         self.suspect_until.store(until.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Returns whether the endpoint was recently unavailable, so that other endpoints are
-    /// preferred.
+    /// Returns whether the endpoint was recently unavailable or has turned a connection away, so
+    /// that other endpoints are preferred.
     pub fn is_suspect(&self) -> bool {
-        self.suspect_until.load(Ordering::Relaxed) > self.born.elapsed().as_millis() as u64
+        self.is_last_resort.load(Ordering::Relaxed)
+            || self.suspect_until.load(Ordering::Relaxed) > self.born.elapsed().as_millis() as u64
     }
 
     /// Marks the endpoint as removed, so that its watch and keep-alive streams move to another
@@ -140,10 +144,11 @@ async fn keep(
         let (why, fault) = match dialed {
             Err(_) => ("timed out".to_owned(), DialFault::Other),
             Ok(Err(error)) => (text_of(&error), DialFault::of(&error)),
-            Ok(Ok((sender, driver))) => {
+            Ok(Ok(Connection { sender, driver, is_last_resort })) => {
                 tracing::debug!(endpoint = address.text, "connected");
                 metrics::counter!("etch_client_connections_total").increment(1);
                 let Some(this) = endpoint.upgrade() else { return };
+                this.is_last_resort.store(is_last_resort, Ordering::Relaxed);
                 this.set(Some(sender), Default::default());
                 drop(this);
                 let since = Instant::now();

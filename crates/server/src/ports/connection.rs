@@ -210,9 +210,11 @@ async fn serve_protocol(
         stop: stop.clone(),
     };
     if protocol == Protocol::Http2 {
+        // A member that starts can be damaged or outvoted too.
+        let is_starting = || !net.member.lifecycle.progress().is_published;
         if kind.has_grpc()
             && net.member.serving().sends_clients_away()
-            && apis.failover.refuses(&peer, &mut io).await
+            && apis.failover.refuses(&peer, &mut io, is_starting()).await
         {
             return;
         }

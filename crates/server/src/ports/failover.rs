@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -65,21 +65,34 @@ impl Failover {
         }
     }
 
-    /// Whether to close a new HTTP/2 connection unanswered. After a GOAWAY gRPC dials the same
-    /// address again, and only if that fails does it back off and try the next endpoint. Clients of
-    /// the health pages do not wait for the server's settings, which distinguishes them from gRPC
-    /// clients.
+    /// Whether to close a new HTTP/2 connection unanswered, at a member that sends its clients away.
+    ///
+    /// A gRPC client waits for the server's settings, and sends calls to each endpoint that has sent
+    /// them. So it gets none from a member that `is_starting`, unless it runs on the member's
+    /// machine, where an operator may need the status or a snapshot. After a GOAWAY gRPC dials the
+    /// same address again, and only if that fails does it back off and try the next endpoint.
+    ///
+    /// A connection that sends a request without waiting is always served. Clients of the health
+    /// pages do that, and so does `etch_client` after a closed connection.
     pub(super) async fn refuses(
         &self,
         peer: &Peer,
         io: &mut Rewind<impl AsyncRead + Unpin>,
+        is_starting: bool,
     ) -> bool {
         let Some(address) = peer.remote.map(|remote| remote.ip()) else { return false };
-        let is_expected = self.recent().addresses.contains_key(&address);
-        is_expected
+        let is_kept_out = is_starting && !is_own_machine(address, peer);
+        let was_sent_away = self.recent().addresses.contains_key(&address);
+        (is_kept_out || was_sent_away)
             && timeout(FIRST_BYTES_TIMEOUT, io.read_ahead_to_request()).await.is_err()
-            && self.recent().addresses.remove(&address).is_some()
+            && (self.recent().addresses.remove(&address).is_some() || is_kept_out)
     }
+}
+
+/// Whether a connection from `address` was opened on this machine. Other loopback addresses do not
+/// count, since sidecar proxies use them for the clients of other machines.
+fn is_own_machine(address: IpAddr, peer: &Peer) -> bool {
+    address == Ipv4Addr::LOCALHOST || peer.local.is_some_and(|local| local.ip() == address)
 }
 
 /// Whether a connection has had a call that only another member can serve.

@@ -106,7 +106,7 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             dismissal: Rc::clone(&dismissal),
         };
         if protocol == Protocol::Http2 {
-            if kind.has_grpc() && waiting.failover.refuses(&peer, &mut io).await {
+            if kind.has_grpc() && waiting.failover.refuses(&peer, &mut io, true).await {
                 return;
             }
             let drain = either(stopped, waiting.failover.goaway(&peer, &dismissal));
