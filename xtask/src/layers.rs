@@ -6,8 +6,8 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
-         refusal member serving scrubber report cluster join auto_join damage start",
+        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times refusal peers threads \
+         member serving scrubber report cluster join auto_join damage start",
     ),
     (
         "server",

@@ -24,6 +24,11 @@ impl MemberStatus {
         self.integrity.as_ref().is_some_and(|integrity| integrity.is_outvoted)
     }
 
+    /// Whether the comparison with other voters has shown that the member's keys may be wrong.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.integrity.as_ref().is_some_and(|data| data.is_in_doubt || data.is_withheld)
+    }
+
     /// Describes how the member's data differs from that of other voters, if the member refuses
     /// clients because of the difference.
     pub fn withheld(&self) -> Option<&str> {
@@ -40,7 +45,7 @@ impl MemberStatus {
 pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Row> {
     let is_intact = |member: &MemberStatus| {
         mutant!(LastCopyGivenUp, return true);
-        member.damage().is_none() && member.withheld().is_none()
+        member.damage().is_none() && !member.is_in_doubt()
     };
     let voters = survey.answers.iter().filter_map(|(url, answer)| {
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;

@@ -45,7 +45,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         mutant!(RecoversFromDamaged, is_intact = true);
         (
             is_intact,
-            member.withheld().is_none(),
+            !member.is_in_doubt(),
             member.last_term,
             member.last_index,
             is_fit,
@@ -123,12 +123,8 @@ fn check_trusted(
              intact keys with `etchutl salvage`"
         ));
     }
-    if survivors
-        .iter()
-        .filter(|member| member.withheld().is_some() && !member.is_outvoted())
-        .count()
-        > 1
-        && chosen.withheld().is_some()
+    if survivors.iter().filter(|member| member.is_in_doubt() && !member.is_outvoted()).count() > 1
+        && chosen.is_in_doubt()
     {
         return Err("the survivors have different data, and their logs name the keys; stop all but one that is right".into());
     }

@@ -267,10 +267,16 @@ pub struct Integrity {
     pub uncompared: Option<String>,
     /// How the member's data differs from that of other members.
     pub difference: Option<String>,
-    /// Whether a majority of the voters have the same data as this member. If so, any member that
-    /// differs is the faulty one.
+    /// Whether a voter's keys differ from this member's, as opposed to only users, leases, members or
+    /// alarms. Older releases do not tell.
+    pub keys_differ: Option<bool>,
+    /// Whether a majority of the voters have this member's keys, and no majority can have other users
+    /// or leases.
     pub has_majority: bool,
-    /// Whether the member refuses clients because its data differs from that of other members.
+    /// Whether a voter has had other keys, and no majority has confirmed this member's keys since.
+    pub is_in_doubt: bool,
+    /// Whether the member refuses clients because a majority has other keys. Older releases also
+    /// refuse clients while they are in doubt.
     pub is_withheld: bool,
     /// Whether the last majority of voters that this member was compared with had different data.
     pub is_outvoted: bool,

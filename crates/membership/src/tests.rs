@@ -181,8 +181,13 @@ fn recovery_passes_over_a_damaged_survivor() {
 fn recovery_does_not_choose_between_different_data() {
     let differs = |name, index, is_outvoted| {
         let difference = Some("keys".into());
-        let integrity =
-            Integrity { difference, is_withheld: true, is_outvoted, ..Integrity::default() };
+        let integrity = Integrity {
+            difference,
+            is_in_doubt: true,
+            is_withheld: is_outvoted,
+            is_outvoted,
+            ..Integrity::default()
+        };
         etch(with(voter(name, 2, index), |member| {
             member.members.push(Row::default());
             member.integrity = Some(integrity);

@@ -26,13 +26,22 @@ impl PeerHash {
     }
 
     /// Converts this hash to a result for the continuous comparison, or `None` if the hashes are
-    /// not comparable. `index` is the applied index from before our hash was computed.
-    pub fn compared(&self, ours: &HashKv, index: u64) -> Option<comparison::Compared> {
-        let parts = Vec::from_iter(self.contradicts(ours).then_some(Part::Keys));
+    /// not comparable. `index` is the applied index from before our hash was computed. `revision` is
+    /// our revision at a linearizable read after this hash has arrived.
+    pub fn compared(
+        &self,
+        ours: &HashKv,
+        index: u64,
+        revision: i64,
+    ) -> Option<comparison::Compared> {
+        // If we have missed the newest write, the hashes are equal up to our revision.
+        let differs = self.contradicts(ours) || self.current_revision > revision;
+        let parts = Vec::from_iter(differs.then_some(Part::Keys));
         self.is_comparable_to(ours).then_some(comparison::Compared {
             index,
             parts,
             fingerprint: self.hash.into(),
+            keys_fingerprint: None,
         })
     }
 

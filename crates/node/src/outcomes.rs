@@ -19,6 +19,14 @@ impl<T: Caller> Node<T> {
             // etcd's metrics do not count a compacted revision as a failure.
             let is_success = matches!(result, Ok(_) | Err(Error::Compacted));
             count(&mut out.applied, kind, is_success);
+            if kind == Some(RequestKind::Txn)
+                && matches!(
+                    result,
+                    Err(Error::PermissionDenied | Error::Compacted | Error::FutureRev)
+                )
+            {
+                self.view.set_refused_txns(self.view.refused_txns() + 1);
+            }
             if let (Some(since_ms), Some(kind)) = (self.own_requests.remove(&id), kind) {
                 out.own.push((kind, self.clock.now_ms.saturating_sub(since_ms)));
             }

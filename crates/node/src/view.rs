@@ -31,6 +31,7 @@ pub struct View {
     snapshot_index: AtomicU64,
     slow_reads: AtomicU64,
     failed_reads: AtomicU64,
+    refused_txns: AtomicU64,
     /// Under a lock, so that term and index belong to the same entry.
     last_entry: Mutex<(u64, u64)>,
     position: Mutex<Position>,
@@ -85,6 +86,9 @@ impl View {
         slow_reads, set_slow_reads;
         /// Read-index rounds that failed because the leader changed.
         failed_reads, set_failed_reads;
+        /// Applied transactions that failed for a permission or a revision. Some releases of etcd 3.5
+        /// and 3.6 carry out such transactions.
+        refused_txns, set_refused_txns;
     }
 
     /// The term and the index of the last entry in the raft log. The entry may be neither committed nor durable yet.

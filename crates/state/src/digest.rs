@@ -13,6 +13,7 @@ use rapidhash::v3::rapidhash_v3;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::View;
+use crate::lease::Lessor;
 use crate::shared::Tables;
 
 /// How many of the newest digests are kept, and how many checkpoints.
@@ -44,6 +45,44 @@ pub(crate) fn hash_row(texts: &[&[u8]], numbers: &[u64]) -> u64 {
     let mut words = [[0; 8]; 8];
     words.iter_mut().zip(fields).for_each(|(word, field)| *word = field.to_le_bytes());
     rapidhash_v3(words[..texts.len() + numbers.len()].as_flattened())
+}
+
+/// What a row of the users' or the leases' digest describes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RowName {
+    /// That authentication is on, and the auth revision.
+    AuthRevision,
+    /// That a user exists, and whether the user has a password.
+    User(String),
+    /// The roles of a user.
+    RolesOf(String),
+    /// That a role exists.
+    Role(String),
+    /// The permissions of a role.
+    PermissionsOf(String),
+    /// A lease and its TTL.
+    Lease(i64),
+}
+
+impl RowName {
+    /// A hash of the name. It is the same for both rows of a user or a role.
+    pub fn hash(&self) -> u64 {
+        match self {
+            Self::AuthRevision => 0,
+            Self::User(name) | Self::RolesOf(name) => hash_row(&[b"user", name.as_bytes()], &[]),
+            Self::Role(name) | Self::PermissionsOf(name) => {
+                hash_row(&[b"role", name.as_bytes()], &[])
+            }
+            Self::Lease(id) => hash_row(&[], &[*id as u64]),
+        }
+    }
+}
+
+/// The rows of the users' and the leases' digests, with their hashes. It reads all leases, so do not
+/// call it on an event loop.
+pub fn named_rows(auth: &View, lessor: &Lessor) -> Vec<(RowName, u64)> {
+    let leases = lessor.row_hashes().map(|(id, hash)| (RowName::Lease(id), hash));
+    auth.digest_rows().into_iter().chain(leases).collect()
 }
 
 /// The digests of a member's recent entries.

@@ -59,10 +59,10 @@ impl ClusterTasks {
         }
         tasks.spawn_local(versions::monitor_versions(shared()));
         tasks.spawn_local(versions::monitor_downgrade(shared(), config.downgrade_check_time));
-        tasks.spawn_local(founders::monitor(shared()));
         tasks.spawn_local(attributes::monitor(shared(), publish::attributes(&config)));
         tasks.spawn_local(alarms::monitor(shared()));
         if config.integrity.is_on() {
+            tasks.spawn_local(founders::monitor(shared()));
             tasks.spawn_local(compare::monitor(shared(), config.clone()));
         }
         if !config.corrupt_check_time.is_zero() {

@@ -24,6 +24,8 @@ pub const HASH: &str = "/members/hashkv";
 pub const DIGEST: &str = "/etch/digest/1";
 /// A step of the search for the keys that differ.
 pub const DIGEST_KEYS: &str = "/etch/digest/1/keys";
+/// A step of the search for the users, roles and leases that differ.
+pub const DIGEST_NAMES: &str = "/etch/digest/1/names";
 /// Whether a downgrade is under way.
 pub const DOWNGRADE: &str = "/downgrade/enabled";
 

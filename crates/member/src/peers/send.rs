@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
-use etch_node::comparison::{OUTVOTED_TEXT, Origin};
+use etch_node::comparison::OUTVOTED_TEXT;
 use etch_peer::{SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -18,6 +18,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::low_priority;
 use crate::files::has_room;
 use crate::metrics::Metrics;
+use crate::refusal::{Cause, Refusal};
 use crate::thread_group::ThreadGroup;
 
 /// The size of one read.
@@ -35,14 +36,14 @@ pub struct SnapshotSender {
     pub dir: PathBuf,
     /// Starts the threads that read the database.
     pub threads: ThreadGroup,
-    /// Tells whether the member has data that differs from the majority's.
-    pub origin: Arc<Origin>,
+    /// Tells whether the member refuses clients because a majority has other keys.
+    pub refusal: Arc<Refusal>,
 }
 
 impl SnapshotSender {
     /// Begins to send a snapshot message and its database.
     pub fn send(&self, message: Message, file: DatabaseReader) {
-        let source = match self.origin.was_outvoted() {
+        let source = match self.refusal.has(Cause::Difference) {
             // Data that differs from the majority's must not replace another member's correct data.
             true => Source::failed(file.size(), OUTVOTED_TEXT),
             false => Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads),

@@ -176,7 +176,7 @@ fn spawn_threads(
         transport: Arc::clone(transport),
         metrics: Arc::clone(metrics),
         dir: member.snap_dir.clone(),
-        origin: Arc::clone(&member.comparison.origin),
+        refusal: Arc::clone(&member.refusal),
         threads: lifecycle.threads.clone(),
     };
     let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());

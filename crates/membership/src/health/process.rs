@@ -113,7 +113,7 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
     };
     if let (Some(why), Some(us)) = (&data.damage, &status.member) {
         let is_intact = |url: &String| {
-            view.member(url).is_none_or(|m| m.damage().is_none() && m.withheld().is_none())
+            view.member(url).is_none_or(|m| m.damage().is_none() && !m.is_in_doubt())
         };
         let others = view.table.iter().filter(|row| !row.is_learner && row.id != us.id);
         let intact = others.filter_map(|row| view.url_of(row)).filter(|url| is_intact(url)).count();
@@ -129,8 +129,12 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
         );
     }
     if let Some(why) = &data.difference {
-        out.problem(text("different data", why)).emergency_if(true).advise(
+        let keys_differ = data.keys_differ != Some(false);
+        out.problem(text("different data", why)).emergency_if(keys_differ).advise(
             match data.has_majority {
+                _ if !keys_differ => {
+                    "The keys are equal. The logs name the users, roles or leases that differ, and the command that settles each."
+                }
                 true => "Most voters have the data of this member: keep it.",
                 false => {
                     "Find out which member is wrong before you replace one. The logs name the keys."

@@ -1,6 +1,9 @@
 //! Decides from the comparison with the voters whether this member serves clients, may be promoted,
 //! or must replace its data.
 //!
+//! The verdict depends on the keys alone. Other differences are reported, and matter only where they
+//! could spread: in a promotion and in a backup.
+//!
 //! A *copy* is data that came from a snapshot and has not been verified yet. A *witness* is a voter
 //! whose data is neither a copy nor known to differ from the majority's.
 
@@ -26,16 +29,16 @@ pub enum Method {
     HashKv,
 }
 
-/// The result of one round of comparing this member's data with the voters'. Later variants take
+/// The result of one round of comparing this member's keys with the voters'. Later variants take
 /// precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// No voter differs, but too few were compared.
     #[default]
     Unknown,
-    /// A majority of the voters have this member's data.
+    /// A majority of the voters have this member's keys.
     Confirmed,
-    /// A voter's data differs from this member's, and no majority of voters agrees on any data.
+    /// A voter's keys differ from this member's, and no majority of voters agrees on any keys.
     Disputed,
     /// A majority of the voters agree with each other and differ from this member.
     Outvoted,
@@ -57,8 +60,22 @@ pub struct Round {
 }
 
 impl Compared {
+    /// Whether the voter has this member's keys.
     fn is_equal(&self) -> bool {
-        self.parts.iter().all(|part| *part == Part::Members)
+        mutant!(LeasesOutvote, return self.parts.iter().all(|part| *part == Part::Members));
+        !self.parts.contains(&Part::Keys)
+    }
+
+    /// Whether the voter's data can verify a copy. A copy with other permissions could give access
+    /// that the cluster does not give.
+    fn verifies(&self) -> bool {
+        self.is_equal() && !self.parts.contains(&Part::Users)
+    }
+
+    /// Whether two voters have the same keys as each other.
+    fn has_keys_of(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint
+            || self.keys_fingerprint.is_some() && self.keys_fingerprint == other.keys_fingerprint
     }
 }
 
@@ -95,27 +112,26 @@ impl Round {
         self.is_witness(id) && !self.copied.iter().chain(earlier).any(|c| c.may_be_from(id))
     }
 
-    /// Whether all other voters have this member's data. No further evidence can exist then, so
+    /// Whether all other voters have this member's data, by `is_equal`. No further evidence can exist then, so
     /// even a snapshot's sender may confirm the snapshot. A cluster of one needs this to grow.
-    fn is_unanimous(&self) -> bool {
-        let equal = self.results().values().filter(|compared| compared.is_equal()).count();
+    fn is_unanimous(&self, is_equal: fn(&Compared) -> bool) -> bool {
+        let equal = self.results().values().filter(|compared| is_equal(compared)).count();
         !self.voters.is_empty() && equal == self.others()
     }
 
     /// Whether this round verifies the data that this member received as a snapshot.
     pub fn clears_copy(&self) -> bool {
-        self.is_unanimous()
-            || self.results().iter().any(|(id, c)| c.is_equal() && self.is_independent(*id))
+        self.is_unanimous(Compared::verifies)
+            || self.results().iter().any(|(id, c)| c.verifies() && self.is_independent(*id))
     }
 
-    /// Finds the largest group of voters that agree with each other and differ from this member,
+    /// Finds the largest group of voters whose keys equal each other's and differ from ours,
     /// ignoring unverified copies and outvoted voters. Returns the id of one voter in the group and
     /// the group's size.
     pub fn opposition(&self) -> Option<(u64, usize)> {
         let mut differing = self.results();
         differing.retain(|id, compared| !compared.is_equal() && self.is_witness(*id));
-        let size =
-            |of: &Compared| differing.values().filter(|c| c.fingerprint == of.fingerprint).count();
+        let size = |of: &Compared| differing.values().filter(|c| c.has_keys_of(of)).count();
         differing.iter().map(|(id, compared)| (*id, size(compared))).max_by_key(|(_, size)| *size)
     }
 
@@ -128,7 +144,7 @@ impl Round {
         let own = usize::from(is_voter && (self.copied.is_none() || self.clears_copy()));
         let equal = results.iter().filter(|(id, c)| c.is_equal() && self.is_witness(**id)).count();
         let against = self.opposition().map_or(0, |(_, size)| size);
-        if self.is_unanimous() || own + equal > half {
+        if self.is_unanimous(Compared::is_equal) || own + equal > half {
             Verdict::Confirmed
         } else if against > half {
             mutant!(MajorityReplaces, return Verdict::Refuted);
@@ -142,6 +158,23 @@ impl Round {
             mutant!(SilencePasses, return Verdict::Confirmed);
             Verdict::Unknown
         }
+    }
+
+    /// Returns a voter whose `part` of the state differs from this member's.
+    pub fn differing_in(&self, part: Part) -> Option<u64> {
+        self.results().into_iter().find(|(_, c)| c.parts.contains(&part)).map(|(id, _)| id)
+    }
+
+    /// Whether a majority may agree on other users or leases than this member has. Voters that were
+    /// not compared count towards that majority.
+    fn may_be_in_minority(&self) -> bool {
+        let mut results = self.results();
+        let uncompared = self.others().saturating_sub(results.len());
+        results
+            .retain(|_, c| c.parts.iter().any(|part| matches!(part, Part::Users | Part::Leases)));
+        let size =
+            |of: &&Compared| results.values().filter(|c| c.fingerprint == of.fingerprint).count();
+        results.values().map(size).any(|size| size + uncompared > self.voters.len() / 2)
     }
 
     /// Describes which voters differ from this member, and in which parts of the state.
@@ -161,6 +194,7 @@ impl Round {
 struct Finding {
     verdict: Verdict,
     difference: Option<String>,
+    keys_differ: bool,
     refutations: u32,
 }
 
@@ -170,16 +204,15 @@ struct Finding {
 pub struct Judge {
     digest: Finding,
     hash: Finding,
-    /// Whether a majority has confirmed this member's data. If so, the member keeps serving when
-    /// voters disagree without a majority. Otherwise one corrupt member would stop the last intact
-    /// member.
-    was_confirmed: bool,
-    /// The reason why this member refuses to serve data. A round without responses does not clear
-    /// the reason.
-    withheld: Option<String>,
-    /// Set when a majority agrees on different data. Cleared only when a majority confirms this
-    /// member's data.
+    /// Why this member's keys may be wrong. Only a majority with the same keys clears the reason, and
+    /// a round without responses does not.
+    doubt: Option<String>,
+    /// Set when a majority agrees on other keys. Cleared together with `doubt`.
     is_outvoted: bool,
+    /// See [`Round::may_be_in_minority`].
+    may_be_in_minority: bool,
+    /// Set when an independent voter has other users than this member's unverified snapshot.
+    has_copied_other_users: bool,
     /// Set if this member's data was an unverified snapshot in the last round.
     copied: Option<Copied>,
     rounds_as_copy: u32,
@@ -196,12 +229,13 @@ impl Judge {
         let why = "a majority of the voters agreed on other data before its start";
         Self {
             is_outvoted: was_outvoted,
-            withheld: was_outvoted.then(|| why.into()),
+            doubt: was_outvoted.then(|| why.into()),
             ..Self::default()
         }
     }
 
-    /// Whether the most recent majority of agreeing voters had different data than this member.
+    /// Whether the most recent majority of agreeing voters had other keys than this member. Only then
+    /// does the member refuse clients.
     pub fn is_outvoted(&self) -> bool {
         self.is_outvoted
     }
@@ -209,17 +243,20 @@ impl Judge {
     /// Updates the verdict with the result of a comparison round.
     pub fn take(&mut self, method: Method, round: &Round) {
         if self.is_new_copy(round.copied.as_ref()) {
-            *self = Self {
-                withheld: self.withheld.take(),
-                is_outvoted: self.is_outvoted,
-                ..Self::default()
-            };
+            *self =
+                Self { doubt: self.doubt.take(), is_outvoted: self.is_outvoted, ..Self::default() };
         }
         self.copied.clone_from(&round.copied);
         if method == Method::Digest {
             self.rounds_as_copy = self.rounds_as_copy.saturating_add(1);
             self.lacks_digests = round.answers.values().any(|answer| answer.compared.is_empty());
             self.awaits_witness = round.answers.keys().any(|id| round.is_independent(*id));
+            self.may_be_in_minority = round.may_be_in_minority();
+            let has_other_users = |(id, compared): (u64, &Compared)| {
+                compared.parts.contains(&Part::Users) && round.is_independent(id)
+            };
+            self.has_copied_other_users |= round.results().into_iter().any(has_other_users);
+            self.has_copied_other_users &= round.copied.is_some() && !round.clears_copy();
         }
         let verdict = round.verdict();
         let last = if method == Method::Digest { &mut self.digest } else { &mut self.hash };
@@ -231,25 +268,27 @@ impl Judge {
             || verdict != Verdict::Unknown
             || last.verdict < Verdict::Disputed
         {
-            *last = Finding { verdict, difference: round.difference(), refutations };
+            let keys_differ = round.differing_in(Part::Keys).is_some();
+            *last = Finding { verdict, difference: round.difference(), keys_differ, refutations };
         }
         match self.verdict() {
             Verdict::Confirmed if verdict == Verdict::Confirmed => {
-                (self.was_confirmed, self.is_outvoted, self.withheld) = (true, false, None);
+                self.is_outvoted = false;
+                self.doubt = None;
             }
             Verdict::Unknown | Verdict::Confirmed => {}
-            Verdict::Disputed if self.was_confirmed => {}
             verdict => {
-                mutant!(
-                    DisputedDataServed,
-                    if verdict == Verdict::Disputed {
-                        return;
-                    }
-                );
+                mutant!(DisputeRefusesClients, self.is_outvoted = true);
                 self.is_outvoted |= verdict >= Verdict::Outvoted;
-                (self.was_confirmed, self.withheld) = (false, self.describe(verdict));
+                self.doubt = self.describe(verdict);
             }
         }
+    }
+
+    /// Returns the snapshot that `round` has verified, if any. Call it after [`Judge::take`].
+    pub fn verified_copy<'a>(&self, round: &'a Round) -> Option<&'a Copied> {
+        // HashKV does not cover users.
+        round.copied.as_ref().filter(|_| round.clears_copy() && !self.has_copied_other_users)
     }
 
     /// Whether this member has received a snapshot since the last comparison round.
@@ -269,12 +308,12 @@ impl Judge {
     }
 
     fn describe(&self, verdict: Verdict) -> Option<String> {
-        let difference = self.digest.difference.as_ref().or(self.hash.difference.as_ref())?;
+        let is_by_hash = self.hash.keys_differ && !self.digest.keys_differ;
+        let difference = if is_by_hash { &self.hash } else { &self.digest }.difference.as_ref()?;
         let meaning = match verdict {
-            Verdict::Confirmed => {
-                "a majority of the voters have this member's keys, leases and users"
-            }
-            Verdict::Unknown | Verdict::Disputed => "no data has a majority of the voters",
+            Verdict::Confirmed => "a majority of the voters have this member's keys",
+            Verdict::Unknown => "too few voters could be compared",
+            Verdict::Disputed => "no data has a majority of the voters",
             Verdict::Outvoted => "a majority of the voters agree on other data",
             Verdict::Refuted => "all other voters agree on other data",
         };
@@ -283,7 +322,7 @@ impl Judge {
 
     /// Describes how this member differs from the voters. The text contains no key names.
     pub fn difference(&self) -> Option<String> {
-        self.withheld.clone().or_else(|| self.describe(self.verdict()))
+        self.doubt.clone().or_else(|| self.describe(self.verdict()))
     }
 
     /// Returns the reason why the comparison is inconclusive, if it is.
@@ -294,17 +333,30 @@ impl Judge {
         })
     }
 
-    /// Why the member must serve no data.
-    pub fn withheld(&self) -> Option<&str> {
-        self.withheld.as_deref()
+    /// Whether [`Judge::difference`] includes keys.
+    pub fn keys_differ(&self) -> bool {
+        self.is_in_doubt() || self.digest.keys_differ || self.hash.keys_differ
+    }
+
+    /// Whether a voter has had other keys, and no majority has confirmed this member's keys since.
+    pub fn is_in_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    /// Whether a majority has this member's keys, and no majority can have other users or leases. Only
+    /// such data gets checksums, or becomes a base of the archive while members differ.
+    pub fn has_majority(&self) -> bool {
+        self.verdict() == Verdict::Confirmed && !self.is_in_doubt() && !self.may_be_in_minority
     }
 
     /// Returns the reason why this learner must not be promoted yet, if any. `copied` is set if the
     /// learner's data is an unverified snapshot.
     pub fn objection(&self, copied: Option<&Copied>) -> Option<String> {
         mutant!(CopyVotesUncompared, return None);
-        if self.withheld.is_some() || self.verdict() >= Verdict::Disputed {
-            return self.difference();
+        if self.is_in_doubt() || self.has_copied_other_users {
+            return self
+                .difference()
+                .or_else(|| Some("its copy has other users than a voter".into()));
         }
         let is_waiting =
             copied.is_some() && self.awaits_witness && self.rounds_as_copy < WITNESS_ROUNDS;

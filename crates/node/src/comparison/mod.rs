@@ -14,9 +14,10 @@ use sha2::{Digest as _, Sha256};
 
 pub use self::judge::{Judge, Method, Round, Verdict};
 pub use self::origin::{Copied, OUTVOTED, OUTVOTED_TEXT, Origin};
-pub use self::search::KeySearch;
+pub use self::search::Search;
 
-/// A part of the replicated state that is compared separately.
+/// A part of the replicated state that is compared separately. Only a difference in the keys can make
+/// a member refuse clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
@@ -26,8 +27,7 @@ pub enum Part {
     Leases,
     /// Users and roles.
     Users,
-    /// Members and alarms. A difference here is only reported, because different flags can cause it
-    /// and replacing the data would not help.
+    /// Members and alarms. Different flags can cause a difference here.
     Members,
 }
 
@@ -49,9 +49,12 @@ pub struct Compared {
     pub index: u64,
     /// The parts that differ.
     pub parts: Vec<Part>,
-    /// A hash of the voter's digest, equal for voters with equal data. The digest's sums are not
-    /// returned, because changes in the sums would allow guessing individual rows.
+    /// A hash of the voter's digest, equal for voters with equal keys, leases and users. The digest's
+    /// sums are not returned, because changes in the sums would allow guessing individual rows.
     pub fingerprint: u64,
+    /// Like `fingerprint`, for the keys alone. Older releases do not send it.
+    #[serde(default)]
+    pub keys_fingerprint: Option<u64>,
 }
 
 /// A voter's response to a comparison request.
@@ -62,7 +65,7 @@ pub struct Answer {
     pub compared: Vec<Compared>,
     /// Set while the voter's data comes from a snapshot that has not been verified.
     pub copied: Option<Copied>,
-    /// Whether the voter already knows that it differs from the majority. A difference from such a
+    /// Whether the voter already knows that its keys differ from the majority's. A difference from such a
     /// voter is not a dispute.
     #[serde(default)]
     pub is_outvoted: bool,
@@ -84,8 +87,15 @@ pub fn answer(question: &[Digest], digests: &Digests, origin: &Origin) -> Answer
             (members != theirs.members).then_some(Part::Members),
         ];
         let fields = [index, revision as u64, keys, leases, users].map(u64::to_be_bytes);
-        let fingerprint = u64::from_be_bytes(*Sha256::digest(fields.as_flattened()).first_chunk()?);
-        Some(Compared { index, parts: parts.into_iter().flatten().collect(), fingerprint })
+        let hash = |fields: &[[u8; 8]]| {
+            Sha256::digest(fields.as_flattened()).first_chunk().copied().map(u64::from_be_bytes)
+        };
+        Some(Compared {
+            index,
+            parts: parts.into_iter().flatten().collect(),
+            fingerprint: hash(&fields)?,
+            keys_fingerprint: hash(&fields[..3]),
+        })
     };
     // Read the `copied` marker last, because the marker is set before a snapshot changes the
     // digests.

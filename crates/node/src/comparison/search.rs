@@ -1,21 +1,24 @@
-//! Finds the keys in which two members differ, in three requests of bounded size. Rows are spread
-//! over slots by the revision that wrote them. One member sends its sum for each slot, the other
-//! member returns the slots that differ, and those slots are divided further. No name of a key is
-//! sent, and each member names only its own keys.
+//! Finds the rows in which two members differ, in three requests of bounded size. Rows are spread
+//! over slots: keys by the revision that wrote them, and users, roles and leases by a hash of their
+//! name. One member sends its sum for each slot, the other member returns the slots that differ, and
+//! those slots are divided further. No name is sent, and each member names only its own rows.
 
+use etch_state::digest::RowName;
 use etch_state::mvcc::{IsCanceled, ReadError, Revision, Store};
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of differing slots that each step subdivides, and so of reported keys.
+/// The maximum number of differing slots that each step subdivides, and so of reported rows.
 const FOLLOWED: usize = 8;
 /// The number of bits by which each search step extends the hash prefix that selects a row's slot.
 const STEP_BITS: u32 = 9;
 const STEPS: u32 = 3;
+/// The lowest bit of a row's position that selects its slot in the last step.
+const LAST_BIT: u64 = 1 << (64 - FOLLOWED.ilog2() - STEP_BITS * STEPS);
 
-/// A search for the keys that differ between two members at one revision.
+/// A search for the rows that differ between two members.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct KeySearch {
-    /// The revision at which the keys are compared.
+pub struct Search {
+    /// The revision at which keys are compared. Other rows are compared as they are at each step.
     pub revision: i64,
     step: u32,
     /// The hash prefixes of the slots that are still being searched.
@@ -24,49 +27,75 @@ pub struct KeySearch {
     sums: Vec<u32>,
 }
 
-impl KeySearch {
-    /// A search among all keys.
+fn position_of_key(written: Revision) -> u64 {
+    (written.main as u64)
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .wrapping_add((written.sub as u64).wrapping_mul(0xc2b2_ae3d_27d4_eb4f))
+}
+
+/// The row that says that a user or role exists comes right before the row with its content. So a
+/// search that reports the content has also checked that both members have the user or role.
+fn position_of_name(name: &RowName) -> u64 {
+    match name {
+        RowName::RolesOf(_) | RowName::PermissionsOf(_) => name.hash() | LAST_BIT,
+        _ => name.hash() & !LAST_BIT,
+    }
+}
+
+impl Search {
+    /// A search among all rows.
     pub fn new(revision: i64) -> Self {
         Self { revision, step: 0, prefixes: (0..FOLLOWED as u64).collect(), sums: Vec::new() }
     }
 
-    /// Whether all steps are done, so that [`KeySearch::keys`] can list the differing keys.
+    /// Whether all steps are done, so that [`Search::keys`] or [`Search::names`] can list the rows.
     pub fn is_done(&self) -> bool {
         self.step >= STEPS
     }
 
-    fn slot(&self, written: Revision) -> Option<usize> {
-        let position = (written.main as u64)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            .wrapping_add((written.sub as u64).wrapping_mul(0xc2b2_ae3d_27d4_eb4f));
+    fn slot(&self, position: u64) -> Option<usize> {
         let bits = position >> (64 - FOLLOWED.ilog2() - STEP_BITS * (self.step.min(STEPS) + 1));
         let at = self.prefixes.iter().take(FOLLOWED).position(|p| *p == bits >> STEP_BITS)?;
         Some((at << STEP_BITS) + (bits % (1 << STEP_BITS)) as usize)
     }
 
-    fn sum(&self, store: &Store, is_canceled: IsCanceled<'_>) -> Result<Vec<u32>, ReadError> {
-        let zeros = vec![0_u32; FOLLOWED << STEP_BITS];
-        store.fold_row_hashes(self.revision, is_canceled, &zeros, |sums, _, written, hash| {
-            if let Some(slot) = self.slot(written) {
-                sums[slot] = sums[slot].wrapping_add(hash);
-            }
-        })
+    fn add(&self, sums: &mut [u32], position: u64, hash: u32) {
+        if let Some(slot) = self.slot(position) {
+            sums[slot] = sums[slot].wrapping_add(hash);
+        }
     }
 
-    /// Prepares the next request.
-    pub fn ask(self, store: &Store, is_canceled: IsCanceled<'_>) -> Result<Self, ReadError> {
-        Ok(Self { sums: self.sum(store, is_canceled)?, ..self })
-    }
-
-    /// Runs on the responding member. Returns the first slots whose sums differ from the request's.
-    pub fn answer(
+    /// This member's sums of keys for the current step.
+    pub fn sum_keys(
         &self,
         store: &Store,
         is_canceled: IsCanceled<'_>,
-    ) -> Result<Vec<usize>, ReadError> {
-        let sums = self.sum(store, is_canceled)?;
+    ) -> Result<Vec<u32>, ReadError> {
+        let zeros = vec![0; FOLLOWED << STEP_BITS];
+        store.fold_row_hashes(self.revision, is_canceled, &zeros, |sums, _, written, hash| {
+            self.add(sums, position_of_key(written), hash);
+        })
+    }
+
+    /// This member's sums of users, roles and leases for the current step.
+    pub fn sum_names(&self, rows: &[(RowName, u64)]) -> Vec<u32> {
+        let mut sums = vec![0; FOLLOWED << STEP_BITS];
+        for (name, hash) in rows {
+            self.add(&mut sums, position_of_name(name), *hash as u32);
+        }
+        sums
+    }
+
+    /// Prepares the next request from the requesting member's `sums`.
+    #[must_use]
+    pub fn ask(self, sums: Vec<u32>) -> Self {
+        Self { sums, ..self }
+    }
+
+    /// Returns the first slots in which the responding member's `sums` differ from the request's.
+    pub fn answer(&self, sums: &[u32]) -> Vec<usize> {
         let differing = (0..sums.len()).filter(|slot| sums.get(*slot) != self.sums.get(*slot));
-        Ok(differing.take(FOLLOWED).collect())
+        differing.take(FOLLOWED).collect()
     }
 
     /// Restricts the search to the `slots` that the other member has reported as different.
@@ -88,9 +117,19 @@ impl KeySearch {
         is_canceled: IsCanceled<'_>,
     ) -> Result<Vec<Vec<u8>>, ReadError> {
         store.fold_row_hashes(self.revision, is_canceled, &Vec::new(), |keys, key, written, _| {
-            if keys.len() < FOLLOWED && self.slot(written).is_some() {
+            if keys.len() < FOLLOWED && self.slot(position_of_key(written)).is_some() {
                 keys.push(key.to_vec());
             }
         })
+    }
+
+    /// This member's users, roles and leases that the other lacks, or has with other content. The
+    /// content of a user or role that the other member lacks is not listed again.
+    pub fn names(&self, rows: Vec<(RowName, u64)>) -> Vec<RowName> {
+        let names = rows.into_iter().map(|(name, _)| name);
+        let mut names: Vec<_> =
+            names.filter(|name| self.slot(position_of_name(name)).is_some()).collect();
+        names.dedup_by_key(|name| name.hash());
+        names
     }
 }

@@ -4,9 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etch_api::internal::{RequestKind, encode_entry};
+use etch_api::pb::authpb::Permission;
 use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::{Backend as _, Bolt, Options};
 use etch_disk::fs::{Disk, MemDisk};
+use etch_state::digest::{RowName, named_rows};
 use etch_state::lease::LessorConfig;
 use etch_state::{State, StateConfig};
 
@@ -16,13 +18,23 @@ fn copy_of(sender: u64) -> Option<Copied> {
     (sender != 0).then(|| Copied { index: 5, senders: [sender].into() })
 }
 
-/// A round of member 1, whose data is `a`. Each answer is a voter, its data (`!` if it was outvoted), and the
-/// sender of its copy or 0.
+/// A round of member 1, whose data is `a`. Each answer is a voter, its data, and the sender of its copy or 0. A voter
+/// with `!` was outvoted, and one with `?` was not compared. `l` and `m` are our keys with other leases, `u` is our keys
+/// with other users, and `B` is the keys of `b` with other leases.
 fn round(voters: &[u64], sender: u64, answers: &[(u64, char, u64)]) -> Round {
     let answer = |&(id, data, sender): &(u64, char, u64)| {
-        let parts = Vec::from_iter((data != 'a').then_some(Part::Keys));
-        let compared =
-            (data != '?').then(|| Compared { index: 9, parts, fingerprint: data.into() });
+        let (part, keys) = match data {
+            'a' => (None, 'a'),
+            'l' | 'm' => (Some(Part::Leases), 'a'),
+            'u' => (Some(Part::Users), 'a'),
+            _ => (Some(Part::Keys), data.to_ascii_lowercase()),
+        };
+        let compared = (data != '?').then(|| Compared {
+            index: 9,
+            parts: Vec::from_iter(part),
+            fingerprint: data.into(),
+            keys_fingerprint: Some(keys.into()),
+        });
         (
             id,
             Answer {
@@ -57,6 +69,9 @@ fn witnesses_decide_and_copies_do_not() {
         (THREE, 0, &[(2, 'b', 0), (3, 'b', 2)], Disputed),
         (THREE, 0, &[(2, 'b', 0), (3, 'c', 0)], Disputed),
         (THREE, 0, &[(2, 'b', 0), (3, 'b', 0)], Refuted),
+        (THREE, 0, &[(2, 'b', 0), (3, 'B', 0)], Refuted),
+        (THREE, 0, &[(2, 'l', 0), (3, 'l', 0)], Confirmed),
+        (THREE, 0, &[(2, 'u', 0), (3, 'u', 0)], Confirmed),
         (&[1, 2], 0, &[(2, 'b', 0)], Disputed),
         (FIVE, 0, &[(2, 'b', 0), (3, 'b', 0), (4, 'b', 0)], Outvoted),
     ] {
@@ -75,6 +90,8 @@ fn a_copy_counts_once_it_equals_an_independent_voter_or_all() {
         (&[2, 3], &[(2, 'a', 0), (3, 'a', 2)], true),
         (THREE, &[(2, 'a', 0)], false),
         (FIVE, &[(3, 'a', 0)], true),
+        (FIVE, &[(3, 'l', 0)], true),
+        (FIVE, &[(3, 'u', 0)], false),
         (FIVE, &[(2, 'a', 0), (3, 'a', 2)], false),
         (FIVE, &[(2, 'a', 3), (3, 'a', 0)], false),
     ] {
@@ -95,21 +112,57 @@ fn a_learner_waits_for_a_witness_only_where_one_answers() {
     assert!(objects(&[], 0) && !objects(&[], 1));
     assert!(objects(&[(3, '?', 0)], 29) && !objects(&[(3, '?', 0)], 30));
     assert!(objects(&[(3, 'b', 0)], 100));
+    assert!(objects(&[(3, 'u', 0)], 100));
+    assert!(!objects(&[(3, 'l', 0)], 1));
 }
 
 #[test]
-fn a_dispute_stops_only_a_member_that_had_no_majority_yet() {
+fn only_a_majority_with_other_keys_stops_a_member() {
     let mut judge = Judge::default();
-    let mut is_withheld = |answers| {
+    for (answers, is_in_doubt, is_outvoted) in [
+        (&[][..], false, false),
+        (&[(2, 'u', 0), (3, 'u', 0)], false, false),
+        (&[(2, 'b', 0)], true, false),
+        (&[], true, false),
+        (&[(2, 'b', 0), (3, 'a', 0)], false, false),
+        (&[(2, 'b', 0), (3, 'b', 0)], true, true),
+        (&[(2, 'l', 0)], false, false),
+    ] {
         judge.take(Method::Digest, &round(THREE, 0, answers));
-        judge.withheld().is_some()
-    };
-    assert!(!is_withheld(&[]));
-    assert!(is_withheld(&[(2, 'b', 0)]));
-    assert!(is_withheld(&[]));
-    assert!(!is_withheld(&[(2, 'b', 0), (3, 'a', 0)]));
-    assert!(!is_withheld(&[(2, 'b', 0)]));
-    assert!(is_withheld(&[(2, 'b', 0), (3, 'b', 0)]));
+        assert_eq!(
+            [judge.is_in_doubt(), judge.is_outvoted()],
+            [is_in_doubt, is_outvoted],
+            "{answers:?}"
+        );
+        assert_eq!(judge.objection(None).is_some(), is_in_doubt, "{answers:?}");
+    }
+}
+
+#[test]
+fn users_or_leases_that_a_majority_may_contradict_are_not_good_for_a_backup() {
+    for (answers, has_majority) in [
+        (&[(2, 'a', 0), (3, 'u', 0)][..], true),
+        (&[(2, 'l', 0), (3, 'm', 0)], true),
+        (&[(2, 'u', 0), (3, 'u', 0)], false),
+        (&[(2, 'l', 0)], false),
+        (&[(2, 'b', 0)], false),
+    ] {
+        let mut judge = Judge::default();
+        judge.take(Method::Digest, &round(THREE, 0, answers));
+        assert_eq!(judge.has_majority(), has_majority, "{answers:?}");
+        assert!(judge.difference().is_some(), "{answers:?}");
+    }
+}
+
+#[test]
+fn hashkv_does_not_verify_a_copy_with_other_users() {
+    let mut judge = Judge::default();
+    let equal = round(&[2, 3], 2, &[(2, 'a', 0), (3, 'a', 0)]);
+    judge.take(Method::Digest, &round(&[2, 3], 2, &[(2, 'a', 0), (3, 'u', 0)]));
+    judge.take(Method::HashKv, &equal);
+    assert!(judge.verified_copy(&equal).is_none());
+    judge.take(Method::Digest, &equal);
+    assert!(judge.verified_copy(&equal).is_some());
 }
 
 #[test]
@@ -118,7 +171,7 @@ fn a_member_of_etcd_settles_a_dispute_about_keys() {
     judge.take(Method::Digest, &digests);
     judge.take(Method::HashKv, &round(THREE, 0, &[(2, 'b', 0), (3, 'a', 0)]));
     judge.take(Method::Digest, &digests);
-    assert_eq!((judge.withheld(), judge.uncompared()), (None, None));
+    assert_eq!((judge.is_in_doubt(), judge.uncompared()), (false, None));
     judge.take(Method::Digest, &round(THREE, 0, &[]));
     assert!(judge.uncompared().is_some(), "an old hash says nothing about now");
 }
@@ -197,14 +250,49 @@ fn the_search_names_the_keys_that_differ_while_writes_go_on() {
         ours.put(key, "a");
         theirs.put(key, if key % 4000 == 17 { "b" } else { "a" });
     }
-    let mut search = KeySearch::new(ours.1.store().revision());
+    let mut search = Search::new(ours.1.store().revision());
     (0..2000).for_each(|key| theirs.put(key, "c"));
     assert_eq!(theirs.compare(&ours).parts, [Part::Keys], "at a checkpoint");
     while !search.is_done() {
-        search = search.ask(ours.1.store(), &|| false).unwrap();
-        search.narrow(&search.answer(theirs.1.store(), &|| false).unwrap());
+        let sums = [&ours, &theirs].map(|side| search.sum_keys(side.1.store(), &|| false).unwrap());
+        search = search.ask(sums[0].clone());
+        search.narrow(&search.answer(&sums[1]));
     }
     assert_eq!(search.keys(ours.1.store(), &|| false).unwrap(), [&b"17"[..], b"4017", b"8017"]);
+}
+
+#[test]
+fn the_search_tells_missing_users_roles_and_leases_from_changed_ones() {
+    let mut ours = Replica::filled(2, "v", 1, "ann", "AAAA");
+    let mut theirs = Replica::filled(2, "v", 1, "ann", "AAAA");
+    for id in 100..5000 {
+        ours.apply(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 90 });
+        let ttl = if id == 777 { 91 } else { 90 };
+        theirs.apply(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl });
+    }
+    let add = |name: &str| pb::AuthRoleAddRequest { name: name.into() };
+    theirs.apply(RequestKind::AuthRoleAdd, &add("changed"));
+    for name in ["changed", "missing"] {
+        let perm = Some(Permission { key: "k".into(), ..Default::default() });
+        let grant = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
+        ours.apply(RequestKind::AuthRoleAdd, &add(name));
+        ours.apply(RequestKind::AuthRoleGrantPermission, &grant);
+    }
+    let rows = |side: &Replica| named_rows(&side.1.auth().view(), side.1.lessor());
+    let mut search = Search::new(0);
+    while !search.is_done() {
+        let sums = search.sum_names(&rows(&ours));
+        search = search.ask(sums);
+        search.narrow(&search.answer(&search.sum_names(&rows(&theirs))));
+    }
+    assert_eq!(
+        search.names(rows(&ours)),
+        [
+            RowName::PermissionsOf("changed".into()),
+            RowName::Role("missing".into()),
+            RowName::Lease(777)
+        ]
+    );
 }
 
 #[test]
@@ -220,6 +308,6 @@ fn an_outvoted_member_stays_so_over_a_restart_until_a_majority_has_its_data() {
         judge.take(Method::Digest, &round(THREE, 0, answers));
         origin.store_outvoted(|| judge.is_outvoted()).unwrap();
         judge = Judge::new(origin.was_outvoted());
-        assert_eq!([judge.is_outvoted(), judge.withheld().is_some()], [is_outvoted; 2]);
+        assert_eq!([judge.is_outvoted(), judge.is_in_doubt()], [is_outvoted; 2]);
     }
 }

@@ -11,9 +11,9 @@ use etch_member::cluster::compare;
 use etch_member::cluster::leader;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
-    CAUGHT_UP, DIGEST, DIGEST_KEYS, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse,
-    LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEWALS_PER_BATCH_MAX, decode_integers,
-    encode_integers,
+    CAUGHT_UP, DIGEST, DIGEST_KEYS, DIGEST_NAMES, DOWNGRADE, HASH, HashHeader, HashRequest,
+    HashResponse, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEWALS_PER_BATCH_MAX,
+    decode_integers, encode_integers,
 };
 use etch_member::peers::frames;
 use etch_rpc::{CallInfo, Peer, PlainBody};
@@ -72,7 +72,7 @@ pub async fn respond(
     let path = head.uri.path().to_owned();
     let method = match path.as_str() {
         LEASES | LEASE_BATCH | LEASES_INTERNAL => Method::POST,
-        HASH | DOWNGRADE | DIGEST | DIGEST_KEYS => Method::GET,
+        HASH | DOWNGRADE | DIGEST | DIGEST_KEYS | DIGEST_NAMES => Method::GET,
         path if path.starts_with(CAUGHT_UP) => Method::GET,
         path if path.starts_with(PROMOTE) => Method::POST,
         _ => return Err((head, body)),
@@ -121,10 +121,12 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
         LEASE_BATCH => renew_batch(net, &body).await,
         LEASES_INTERNAL => time_to_live(net, body).await,
         HASH => hash(&net.member, head, &body).await,
-        path @ (DIGEST | DIGEST_KEYS) => match compare::answer(&net.member, path, &body).await {
-            Ok(answer) => json(answer),
-            Err((status, why)) => error(status, why),
-        },
+        path @ (DIGEST | DIGEST_KEYS | DIGEST_NAMES) => {
+            match compare::answer(&net.member, path, &body).await {
+                Ok(answer) => json(answer),
+                Err((status, why)) => error(status, why),
+            }
+        }
         DOWNGRADE => downgrade(net).await,
         path => promote(net, peer, head, path).await,
     }

@@ -1,7 +1,7 @@
 //! Users, roles and permissions at one revision, as an immutable value, and the permissions of a
 //! caller.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::ranges::Ranges;
 use super::{ROOT, Who};
-use crate::digest::hash_row;
+use crate::digest::{RowName, hash_row};
 use crate::state::damaged;
 
 pub(super) const ENABLED: &[u8] = b"authEnabled";
@@ -136,24 +136,34 @@ impl View {
     /// counts only while authentication is enabled.
     pub(crate) fn digest(&self) -> u64 {
         mutant!(DigestWithoutUsers, return 0);
-        let mut rows = Vec::from_iter(self.enabled.then(|| hash_row(&[], &[self.revision])));
+        self.digest_rows().into_iter().map(|(_, hash)| hash).fold(0, u64::wrapping_add)
+    }
+
+    /// The rows whose sum is [`View::digest`].
+    pub(crate) fn digest_rows(&self) -> Vec<(RowName, u64)> {
+        let sum = |hashes: BTreeSet<u64>| hashes.into_iter().fold(0, u64::wrapping_add);
+        let revision = (RowName::AuthRevision, hash_row(&[], &[self.revision]));
+        let mut rows = Vec::from_iter(self.enabled.then_some(revision));
         for (name, user) in &self.users {
-            let name = name.as_bytes();
-            rows.push(hash_row(&[b"user", name], &[user.has_no_password().into()]));
-            rows.extend(
-                user.roles().iter().map(|role| hash_row(&[b"grant", name, role.as_bytes()], &[])),
-            );
+            let exists = hash_row(&[b"user", name.as_bytes()], &[user.has_no_password().into()]);
+            let grant =
+                |role: &String| hash_row(&[b"grant", name.as_bytes(), role.as_bytes()], &[]);
+            let grants = user.roles().iter().map(grant).collect();
+            rows.push((RowName::User(name.to_string()), exists));
+            rows.push((RowName::RolesOf(name.to_string()), sum(grants)));
         }
         for (name, role) in &self.roles {
-            let (name, permissions) = (name.as_bytes(), role.key_permission.iter());
-            rows.push(hash_row(&[b"role", name], &[]));
-            rows.extend(
-                permissions.map(|p| hash_row(&[name, &p.key, &p.range_end], &[p.perm_type as u64])),
-            );
+            let permission = |p: &authpb::Permission| {
+                hash_row(&[name.as_bytes(), &p.key, &p.range_end], &[p.perm_type as u64])
+            };
+            let permissions = role.key_permission.iter().map(permission).collect();
+            rows.push((
+                RowName::Role(name.to_string()),
+                hash_row(&[b"role", name.as_bytes()], &[]),
+            ));
+            rows.push((RowName::PermissionsOf(name.to_string()), sum(permissions)));
         }
-        rows.sort_unstable();
-        rows.dedup();
-        rows.into_iter().fold(0, u64::wrapping_add)
+        rows
     }
 
     /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.

@@ -276,6 +276,11 @@ impl Lessor {
         self.table.digest()
     }
 
+    /// The ID and the hash of each lease. The sum of the hashes is [`Lessor::digest`].
+    pub(crate) fn row_hashes(&self) -> impl Iterator<Item = (i64, u64)> {
+        self.table.all().into_iter().map(|lease| (lease.id, lease.row_hash()))
+    }
+
     /// How many leases there are.
     pub fn len(&self) -> usize {
         self.table.len()

@@ -35,7 +35,7 @@ pub(super) struct Lease {
 impl Lease {
     /// Hashes the lease for the state digest. The remaining TTL is omitted, because flags decide
     /// whether a member stores it.
-    fn row_hash(&self) -> u64 {
+    pub(super) fn row_hash(&self) -> u64 {
         hash_row(&[], &[self.id as u64, self.ttl.max(COMPARED_TTL_MIN) as u64])
     }
 

@@ -48,7 +48,7 @@ impl World {
         if let Some(why) = process.judge.difference().filter(|_| !self.eras[m.era].is_forged) {
             return self.violation(format!("member {member} has a false alarm: {why}"));
         }
-        if let Some(copied) = round.copied.as_ref().filter(|_| round.clears_copy()) {
+        if let Some(copied) = process.judge.verified_copy(&round) {
             self.stats.count("copies compared");
             if process.origin.clear(copied).is_err() {
                 self.storage_failed(member);

@@ -255,12 +255,15 @@ fn a_wrong_member_and_its_copy_do_not_outvote_the_intact_one() {
     let findings = |world: &World| {
         [wrong, copy, intact].map(|member| {
             let judge = &world.members[member].process.as_ref().unwrap().judge;
-            (judge.withheld().is_some(), judge.is_refuted())
+            (judge.is_in_doubt(), judge.is_outvoted(), judge.is_refuted())
         })
     };
     forge(&mut world, wrong);
     world.run_to(20 * SECOND);
-    assert_eq!(findings(&world), [(true, true), (false, false), (false, false)]);
+    assert_eq!(
+        findings(&world),
+        [(true, true, true), (false, false, false), (false, false, false)]
+    );
 
     world.end_process(copy);
     world.run_to(25 * SECOND);
@@ -277,7 +280,8 @@ fn a_wrong_member_and_its_copy_do_not_outvote_the_intact_one() {
     world.plan_start(intact);
     world.run_to(55 * SECOND);
     assert_eq!(world.violations, Vec::<String>::new());
-    assert_eq!(findings(&world), [(true, false); 3]);
+    // No majority is known, so all serve, and none may be promoted or archived.
+    assert_eq!(findings(&world), [(true, false, false); 3]);
 }
 
 #[test]

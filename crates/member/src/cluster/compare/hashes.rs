@@ -1,9 +1,11 @@
 //! The comparison by HashKV, for the cases that digests do not cover: voters without digests, and
 //! old versions of keys in a database without checksums. It reads whole databases, so it is rare.
 
+use std::mem;
 use std::time::Duration;
 
-use etch_node::comparison::{Round, Verdict};
+use etch_node::comparison::{Part, Round, Verdict};
+use etch_state::version::Version;
 use tokio::time::Instant;
 
 use super::pages::urls;
@@ -13,53 +15,113 @@ use crate::cluster::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, li
 /// The bounds of the exponential backoff after a mismatch or an inconclusive comparison.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// After a refused transaction, the pause since the last comparison is this multiple of its duration,
+/// so that a client cannot keep the voters hashing.
+const REFUSAL_PAUSE_FACTOR: u32 = 20;
+const REFUSAL_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The first cluster version in which no release of etcd carries out a transaction that etch refuses.
+const SAME_TXNS_FROM: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// Decides when the next HashKV comparison is due.
+#[derive(Default)]
 pub(super) struct Schedule {
     /// The pause after equal hashes, while a voter has no digest.
     interval: Duration,
-    last: Option<Instant>,
+    /// When the last comparison ended, and how long it took.
+    last: Option<(Instant, Duration)>,
     /// The pause before a comparison that is needed even if all voters have digests.
     backoff: Option<Duration>,
-    /// The voters, and those that answered, at the last comparison.
-    asked: (Vec<u64>, Vec<u64>),
+    circumstances: Circumstances,
+    /// Whether the circumstances have changed since the last comparison.
+    has_changed: bool,
+    /// How many transactions this member had refused at the last round.
+    refused_txns: u64,
+    /// This member's revision after it has refused a transaction that etcd may have carried out.
+    refused_at: Option<i64>,
 }
 
-fn asked(round: &Round) -> (Vec<u64>, Vec<u64>) {
-    (round.voters.clone(), round.answers.keys().copied().collect())
+/// What can end a difference or a failure. If it changes, the next comparison does not wait for the backoff.
+#[derive(Default, PartialEq, Eq)]
+struct Circumstances {
+    voters: Vec<u64>,
+    answering: Vec<u64>,
+    digests_differ: bool,
+    /// Set while keys differ: a compaction can remove the versions that do.
+    compact_revision: Option<i64>,
 }
 
 impl Schedule {
     pub fn new(interval: Duration) -> Self {
-        Self { interval, last: None, backoff: None, asked: Default::default() }
+        Self { interval, ..Self::default() }
     }
 
     /// Forgets the last comparison. With `is_needed` the next comparison runs even if all voters
     /// have digests.
     pub fn restart(&mut self, is_needed: bool) {
-        (self.last, self.backoff) =
-            (None, (is_needed || self.backoff.is_some()).then_some(Duration::ZERO));
+        self.last = None;
+        self.backoff = (is_needed || self.backoff.is_some()).then_some(Duration::ZERO);
     }
 
-    pub fn is_due(&self, round: &Round, lacks_digests: bool) -> bool {
-        let has_waited = |pause| self.last.is_none_or(|last| last.elapsed() >= pause);
-        match self.backoff {
-            Some(backoff) => has_waited(backoff) || self.asked != asked(round),
-            None => lacks_digests && has_waited(self.interval),
+    /// Notes what has changed up to a round of digests.
+    pub fn observe(&mut self, member: &Member, round: &Round) {
+        let keys_differ = member.comparison.judge().keys_differ();
+        let now = Circumstances {
+            voters: round.voters.clone(),
+            answering: round.answers.keys().copied().collect(),
+            digests_differ: round.differing_in(Part::Keys).is_some(),
+            compact_revision: keys_differ.then(|| member.store.compact_revision()),
+        };
+        if now.digests_differ && !keys_differ {
+            self.restart(false);
+        }
+        self.has_changed |= now != self.circumstances;
+        self.circumstances = now;
+        let refused_txns = member.view.refused_txns();
+        if mem::replace(&mut self.refused_txns, refused_txns) != refused_txns
+            && member.members().version() < Some(SAME_TXNS_FROM)
+        {
+            self.refused_at = Some(member.store.revision());
         }
     }
 
-    pub fn done(&mut self, round: &Round) {
-        let is_settled = round.verdict() == Verdict::Confirmed && round.difference().is_none();
-        let longer = (self.backoff.unwrap_or_default() * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        (self.last, self.backoff) = (Some(Instant::now()), (!is_settled).then_some(longer));
-        self.asked = asked(round);
+    pub fn is_due(&self, lacks_digests: bool) -> bool {
+        let Some((ended, took)) = self.last else { return lacks_digests || self.backoff.is_some() };
+        let pause = match (self.backoff, self.refused_at) {
+            (Some(_), _) if self.has_changed => Duration::ZERO,
+            (Some(backoff), None) => backoff,
+            (None, _) if !lacks_digests => return false,
+            (None, None) => self.interval,
+            (backoff, Some(_)) => {
+                let pause = (took * REFUSAL_PAUSE_FACTOR).max(REFUSAL_PAUSE_MIN);
+                pause.min(backoff.unwrap_or(self.interval))
+            }
+        };
+        ended.elapsed() >= pause
+    }
+
+    /// Runs a comparison, replaces the results in `round` by its results, and plans the next one.
+    pub async fn compare(&mut self, member: &Member, round: &mut Round) {
+        let began = Instant::now();
+        let revision = member.store.revision();
+        compare(member, round).await;
+        self.last = Some((Instant::now(), began.elapsed()));
+        // A missing write shows in the revisions while nothing else is written, and in the hashes
+        // from the next write on. A write during the comparison hides it from both.
+        self.refused_at.take_if(|at| *at < revision || member.store.revision() == revision);
+        let verdict = round.verdict();
+        let is_settled = verdict == Verdict::Confirmed && round.difference().is_none();
+        // Hashes cannot be compared while a compaction runs, so try again soon.
+        let is_new_failure = mem::take(&mut self.has_changed)
+            && self.circumstances.compact_revision.is_some()
+            && verdict == Verdict::Unknown;
+        let longer = self.backoff.filter(|_| !is_new_failure).unwrap_or_default() * 2;
+        self.backoff = (!is_settled).then(|| longer.clamp(BACKOFF_MIN, BACKOFF_MAX));
     }
 }
 
 /// Replaces the results of a round by those of HashKV. etcd delays writes while it hashes, so the voters are asked one
 /// after another, and the leader last.
-pub(super) async fn compare(member: &Member, round: &mut Round) {
+async fn compare(member: &Member, round: &mut Round) {
     round.answers.values_mut().for_each(|answer| answer.compared.clear());
     if round.answers.is_empty() || member.linearize().await.is_err() {
         return;
@@ -77,9 +139,12 @@ pub(super) async fn compare(member: &Member, round: &mut Round) {
         // etcd logs a warning if it is asked for a revision that it does not have yet.
         if linearize_peer(member, &urls).await.is_some()
             && let Ok(theirs) = client.fetch(&urls, revision).await
-            && (revision != 0 || theirs.current_revision == ours.hash_revision)
+            && member.linearize().await.is_ok()
+            // The newest hashes are comparable unless a write has come between them.
+            && (revision != 0 || member.store.revision() == ours.hash_revision)
         {
-            round.answers.entry(id).or_default().compared.extend(theirs.compared(&ours, index));
+            let compared = theirs.compared(&ours, index, member.store.revision());
+            round.answers.entry(id).or_default().compared.extend(compared);
         }
         if !round.voters.contains(&round.us) && round.verdict() == Verdict::Confirmed {
             return;

@@ -1,8 +1,9 @@
 //! Compares this member with the voters once a second, and acts on the result: reports, refusing
-//! clients, handing over the leadership.
+//! clients, handing over the leadership. The last two need a majority that has other keys.
 
 mod hashes;
 mod pages;
+mod report;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,13 +11,14 @@ use std::time::Duration;
 
 use etch_config::{Config, Mode};
 use etch_host::{log_error, log_info, log_warn};
-use etch_node::comparison::{Answer, Method, Part, Round, Verdict, question};
+use etch_node::comparison::{Answer, Method, Round, Verdict, question};
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::hashes::Schedule;
 use self::pages::Unanswered;
 pub use self::pages::{answer, objects_to_promotion};
+use self::report::Reporter;
 use super::{founders, observer};
 use crate::Member;
 use crate::clock::unix_ms;
@@ -26,8 +28,6 @@ use crate::refusal::Cause;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two comparisons by HashKV, while a voter has no digest.
 const HASH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// The least time between two searches for the keys that differ.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of consecutive inconclusive rounds after which a warning is logged. A few are normal
 /// while other members start.
 const UNCOMPARED_ROUNDS: u32 = 10;
@@ -51,7 +51,7 @@ pub(super) async fn monitor(member: Arc<Member>, config: Config) {
         member: &member,
         hashes: Schedule::new(interval),
         has_caught_up: false,
-        searched_at: None,
+        reporter: Reporter::default(),
         uncompared_rounds: 0,
     };
     monitor.hashes.restart(!member.backend.is_sealed() || shared.owes_hash.load(Ordering::Relaxed));
@@ -73,7 +73,7 @@ struct Monitor<'a> {
     member: &'a Arc<Member>,
     hashes: Schedule,
     has_caught_up: bool,
-    searched_at: Option<Instant>,
+    reporter: Reporter,
     uncompared_rounds: u32,
 }
 
@@ -90,22 +90,20 @@ impl Monitor<'_> {
         let is_sealed = member.backend.is_sealed();
         if shared.judge().is_new_copy(round.copied.as_ref()) {
             self.hashes.restart(!is_sealed);
-        } else if round.difference().is_some() && member.integrity().difference.is_none() {
-            self.hashes.restart(false);
         }
+        self.hashes.observe(member, &round);
         let mut is_equal = self.take(Method::Digest, &round);
-        self.name_keys(&round).await;
+        self.reporter.report(member, &round).await;
         // An observer over its quota stops at the next write, and each of its restarts would make
         // the voters read their databases.
         let is_stopping = member.view.is_observer() && !member.quota.allows(1);
-        if self.has_caught_up && !is_stopping && self.hashes.is_due(&round, lacks_digests) {
+        if self.has_caught_up && !is_stopping && self.hashes.is_due(lacks_digests) {
             // Delay serving until HashKV finishes only if checksums are missing, and either the
             // digests have not confirmed the data or a mismatch would trigger a repair.
             if is_sealed || is_equal && !member.mode.joins_by_itself() {
                 self.allow_opening();
             }
-            hashes::compare(member, &mut round).await;
-            self.hashes.done(&round);
+            self.hashes.compare(member, &mut round).await;
             is_equal |= self.take(Method::HashKv, &round);
         }
         if is_equal
@@ -120,41 +118,45 @@ impl Monitor<'_> {
     /// Acts on a result, and returns whether other voters have confirmed the data.
     fn take(&self, method: Method, round: &Round) -> bool {
         let (member, shared) = (self.member, &self.member.comparison);
-        if let Some(copied) = round.copied.clone().filter(|_| round.clears_copy()) {
+        let mut judge = shared.judge();
+        let was_outvoted = judge.is_outvoted();
+        judge.take(method, round);
+        if let Some(copied) = judge.verified_copy(round).cloned() {
             let origin = Arc::clone(&shared.origin);
             // Ignore errors: a leftover marker file only costs one more comparison after the next
             // start.
             tokio::task::spawn_blocking(move || drop(origin.clear(&copied)));
         }
-        let mut judge = shared.judge();
-        let was_outvoted = judge.is_outvoted();
-        judge.take(method, round);
         if judge.is_outvoted() != was_outvoted {
             let member = Arc::clone(member);
             tokio::task::spawn_blocking(move || store_outvoted(&member));
         }
-        let (difference, is_withheld) = (judge.difference(), judge.withheld().is_some());
+        let difference = judge.difference();
+        let is_outvoted = judge.is_outvoted();
         // Keep the data until the initial members have been compared: the majority may consist of
         // members that have started empty.
         let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
-        let has_majority = judge.verdict() == Verdict::Confirmed && !is_withheld;
-        let is_outvoted = judge.is_outvoted();
+        let has_majority = judge.has_majority();
+        let is_in_doubt = judge.is_in_doubt();
+        let keys_differ = judge.keys_differ();
         drop(judge);
-        let was_withheld = member.refusal.set(Cause::Difference, is_withheld);
+        member.refusal.set(Cause::Difference, is_outvoted);
         let mut integrity = member.integrity();
         if is_refuted && !integrity.is_refuted && member.view.is_observer() {
-            let why =
-                "the hash of its keys differs from that of the voters, or its leases or users do";
+            let why = "the hash of its keys differs from that of the voters";
             log_error!(member.log, "this observer differs from the voters and cannot go on", "error" => why);
         }
-        (integrity.is_withheld, integrity.is_refuted) = (is_withheld, is_refuted);
+        integrity.is_withheld = is_outvoted;
+        integrity.is_refuted = is_refuted;
+        integrity.is_in_doubt = is_in_doubt;
+        integrity.keys_differ = Some(keys_differ);
         integrity.has_majority = has_majority;
         let before = std::mem::replace(&mut integrity.difference, difference.clone());
         drop(integrity);
-        if (&before, was_withheld) != (&difference, is_withheld) {
+        if (&before, was_outvoted) != (&difference, is_outvoted) {
             match &difference {
                 Some(why) => {
-                    log_error!(member.log, "members have different data", "error" => why, "refuses-clients" => is_withheld)
+                    log_error!(member.log, "members have different data", "error" => why, "refuses-clients" => is_outvoted)
                 }
                 None => log_info!(member.log, "no voter that answers has different data any more"),
             }
@@ -168,26 +170,6 @@ impl Monitor<'_> {
             member.inbox.push(Command::TransferLeader(to, Box::new(drop)));
         }
         round.verdict() == Verdict::Confirmed && !round.results().is_empty()
-    }
-
-    /// Finds and logs the keys that differ from another voter's. Key names go only to the log,
-    /// because the status page needs no authentication.
-    async fn name_keys(&mut self, round: &Round) {
-        let member = self.member;
-        let other =
-            round.results().into_iter().find(|(_, found)| found.parts.contains(&Part::Keys));
-        let Some((other, _)) = other else { return };
-        if self.searched_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL) {
-            return;
-        }
-        self.searched_at = Some(Instant::now());
-        let peer = format!("{other:x}");
-        let Some(keys) = pages::differing_keys(member, other).await else {
-            return log_warn!(member.log, "failed to find the keys that differ; see the other member's log", "remote-peer-id" => peer);
-        };
-        for key in keys {
-            log_error!(member.log, "a key differs on another member, or is missing there", "key" => key.escape_ascii().to_string(), "remote-peer-id" => peer);
-        }
     }
 
     fn report_uncompared(&mut self) {

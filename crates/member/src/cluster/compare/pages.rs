@@ -1,12 +1,13 @@
-//! Both sides of the requests with which members compare digests and find the keys that differ.
+//! Both sides of the requests with which members compare digests and find the rows that differ.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etch_membership::{STATUS_PATH, Status};
-use etch_node::comparison::{self, KeySearch};
+use etch_node::comparison::{self, Search};
 use etch_peer::CallLimits;
-use etch_state::digest::Digest;
+use etch_state::digest::{self, Digest, RowName};
 use http::{Request, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Member;
 use crate::cluster::corruption::{get, read_store};
-use crate::cluster::routes::{DIGEST, DIGEST_KEYS};
+use crate::cluster::routes::{DIGEST, DIGEST_NAMES};
 
 /// How long a responder waits to apply the index or revision that a request names.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -71,16 +72,32 @@ pub(super) async fn ask_digests(
     ask(member, to, (DIGEST, time), digests).await
 }
 
-/// Some of this member's keys that another lacks or has with other content, at a revision that both have.
-pub(super) async fn differing_keys(member: &Member, other: u64) -> Option<Vec<Vec<u8>>> {
-    let mut search = KeySearch::new(member.store.revision());
+/// This member's users, roles and leases, with their hashes.
+pub(super) async fn named_rows(member: &Member) -> Option<Vec<(RowName, u64)>> {
+    let auth = member.auth.view();
+    let lessor = Arc::clone(&member.lessor);
+    tokio::task::spawn_blocking(move || digest::named_rows(&auth, &lessor)).await.ok()
+}
+
+/// This member's sums for a step of the search at `path`.
+async fn sums(member: &Member, path: &str, search: &Search) -> Option<Vec<u32>> {
+    if path == DIGEST_NAMES {
+        return Some(search.sum_names(&named_rows(member).await?));
+    }
+    let search = search.clone();
+    read_store(&member.store, move |store, canceled| search.sum_keys(store, canceled)).await
+}
+
+/// Runs all steps of the search at `path`, for keys or for names, with another member.
+pub(super) async fn search(member: &Member, other: u64, path: &'static str) -> Option<Search> {
+    let mut search = Search::new(member.store.revision());
     while !search.is_done() {
-        search = read_store(&member.store, |store, canceled| search.ask(store, canceled)).await?;
-        let slots: Vec<usize> =
-            ask(member, other, (DIGEST_KEYS, SEARCH_TIMEOUT), &search).await.ok()?;
+        let sums = sums(member, path, &search).await?;
+        search = search.ask(sums);
+        let slots: Vec<usize> = ask(member, other, (path, SEARCH_TIMEOUT), &search).await.ok()?;
         search.narrow(&slots);
     }
-    read_store(&member.store, move |store, canceled| search.keys(store, canceled)).await
+    Some(search)
 }
 
 /// Whether the learner must not be promoted because its data is unverified or differs. A learner
@@ -127,7 +144,7 @@ async fn briefly_until(is_reached: impl Fn() -> bool) {
     let _ = timeout(APPLY_TIMEOUT, wait).await;
 }
 
-/// The JSON that answers a request for [`DIGEST`] or [`DIGEST_KEYS`].
+/// The JSON that answers a request for [`DIGEST`], or a step of a search.
 pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>, Refused> {
     let shared = &member.comparison;
     let json = if path == DIGEST {
@@ -151,11 +168,10 @@ pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>,
     } else if member.backend.is_damaged() {
         return Err(DAMAGED);
     } else {
-        let search: KeySearch = open(member, body)?;
+        let search: Search = open(member, body)?;
         briefly_until(|| member.store.revision() >= search.revision).await;
         let _alone = shared.search.lock().await;
-        let slots =
-            read_store(&member.store, move |store, canceled| search.answer(store, canceled)).await;
+        let slots = sums(member, path, &search).await.map(|sums| search.answer(&sums));
         serde_json::to_vec(&slots.ok_or((StatusCode::CONFLICT, "the revision cannot be read"))?)
     };
     Ok(json.unwrap_or_default())
