@@ -5,13 +5,13 @@
 //! (`corruption`).
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use etch_api::Error;
-use etch_host::logging::Logger;
+use etch_disk::fs::{Disk, Open, read_all};
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{Meeting, Revisions, meeting};
 use etch_state::mvcc::HashKv;
@@ -34,16 +34,36 @@ pub(super) fn is_pending(member: &Member) -> bool {
     file(&member.snap_dir).exists()
 }
 
-/// Records the members that are still to be compared, so that a restart does not skip them.
-pub fn save_uncompared(snap_dir: &Path, members: impl Iterator<Item = u64>, log: &Logger) {
-    let text: String = members.map(|id| format!("{id:x}\n")).collect();
+/// Durably records the members that are still to be compared, so that a restart does not skip them.
+/// After a crash the file has either its old or its new content.
+pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, members: &[u64]) -> io::Result<()> {
     let path = file(snap_dir);
-    let saved = if text.is_empty() { fs::remove_file(&path) } else { fs::write(&path, text) };
-    if let Err(error) = saved
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        log_warn!(log, "failed to write file", "path" => path.display().to_string(), "error" => error.to_string());
+    if members.is_empty() {
+        // No sync is needed: a file that reappears after a crash only costs one more comparison.
+        return disk.remove(&path);
     }
+    let unfinished = path.with_extension("tmp");
+    if disk.exists(&unfinished) {
+        disk.remove(&unfinished)?;
+    }
+    let text: String = members.iter().map(|id| format!("{id:x}\n")).collect();
+    let new = disk.open(&unfinished, Open::Create)?;
+    new.write_at(text.as_bytes(), 0)?;
+    new.sync()?;
+    disk.rename(&unfinished, &path)?;
+    disk.sync_dir(snap_dir.parent().unwrap_or(snap_dir))
+}
+
+/// Returns the members that are still to be compared, or `None` if the file is unreadable, empty or
+/// cut off. Older releases did not sync the file.
+fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Vec<u64>> {
+    let path = file(snap_dir);
+    if !disk.exists(&path) {
+        return Some(Vec::new());
+    }
+    let bytes = read_all(disk.open(&path, Open::Read).ok()?.as_ref()).ok()?;
+    let lines = str::from_utf8(&bytes).ok()?.strip_suffix('\n')?.split('\n');
+    lines.map(|line| u64::from_str_radix(line, 16).ok()).collect()
 }
 
 /// A member that is still to be compared.
@@ -59,17 +79,28 @@ struct Pending {
 
 /// Compares this member with each member in the `uncompared` file, and raises the alarm CORRUPT if
 /// they differ.
-pub async fn monitor(member: Arc<Member>) {
-    let text = fs::read_to_string(file(&member.snap_dir)).unwrap_or_default();
+pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
+    let start = member.store.revision();
+    let ids = match load_uncompared(disk.as_ref(), &member.snap_dir) {
+        Some(ids) => ids,
+        None => {
+            log_warn!(member.log, "cannot read which first members are still to be compared; comparing with all voters", "path" => file(&member.snap_dir).display().to_string());
+            // The member table may be incomplete until the log is applied.
+            member.lifecycle.until(|progress| progress.is_published).await;
+            let (mut voters, _) = member.members().voters_and_learners();
+            voters.retain(|id| *id != member.identity.member);
+            save(&member, &disk, voters.clone()).await;
+            voters
+        }
+    };
     let new = || Pending {
         due: Instant::now(),
         backoff: POLL_INTERVAL,
         differences: 0,
         has_alarm: false,
     };
-    let ids = text.lines().filter_map(|line| u64::from_str_radix(line, 16).ok());
-    let mut pending: BTreeMap<u64, Pending> = ids.map(|id| (id, new())).collect();
-    let mut comparer = Comparer { member: &member, start: member.store.revision(), hashed: None };
+    let mut pending: BTreeMap<u64, Pending> = ids.into_iter().map(|id| (id, new())).collect();
+    let mut comparer = Comparer { member: &member, start, hashed: None };
     while pending.values().any(|one| !one.has_alarm) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let mut done = Vec::new();
@@ -81,8 +112,19 @@ pub async fn monitor(member: Arc<Member>) {
         }
         if !done.is_empty() {
             pending.retain(|id, _| !done.contains(id));
-            save_uncompared(&member.snap_dir, pending.keys().copied(), &member.log);
+            save(&member, &disk, pending.keys().copied().collect()).await;
         }
+    }
+}
+
+/// Runs [`save_uncompared`] on a blocking thread. After a failure the next start compares again.
+async fn save(member: &Member, disk: &Arc<dyn Disk>, members: Vec<u64>) {
+    let disk = Arc::clone(disk);
+    let dir = member.snap_dir.clone();
+    let saving =
+        tokio::task::spawn_blocking(move || save_uncompared(disk.as_ref(), &dir, &members));
+    if let Ok(Err(error)) = saving.await {
+        log_warn!(member.log, "failed to write file", "path" => file(&member.snap_dir).display().to_string(), "error" => error.to_string());
     }
 }
 
@@ -166,5 +208,43 @@ impl Comparer<'_> {
         let found = meeting(revisions, &ours, &theirs);
         self.hashed = (found == Meeting::Equal).then_some(ours);
         Some((found, theirs.current_revision.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_disk::fs::MemDisk;
+    use etch_disk::fs::mem::Crash;
+
+    use super::*;
+
+    const SNAP_DIR: &str = "/member/snap";
+
+    fn disk() -> MemDisk {
+        let disk = MemDisk::new();
+        disk.create_dir_all(Path::new(SNAP_DIR)).unwrap();
+        disk.sync_dir(Path::new("/")).unwrap();
+        disk
+    }
+
+    #[test]
+    fn the_list_survives_a_power_loss() {
+        let disk = disk();
+        for members in [&[0xa1, 0xb2][..], &[0xb2]] {
+            save_uncompared(&disk, Path::new(SNAP_DIR), members).unwrap();
+            let after = disk.crash(Crash::LoseAll);
+            assert_eq!(load_uncompared(&after, Path::new(SNAP_DIR)).as_deref(), Some(members));
+        }
+    }
+
+    #[test]
+    fn a_torn_list_is_not_taken_for_an_empty_one() {
+        assert_eq!(load_uncompared(&disk(), Path::new(SNAP_DIR)), Some(Vec::new()));
+        for text in ["", "a1\nb", "\0\0\n"] {
+            let disk = disk();
+            let torn = disk.open(&file(Path::new(SNAP_DIR)), Open::Create).unwrap();
+            torn.write_at(text.as_bytes(), 0).unwrap();
+            assert_eq!(load_uncompared(&disk, Path::new(SNAP_DIR)), None, "{text:?}");
+        }
     }
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_config::{AutoCompaction, Config, Mode};
+use etch_disk::fs::Disk;
 use etch_host::log_info;
 use tokio::task::JoinSet;
 
@@ -32,6 +33,7 @@ use crate::threads::node_driver::SharedDriver;
 /// The transport and the periodic tasks of a member, before they run.
 pub struct ClusterTasks {
     pub(crate) config: Config,
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) compaction: AutoCompaction,
     pub(crate) member: Arc<Member>,
     pub(crate) driver: Arc<SharedDriver>,
@@ -42,7 +44,7 @@ impl ClusterTasks {
     /// Runs until the transport is stopped. It needs a local runtime, best the one that serves the peer ports: then
     /// a message and its answer stay on one thread.
     pub async fn run(self) {
-        let Self { config, compaction, member, driver, received } = self;
+        let Self { config, disk, compaction, member, driver, received } = self;
         let shared = || Arc::clone(&member);
         let mut tasks = JoinSet::new();
         match member.mode {
@@ -62,7 +64,7 @@ impl ClusterTasks {
         tasks.spawn_local(attributes::monitor(shared(), publish::attributes(&config)));
         tasks.spawn_local(alarms::monitor(shared()));
         if config.integrity.is_on() {
-            tasks.spawn_local(founders::monitor(shared()));
+            tasks.spawn_local(founders::monitor(shared(), disk));
             tasks.spawn_local(compare::monitor(shared(), config.clone()));
         }
         if !config.corrupt_check_time.is_zero() {

@@ -81,8 +81,12 @@ impl<'a> Startup<'a> {
             check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
         }
         if recovered.founders.len() > 1 {
-            let others = recovered.founders.iter().copied().filter(|id| *id != us);
-            founders::save_uncompared(&recovery.snap_dir, others, log);
+            let others: Vec<u64> =
+                recovered.founders.iter().copied().filter(|id| *id != us).collect();
+            // After the first election, no start could tell any more that these members are founders.
+            founders::save_uncompared(self.disk.as_ref(), &recovery.snap_dir, &others).map_err(
+                |error| format!("cannot write to {}: {error}", recovery.member_dir().display()),
+            )?;
         }
         let state = &recovered.member.state;
         lease_times::resume(&recovery.snap_dir, state.index(), state.lessor());

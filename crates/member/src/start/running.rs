@@ -133,7 +133,8 @@ impl<'a> Stopped<'a> {
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let (config, own) = (config.clone(), Arc::clone(&member));
-        let tasks = ClusterTasks { config, compaction, member: own, driver, received };
+        let disk = settings::disk(&config);
+        let tasks = ClusterTasks { config, disk, compaction, member: own, driver, received };
         Ok((Running { member, threads }, tasks))
     }
 }
