@@ -57,7 +57,8 @@ func neverServes(t *testing.T, s *Server, value string) (stop func()) {
 	return func() { client.Close(); <-done }
 }
 
-// TestComparisonAfterAPowerFailure: the wrong member and one other wait for the third, and only the wrong one is replaced.
+// TestComparisonAfterAPowerFailure: the wrong member and one other serve, since neither is known to be wrong. When the third
+// is back, only the wrong one is replaced.
 func TestComparisonAfterAPowerFailure(t *testing.T) {
 	t.Parallel()
 	c := runAutoCluster(t, 3)
@@ -69,9 +70,9 @@ func TestComparisonAfterAPowerFailure(t *testing.T) {
 	c.members[2].Stop(t, syscall.SIGKILL)
 	falsify(t, c.members[0], "honest", "forged")
 	c.launch(t, 0, 1)
-	defer neverServes(t, c.members[0], "forged")()
 	for i := range 2 {
-		c.finds(t, i, "(keys); no data has a majority", true)
+		c.finds(t, i, "(keys); no data has a majority", false)
+		c.hasKey(t, i, "account")
 		c.members[i].says(t, "a key differs", `"key":"account"`)
 	}
 	c.launch(t, 2)
@@ -83,13 +84,13 @@ func TestComparisonAfterAPowerFailure(t *testing.T) {
 	c.hasNoAlarm(t)
 }
 
-// TestComparisonOfUsersAndLeases: without --auto-join the member refuses clients, until the operator turns that off.
+// TestComparisonOfUsersAndLeases: the member serves, the logs name what differs, and their command settles a lease.
 func TestComparisonOfUsersAndLeases(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4")
 	// Only the member that answers a write is sure to have applied it.
 	client, s := newClient(t, c.members[2]), c.members[2]
-	ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 1000))
+	lease := fmt.Sprintf("%016x", ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 1000)).ID)
 	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "ann", "secret"))
 	s.Stop(t, syscall.SIGTERM)
 	db := ok[*bbolt.DB](t)(bbolt.Open(databaseOf(s), 0o600, nil))
@@ -101,16 +102,89 @@ func TestComparisonOfUsersAndLeases(t *testing.T) {
 		}))
 	}
 	fine(t, db.Close())
-	s.Launch(t)
-	c.finds(t, 2, "(leases, users or roles); all other voters agree", true)
+	s.Start(t)
+	c.finds(t, 2, "(leases, users or roles); a majority of the voters have this member's keys", false)
 	c.finds(t, 0, "(leases, users or roles)", false)
-	if page := c.sideOf(t, 2).page("/readyz"); !strings.Contains(page, "its data differs") {
+	c.caughtUp(t, 2)
+	c.members[0].says(t, `"what":"user ann"`, "etchctl member replace")
+	c.members[0].says(t, `"what":"lease `+lease, "etchctl lease revoke "+lease)
+	if out, good := etchctl(t, c.members[0].own(), "lease", "revoke", lease, "--command-timeout=60s"); !good {
+		t.Fatal(out)
+	}
+	c.finds(t, 2, "(users or roles)", false)
+	c.hasNoAlarm(t)
+}
+
+// outvote starts three members, and changes the value of "account" on the first one, which then refuses clients.
+func outvote(t *testing.T, programs []string, flags ...string) *cluster {
+	c := runCluster(t, programs, flags...)
+	client, wrong := c.clientExcept(t, 0), c.members[0]
+	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "account", "intact") })
+	c.agree(t)
+	c.compared(t)
+	wrong.Stop(t, syscall.SIGTERM)
+	falsify(t, wrong, "intact", "forged")
+	wrong.Launch(t)
+	c.finds(t, 0, "all other voters agree", true)
+	return c
+}
+
+// TestComparisonEndsWhenTheKeysAreEqualAgain: HashKV is repeated after the compaction that removes the wrong version.
+func TestComparisonEndsWhenTheKeysAreEqualAgain(t *testing.T) {
+	t.Parallel()
+	c := outvote(t, []string{"etch", "etcd", "etcd"})
+	if page := c.sideOf(t, 0).page("/readyz"); !strings.Contains(page, "its data differs") {
 		t.Error(page)
 	}
-	s.Own = append(s.Own, "--integrity-checks=off")
-	s.Restart(t, syscall.SIGKILL)
-	c.caughtUp(t, 2)
-	c.hasNoAlarm(t)
+	client := c.clientExcept(t, 0)
+	put := retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "account", "new") })
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), put.Header.Revision, clientv3.WithCompactPhysical()))
+	c.finds(t, 0, "", false)
+	c.hasKey(t, 0, "account")
+}
+
+// TestComparisonOffLetsAnOutvotedLeaderSend: a voter that is behind needs its snapshot.
+func TestComparisonOffLetsAnOutvotedLeaderSend(t *testing.T) {
+	t.Parallel()
+	c := outvote(t, []string{"etch", "etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5")
+	wrong := c.members[0]
+	wrong.Own = append(wrong.Own, "--integrity-checks=off")
+	wrong.Restart(t, syscall.SIGTERM)
+	c.lead(t, 0)
+	c.members[2].Stop(t, syscall.SIGKILL)
+	client := newClient(t, wrong)
+	for range 100 {
+		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "other", "") })
+	}
+	// The restart drops the entries that the leader has kept in memory.
+	c.members[1].Stop(t, syscall.SIGKILL)
+	wrong.Stop(t, syscall.SIGTERM)
+	c.launch(t, 0, 2)
+	wrong.says(t, "sent database snapshot")
+	c.hasKey(t, 2, "other")
+}
+
+// TestComparisonAfterARefusedTransaction: etcd 3.5.19 lets a user who may only write use prev_kv in a transaction.
+func TestComparisonAfterARefusedTransaction(t *testing.T) {
+	t.Parallel()
+	etcd := oldEtcd(t, "3.5.19")
+	c := runCluster(t, []string{etcd, etcd, etcd}, "--bcrypt-cost=4")
+	client := c.clientExcept(t, 0)
+	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "first", ""))
+	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "app", "secret"))
+	ok[*clientv3.AuthRoleAddResponse](t)(client.RoleAdd(timeout(), "app"))
+	ok[*clientv3.AuthRoleGrantPermissionResponse](t)(client.RoleGrantPermission(timeout(), "app", "log", "", clientv3.PermissionType(clientv3.PermWrite)))
+	ok[*clientv3.AuthUserGrantRoleResponse](t)(client.UserGrantRole(timeout(), "app", "app"))
+	c.enableAuth(t, "secret")
+	s := c.members[0]
+	s.Stop(t, syscall.SIGTERM)
+	s.Program = "etch"
+	s.Launch(t)
+	c.finds(t, 0, "", false)
+
+	app := openClient(t, clientv3.Config{Endpoints: []string{c.members[1].own()}, DialTimeout: patience, Username: "app", Password: "secret"})
+	ok[*clientv3.TxnResponse](t)(app.Txn(timeout()).Then(clientv3.OpPut("log", "v", clientv3.WithPrevKV())).Commit())
+	c.finds(t, 0, "(keys); all other voters agree", true)
 }
 
 // TestComparisonBesideEtcd: rows that etcd wrote, other flags and load cause no alarm. A wrong value is found, also after a
@@ -173,7 +247,7 @@ func TestComparisonOfACopy(t *testing.T) {
 	}
 	id := c.enter(t, c.place(t, "etch"), "etch", true)
 	c.members[2].Restart(t, syscall.SIGKILL)
-	c.finds(t, 2, "no data has a majority", true)
+	c.finds(t, 2, "no data has a majority", false)
 	c.finds(t, 1, "no data has a majority", false)
 	if _, err := client.MemberPromote(timeout(), id); !errors.Is(err, rpctypes.ErrMemberLearnerNotReady) {
 		t.Errorf("the promotion: %v", err)
@@ -183,18 +257,11 @@ func TestComparisonOfACopy(t *testing.T) {
 // TestComparisonKeepsAWrongLeaderFromSending: its snapshot would replace the data of an intact voter.
 func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
 	t.Parallel()
-	c := runCluster(t, []string{"etch", "etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5")
+	c := outvote(t, []string{"etch", "etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5")
 	client, wrong := c.clientExcept(t, 0, 2), c.members[0]
 	put := func() {
-		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "account", "honest") })
+		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "other", "") })
 	}
-	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "other", "intact") })
-	c.agree(t)
-	c.compared(t)
-	wrong.Stop(t, syscall.SIGTERM)
-	falsify(t, wrong, "intact", "forged")
-	wrong.Launch(t)
-	c.finds(t, 0, "all other voters agree", true)
 	c.members[2].Stop(t, syscall.SIGKILL)
 	for range 100 {
 		put()
@@ -206,7 +273,7 @@ func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
 
 	t.Log("it is no witness against the intact ones, and begins no cluster")
 	c.launch(t, 1)
-	c.hasKey(t, 2, "account")
+	c.hasKey(t, 2, "other")
 	wrong.Stop(t, syscall.SIGTERM)
 	if said, err := exec.Command(programs["etch"], "utl", "recover", wrong.Dir).CombinedOutput(); err == nil {
 		t.Errorf("etchutl recover succeeds: %s", said)

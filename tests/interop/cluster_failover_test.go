@@ -3,13 +3,17 @@ package interop
 // Clients leave a member that does not serve, although its port is open.
 
 import (
+	"io"
+	"net"
 	"net/http"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/resolver"
 	fixed "google.golang.org/grpc/resolver/manual"
@@ -24,6 +28,10 @@ func TestClientsLeave(t *testing.T) {
 		clientsLeave(t, c.members[0], good)
 		out, _ := etchctl(t, c.members[0].own(), "endpoint", "status", "--command-timeout=60s")
 		hasParts(t, "endpoint status", out, "the member is not serving")
+		remote := fromAnotherMachine(t, c.members[0])
+		attractsNoClient(t, remote)
+		out, _ = etchctl(t, remote, "endpoint", "status", "--command-timeout=60s")
+		hasParts(t, "endpoint status from another machine", out, "the member is not serving")
 	})
 	t.Run("a member without a quorum since its start", func(t *testing.T) {
 		c := runCluster(t, []string{"etch", "etch"}, "--unsafe-no-fsync")
@@ -32,7 +40,49 @@ func TestClientsLeave(t *testing.T) {
 		c.members[0].Launch(t)
 		c.members[0].says(t, "no quorum since the start")
 		clientsLeave(t, c.members[0], good)
+		remote := fromAnotherMachine(t, c.members[0])
+		attractsNoClient(t, remote)
+		for _, command := range [][]string{{"endpoint", "status"}, {"snapshot", "save", filepath.Join(t.TempDir(), "db")}} {
+			if out, succeeded := etchctl(t, remote, append(command, "--command-timeout=60s")...); !succeeded {
+				t.Errorf("%v from another machine: %s", command, out)
+			}
+		}
 	})
+}
+
+// fromAnotherMachine returns an endpoint whose connections reach a server from an address that is not the server's own.
+func fromAnotherMachine(t *testing.T, s *Server) string {
+	l := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
+	t.Cleanup(func() { l.Close() })
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}
+	forward := func(to, from net.Conn) {
+		io.Copy(to, from)
+		to.Close()
+	}
+	go func() {
+		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
+			if server, err := dialer.Dial("tcp", s.own()); err != nil {
+				client.Close()
+			} else {
+				go forward(server, client)
+				go forward(client, server)
+			}
+		}
+	}()
+	return l.Addr().String()
+}
+
+// attractsNoClient checks that a gRPC client's connection fails, so that the client sends no call to the endpoint.
+func attractsNoClient(t *testing.T, endpoint string) {
+	conn := ok[*grpc.ClientConn](t)(grpc.NewClient("passthrough:///"+endpoint, grpc.WithTransportCredentials(insecure.NewCredentials())))
+	defer conn.Close()
+	conn.Connect()
+	ctx := timeout()
+	for state := conn.GetState(); state != connectivity.TransientFailure; state = conn.GetState() {
+		if state == connectivity.Ready || !conn.WaitForStateChange(ctx, state) {
+			t.Fatalf("the connection is %v", state)
+		}
+	}
 }
 
 func clientsLeave(t *testing.T, bad, good *Server) {
