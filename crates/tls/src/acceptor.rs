@@ -142,6 +142,9 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
         config
     };
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    if options.prefers_http1 {
+        config.alpn_protocols.reverse();
+    }
     Ok(Loaded { config: Arc::new(config), trusted, expiries: expiries(options, texts) })
 }
 

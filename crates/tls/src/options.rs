@@ -31,6 +31,8 @@ pub struct Options {
     pub min_version: Version,
     /// The maximum TLS version, or `None` for the newest supported version.
     pub max_version: Option<Version>,
+    /// Whether ALPN chooses HTTP/1.1 for a client that offers HTTP/2 as well.
+    pub prefers_http1: bool,
 }
 
 /// A supported TLS protocol version.

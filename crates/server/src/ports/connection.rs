@@ -109,7 +109,7 @@ impl Opener {
                 _ = stop.wait_for(|stopped| *stopped) => return,
                 () = slot.evicted() => return,
         };
-        match established {
+        match established.and_then(|established| established.check_protocol(port.kind)) {
             // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
             Ok(established) => tokio::select! {
                 () = Box::pin(protocol(established, port.kind, Arc::clone(&slot))) => {}
@@ -143,6 +143,18 @@ pub(super) struct Established {
     pub(super) protocol: Protocol,
     pub(super) peer: Peer,
     pub(super) secured: Option<Secured>,
+}
+
+impl Established {
+    /// Refuses HTTP/2 on a peer port, as etcd does. A gRPC client that has the port among its
+    /// endpoints would send calls to it as soon as it has received the server's settings.
+    fn check_protocol(self, kind: PortKind) -> Result<Self, Refused> {
+        if kind == PortKind::Peer && self.protocol == Protocol::Http2 {
+            let why = "the client speaks HTTP/2 to a peer port; gRPC clients need a client port";
+            return Err(Refused { why: why.to_owned(), ..Refused::default() });
+        }
+        Ok(self)
+    }
 }
 
 /// Detects the protocol, and performs the handshake if it is TLS.

@@ -34,7 +34,8 @@ impl Secure {
         ]);
         // As in etcd, a start does not fail for files that no port needs.
         let is_used = config.client_side_urls().any(Url::is_tls);
-        let (of_peers, of_clients) = (peer_options(config)?, options(&config.client_tls, config)?);
+        let of_peers = Options { prefers_http1: true, ..peer_options(config)? };
+        let of_clients = options(&config.client_tls, config)?;
         Ok(Secure {
             peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
