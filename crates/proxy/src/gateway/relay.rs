@@ -93,9 +93,10 @@ struct Running {
 }
 
 /// A drain closes connections that were idle for this time.
-const DRAIN_IDLE: Duration = Duration::from_secs(1);
-/// After this time, a drain closes all remaining connections.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_IDLE: Duration = Duration::from_millis(250);
+/// After this time, a drain closes all remaining connections. Clients cannot renew their leases
+/// until the next gateway runs, and a service manager starts it only after this one has exited.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 
 impl Relays {
