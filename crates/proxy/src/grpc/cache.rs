@@ -1,9 +1,9 @@
 //! A cache for serializable reads. The key is the request and the client's token, so that permissions hold. Not here:
 //! linearizable reads, which always go to the cluster.
 //!
-//! A response is cached when it is requested for the second time. Each entry has a task that
-//! watches its keys, and removes the entry at the first event or when the entry is idle. Writes
-//! through this proxy remove the entry immediately.
+//! A response is cached when it is requested for the second time, and is served for 1 s. Writes
+//! through this proxy remove the entry immediately. The cache puts no load on the cluster, so it
+//! does not learn of other writes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
@@ -18,10 +18,9 @@ use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::{KeyRange, Method};
 use etch_host::metrics::Counter;
 use prost::Message as _;
-use tokio::task::AbortHandle;
 
 use super::Shared;
-use super::watch::{Caller, Watches};
+use super::watch::Caller;
 
 /// The cache's capacity in entries and in bytes. A full cache accepts no new entry until others
 /// have expired.
@@ -30,11 +29,9 @@ const BYTES: usize = 64 << 20;
 /// The largest response and the largest request that are cached.
 pub(super) const ANSWER_MAX: usize = 1 << 20;
 const REQUEST_MAX: usize = 4 << 10;
-/// How long a cached response is served. The entry's watch is not enough: it does not end when a
-/// token expires, nor in etcd when a permission is revoked.
+/// How long a cached response is served. This bounds how late a client sees a write that bypasses
+/// the proxy, or the loss of a permission.
 const TTL: Duration = Duration::from_secs(1);
-/// How long an unused entry keeps its watch, at least.
-const IDLE: Duration = Duration::from_secs(5);
 /// The number of first-time requests that are tracked.
 const CANDIDATES_MAX: usize = 4096;
 
@@ -46,8 +43,6 @@ struct Entry {
     range: KeyRange,
     answer: Bytes,
     read_at: Instant,
-    is_watched: bool,
-    task: AbortHandle,
 }
 
 #[derive(Default)]
@@ -87,7 +82,7 @@ fn may_be_cached(request: &[u8]) -> bool {
     request.len() <= REQUEST_MAX && request.windows(2).any(|field| field == SERIALIZABLE)
 }
 
-/// Returns the key range to watch if the response may be cached. `original` is the client's range
+/// Returns the key range that was read if the response may be cached. `original` is the client's range
 /// request, and `request` is the same with the namespace prefix.
 pub(super) fn cacheable(original: &[u8], request: &[u8]) -> Option<KeyRange> {
     if !may_be_cached(original) {
@@ -118,13 +113,17 @@ impl Entries {
 
     fn remove(&mut self, id: u64) {
         let Some(entry) = self.all.remove(&id) else { return };
-        entry.task.abort();
         self.bytes -= entry.answer.len();
         self.by_request.remove(&entry.key);
         self.ranges.remove(&id);
         if let KeyRange::Single(key) = entry.range {
             self.singles.remove(&(key, id));
         }
+    }
+
+    fn remove_expired(&mut self) {
+        let expired = self.all.iter().filter(|(_, entry)| entry.read_at.elapsed() >= TTL);
+        expired.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.remove(id));
     }
 
     fn invalidate(&mut self, written: &KeyRange) {
@@ -167,13 +166,13 @@ impl Cache {
         let key = &(caller.token.clone(), request.clone());
         let answer = self.with(|entries| {
             let entry = &entries.all[entries.by_request.get(key)?];
-            (entry.is_watched && entry.read_at.elapsed() < TTL).then(|| entry.answer.clone())
+            (entry.read_at.elapsed() < TTL).then(|| entry.answer.clone())
         });
         answer.inspect(|_| self.hits.inc())
     }
 
     /// Counts a cache miss, and caches the response to a read of `range` if it qualifies.
-    pub(super) fn put(&self, shared: &Arc<Shared>, key: Key, range: KeyRange, answer: &[u8]) {
+    pub(super) fn put(&self, key: Key, range: KeyRange, answer: &[u8]) {
         self.misses.inc();
         let at = revision(answer);
         self.with(|entries| {
@@ -192,15 +191,9 @@ impl Cache {
                 }
             } else if entries.all.len() < ENTRIES && entries.is_second(&key) {
                 entries.last_id += 1;
-                let id = entries.last_id;
-                let task =
-                    tokio::spawn(keep(Arc::clone(shared), id, key.0.clone(), range.clone(), at))
-                        .abort_handle();
-                let (key, answer) = ((key.0, copy(&key.1)), copy(answer));
-                entries.insert(
-                    id,
-                    Entry { key, range, answer, read_at: Instant::now(), is_watched: false, task },
-                );
+                let key = (key.0, copy(&key.1));
+                let entry = Entry { key, range, answer: copy(answer), read_at: Instant::now() };
+                entries.insert(entries.last_id, entry);
             }
         });
     }
@@ -238,35 +231,12 @@ impl Cache {
     }
 }
 
-/// Watches the keys of a cache entry that was read at `revision`, and removes the entry when they
-/// change or the entry is idle.
-async fn keep(shared: Arc<Shared>, id: u64, token: Option<Bytes>, range: KeyRange, revision: i64) {
-    let cache = &shared.cache;
-    let changed = async {
-        let (key, range_end) = range.to_parts();
-        let create = pb::WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: revision + 1,
-            ..<_>::default()
-        };
-        let caller = Caller { token, requires_leader: false };
-        if let Ok(Some(watch)) = Watches::single(&shared.hub, caller, create).await {
-            cache.with(|entries| entries.all.get_mut(&id).map(|entry| entry.is_watched = true));
-            watch.changed().await;
-        }
-    };
-    let unused = async {
-        let is_used = |entry: &Entry| entry.read_at.elapsed() < IDLE;
-        while cache.with(|entries| entries.all.get(&id).is_some_and(is_used)) {
-            tokio::time::sleep(IDLE).await;
-        }
-    };
-    tokio::select! {
-        () = changed => {}
-        () = unused => {}
+/// Frees the expired entries, until the proxy exits.
+pub(super) async fn expire(shared: Arc<Shared>) {
+    loop {
+        tokio::time::sleep(TTL).await;
+        shared.cache.with(Entries::remove_expired);
     }
-    cache.with(|entries| entries.remove(id));
 }
 
 /// Whether a call may change keys that it does not name, or permissions.
@@ -282,8 +252,8 @@ fn writes_unseen(method: Method) -> bool {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn a_write_frees_the_entries_that_share_a_key_with_it() {
+    #[test]
+    fn a_write_frees_the_entries_that_share_a_key_with_it() {
         let range =
             |(key, end): (&'static str, &'static str)| KeyRange::new(key.into(), end.into());
         for (one, other, meet) in [
@@ -299,12 +269,9 @@ mod tests {
         ] {
             for (read, written) in [(one, other), (other, one)] {
                 let (mut entries, answer) = (Entries::default(), Bytes::from(vec![1]));
-                let (task, read_at) = (tokio::spawn(async {}).abort_handle(), Instant::now());
+                let read_at = Instant::now();
                 let (key, kept) = (Key::default(), answer.clone());
-                entries.insert(
-                    1,
-                    Entry { key, range: range(read), answer, read_at, is_watched: true, task },
-                );
+                entries.insert(1, Entry { key, range: range(read), answer, read_at });
                 entries.invalidate(&range(written));
                 assert_eq!(
                     (kept.is_unique(), entries.bytes == 0),

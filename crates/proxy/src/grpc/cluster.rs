@@ -1,6 +1,7 @@
 //! The member list that clients see: the registered proxies, so that a client which asks for
 //! endpoints keeps using them. A proxy registers under a prefix with a lease that it renews.
 
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ use futures_util::StreamExt as _;
 use prost::Message as _;
 use tokio::task::JoinSet;
 
-use super::Shared;
 use super::config::{Config, password};
 use super::dial::unix_socket;
+use super::{Proxy, Shared};
 
 /// The delay between attempts to register the proxy.
 const BACKOFF: Duration = Duration::from_secs(1);
@@ -95,7 +96,8 @@ impl Members {
 }
 
 /// Runs the proxy's registration and the endpoint sync, if the flags enable them.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(proxy: Rc<Proxy>) {
+    let shared = &proxy.shared;
     let (config, log) = (&shared.config, &shared.log);
     if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
         return;
@@ -103,7 +105,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let read = || config.user.as_ref().and_then(|(_, file)| password(file).ok());
     loop {
         let used = read();
-        match start(&shared, used.as_deref().unwrap_or_default()).await {
+        match start(&proxy, used.as_deref().unwrap_or_default()).await {
             // Restart the tasks when the password file changes.
             Ok(_tasks) => {
                 while read().is_none_or(|now| Some(now) == used) {
@@ -118,7 +120,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-async fn start(shared: &Arc<Shared>, password: &str) -> Result<JoinSet<()>, Error> {
+async fn start(proxy: &Rc<Proxy>, password: &str) -> Result<JoinSet<()>, Error> {
+    let shared = &proxy.shared;
     let (config, log, mut tasks) = (&shared.config, &shared.log, JoinSet::new());
     // This client authenticates as the proxy's own user, and never forwards the calls of the
     // proxy's clients.
@@ -127,6 +130,7 @@ async fn start(shared: &Arc<Shared>, password: &str) -> Result<JoinSet<()>, Erro
         None => config.client(),
     })
     .await?;
+    tasks.spawn_local(Rc::clone(proxy).steer(client.clone()));
     if !config.namespace.is_empty() {
         client = client.namespaced(config.namespace.clone());
     }

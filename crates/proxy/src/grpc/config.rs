@@ -1,6 +1,7 @@
 //! Validates the flags of `grpc-proxy start`, with etcd's checks and texts.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
@@ -23,6 +24,11 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 const EXTRA_CONNECTIONS: usize = 256;
 const THREADS_MAX: u64 = 1024;
+/// The time that running calls get at shutdown. Clients cannot renew their leases until the next
+/// proxy runs, and a service manager starts it only after this one has exited.
+pub(super) const GRACE: Duration = Duration::from_millis(600);
+/// The part of `GRACE` that is left for sending the last responses.
+const FLUSH_TIME: Duration = Duration::from_millis(100);
 
 /// The settings of connections to the cluster.
 #[derive(Default)]
@@ -39,6 +45,9 @@ pub(super) struct UpstreamConfig {
     pub(super) max_recv: usize,
     /// The interval and timeout of keepalive pings.
     pub(super) keepalive: Option<(Duration, Duration)>,
+    /// How often the interval was doubled, because a member has closed a connection for too many
+    /// pings.
+    pub(super) ping_doublings: AtomicU32,
     /// Whether idle connections are pinged too.
     pub(super) permit_without_stream: bool,
     /// The interval of the endpoint sync.
@@ -142,13 +151,13 @@ impl Config {
     }
 
     /// Returns an `etch_client` configuration with the proxy's endpoints, limits and TLS settings.
+    /// `Proxy::steer` keeps the client's endpoints current.
     pub(super) fn client(&self) -> ClientConfig {
         let up = &self.upstream_config;
         let mut config = ClientConfig::new(self.endpoints.clone())
             .max_call_send_msg_size(up.max_send)
             .max_call_recv_msg_size(up.max_recv)
-            .permit_without_stream(up.permit_without_stream)
-            .auto_sync_interval(up.sync_every.unwrap_or_default());
+            .permit_without_stream(up.permit_without_stream);
         if let Some(tls) = &up.dialer.tls {
             config = config.tls(tls.clone());
         }
@@ -261,6 +270,7 @@ fn upstream_config(matches: &Matches, log: &Logger) -> Result<UpstreamConfig, Fa
         max_send,
         max_recv,
         keepalive: (!time.is_zero()).then_some((time, limit)),
+        ping_doublings: AtomicU32::new(0),
         permit_without_stream: matches.is_on("permit-without-stream"),
         sync_every: Some(span("endpoints-auto-sync-interval")).filter(|every| !every.is_zero()),
     })
@@ -334,6 +344,8 @@ fn limits(matches: &Matches, max_send: usize) -> Limits {
         keepalive_min_time: span("grpc-keepalive-min-time").unwrap_or(PING_INTERVAL_MIN),
         keepalive_interval: span("grpc-keepalive-interval").or(defaults.keepalive_interval),
         keepalive_timeout: span("grpc-keepalive-timeout").unwrap_or(defaults.keepalive_timeout),
+        drain_grace: GRACE - FLUSH_TIME,
+        drain_idle_grace: FLUSH_TIME,
         ..defaults
     }
 }

@@ -75,7 +75,11 @@ impl Dialer {
         let dialing = async {
             let socket: Box<dyn Socket> = match &address.target {
                 Target::Tcp(host, port) => {
-                    Box::new(etch_net::dial_as_client(host, *port).await.inspect(sockets::tune)?)
+                    let stream = etch_net::dial_as_client(host, *port).await?;
+                    sockets::tune(&stream);
+                    // Renewals and health checks must not wait behind megabytes in the send buffer.
+                    etch_host::system::limit_unsent(&stream);
+                    Box::new(stream)
                 }
                 Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
             };

@@ -7,16 +7,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::Method;
-use etch_api::pb::etcdserverpb::request_op::Request;
-use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use etch_rpc::client::Answer;
 use etch_rpc::{
     CallInfo, Code, Handler, LocalFuture, MessageStream, Payload, Peer, PlainBody, Responder,
     Route, Stats, Status, StreamSender,
 };
-use prost::Message as _;
 
 use super::metadata::Forwarded;
+use super::ordering::linearizable;
 use super::upstream::{self, front};
 use super::{Proxy, cache, keepalive, watch};
 
@@ -52,7 +50,6 @@ impl Handler for Front {
         let counted = Counted::new(&self.proxy, method);
         let shared = &self.proxy.shared;
         if method == Method::Range
-            && shared.hub.is_current()
             && let Some(answer) = shared.cache.get(&Forwarded::of(&call).caller, &message)
         {
             counted.ended(&Status::OK);
@@ -162,21 +159,21 @@ async fn ask(
 ) -> Result<Payload, Status> {
     let shared = &proxy.shared;
     let Forwarded { caller, metadata, .. } = Forwarded::of(call).check()?;
-    if let Some(layers) = &shared.layers
-        && let Some(answer) = Box::pin(layers.unary(proxy, method, call, &message)).await
+    if let Some(leasing) = &shared.leasing
+        && let Some(answer) = Box::pin(leasing.unary(proxy, method, call, &message)).await
     {
         return answer.map(Payload::from);
     }
     let (original, message) = (&message, &shared.keys.request(method, message.clone())?);
-    let cached = if method == Method::Range { cache::cacheable(original, message) } else { None };
+    let is_cacheable = method == Method::Range && shared.order.is_none();
+    let cached = if is_cacheable { cache::cacheable(original, message) } else { None };
     let is_rewritten = is_json || shared.keys.namespace().is_some() || method == Method::MemberList;
     let whole = match &cached {
         _ if is_rewritten => usize::MAX,
         Some(_) => cache::ANSWER_MAX,
         None => WHOLE_MAX,
     };
-    let waits = matches!(method, Method::Defragment | Method::Lock | Method::Campaign);
-    let is_repeatable = method.is_repeatable() && !waits;
+    let is_repeatable = method.is_repeatable();
     let request = upstream::Request {
         method,
         metadata,
@@ -185,7 +182,15 @@ async fn ask(
         whole,
         is_repeatable,
     };
-    let mut asked = proxy.upstream.unary(request).await;
+    let mut asked = match (method, &shared.order) {
+        (Method::Lock | Method::Campaign | Method::Defragment, _) => {
+            Box::pin(proxy.upstream.long_unary(request)).await
+        }
+        (Method::Range | Method::Put | Method::DeleteRange | Method::Txn, Some(order)) => {
+            Box::pin(order.unary(&proxy.upstream, request)).await
+        }
+        _ => proxy.upstream.unary(request).await,
+    };
     if asked.as_ref().is_err_and(|status| status.code == Code::OutOfRange)
         && let Some(message) = &linearizable(method, message)
     {
@@ -212,32 +217,9 @@ async fn ask(
         Answer::Whole(answer) => shared.keys.answer(method, answer)?,
     };
     if let Some(range) = cached {
-        shared.cache.put(shared, (caller.token.clone(), original.clone()), range, &answer);
+        shared.cache.put((caller.token.clone(), original.clone()), range, &answer);
     }
     Ok(answer.into())
-}
-
-/// Turns a serializable read into a linearizable one. `None` for any other request.
-fn linearizable(method: Method, message: &Bytes) -> Option<Bytes> {
-    if method == Method::Range {
-        let range = RangeRequest::decode(message.clone()).ok()?;
-        let linearizable = || RangeRequest { serializable: false, ..range.clone() };
-        return range.serializable.then(|| linearizable().encode_to_vec().into());
-    }
-    if method != Method::Txn {
-        return None;
-    }
-    let mut txn = TxnRequest::decode(message.clone()).ok()?;
-    let mut ranges = Vec::new();
-    for op in txn.success.iter_mut().chain(&mut txn.failure) {
-        match &mut op.request {
-            Some(Request::RequestRange(range)) if range.serializable => ranges.push(range),
-            _ => return None,
-        }
-    }
-    // One linearizable range makes the whole transaction linearizable.
-    ranges.pop()?.serializable = false;
-    Some(txn.encode_to_vec().into())
 }
 
 /// Forwards a server-streaming call, with back pressure.
@@ -267,15 +249,7 @@ async fn pass(
         sender.send_large();
     }
     loop {
-        let next = tokio::select! {
-            next = forwarded.next(shared.config.upstream_config.max_recv) => next,
-            // An `Observe` stream would stay silent on a member that is partitioned from the
-            // cluster.
-            () = proxy.upstream.until_overtaken(&link, watch::FAILOVER_DELAY), if method == Method::Observe => {
-                return Err(Status::new(Code::Unavailable, "the member no longer serves"));
-            }
-        };
-        let message = match next {
+        let message = match forwarded.next(shared.config.upstream_config.max_recv).await {
             Ok(Some(message)) => message,
             Ok(None) => return Ok(()),
             Err(failed) if has_begun => return Err(failed.into()),
@@ -296,33 +270,6 @@ async fn pass(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use etch_api::pb::etcdserverpb::RequestOp;
-
-    #[test]
-    fn reads_of_what_a_member_has_heard_can_be_asked_again() {
-        let range = |serializable| RangeRequest { serializable, revision: 7, ..<_>::default() };
-        let op =
-            |serializable| RequestOp { request: Some(Request::RequestRange(range(serializable))) };
-        let put = || RequestOp { request: Some(Request::RequestPut(<_>::default())) };
-        let ask = |method, message: Vec<u8>| linearizable(method, &message.into());
-        let again = ask(Method::Range, range(true).encode_to_vec());
-        assert_eq!(again, Some(range(false).encode_to_vec().into()));
-        assert_eq!(ask(Method::Range, range(false).encode_to_vec()), None);
-        let txn = |success: Vec<RequestOp>, failure: Vec<RequestOp>| {
-            ask(Method::Txn, TxnRequest { success, failure, ..<_>::default() }.encode_to_vec())
-        };
-        let again = txn(vec![op(true)], vec![op(true)]).expect("reads alone");
-        let again = TxnRequest::decode(again).expect("a transaction");
-        assert_eq!((again.success, again.failure), (vec![op(true)], vec![op(false)]));
-        for other in [
-            txn(vec![op(true), put()], vec![]),
-            txn(vec![op(false)], vec![op(true)]),
-            txn(vec![], vec![]),
-        ] {
-            assert_eq!(other, None);
-        }
-        assert_eq!(ask(Method::Put, Vec::new()), None);
-    }
 
     #[test]
     fn what_fails_when_its_time_is_up_was_too_late() {

@@ -1,5 +1,8 @@
 //! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only
 //! renewals that a client waits for are sent, so the lease of a silent client expires in time.
+//!
+//! A follower of etcd forwards the renewals of a stream to the leader one at a time. If renewals
+//! queue up, they are therefore spread over several parallel streams.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -10,14 +13,17 @@ use bytes::Bytes;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::LeaseKeepAliveRequest;
 use etch_api::{Error, Method};
+use etch_rpc::client::Call;
 use etch_rpc::{CallInfo, MessageStream, Payload, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
 
 use super::Proxy;
 use super::metadata::{self, Forwarded};
-use super::upstream::{Link, is_members_fault};
+use super::threads::Counters;
+use super::upstream::{Health, Link, is_members_fault, stream_status};
 use super::watch::Caller;
 
 /// The limit of a client's outstanding renewals, at which reading stops.
@@ -27,6 +33,13 @@ const OPEN_MAX: usize = 1024;
 const SENT_MAX: usize = 4096;
 /// The pause before a broken stream is opened again.
 const BACKOFF: Duration = Duration::from_millis(100);
+/// If a renewal takes longer than this while others wait behind it, more streams are opened.
+const QUEUED_MAX: Duration = Duration::from_millis(300);
+/// The maximum number of parallel streams. A follower of etcd forwards this many renewals in each
+/// round trip to its leader.
+const WIDTH_MAX: usize = 256;
+/// Parallel streams are closed again at the first idle moment after this time.
+const WIDTH_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The shared streams of a thread, with their tasks.
 #[derive(Default)]
@@ -44,7 +57,8 @@ struct SharedStream {
 #[derive(Default)]
 struct Queue {
     renewals: VecDeque<(i64, Vec<Weak<Client>>)>,
-    sent: usize,
+    /// When each of the sent renewals was sent.
+    sent: VecDeque<Instant>,
     /// The number of renewals dequeued so far. Subtract it from a position in `unsent` to get an
     /// index into `renewals`.
     popped: usize,
@@ -86,17 +100,25 @@ impl Queue {
     }
 
     fn next_unsent(&mut self) -> Option<i64> {
-        let (lease, _) = self.renewals.get(self.sent).filter(|_| self.sent < SENT_MAX)?;
+        let (lease, _) =
+            self.renewals.get(self.sent.len()).filter(|_| self.sent.len() < SENT_MAX)?;
         self.unsent.remove(lease);
-        self.sent += 1;
+        self.sent.push_back(Instant::now());
         Some(*lease)
     }
 
     /// The clients of the renewal that the member has answered or refused.
     fn pop(&mut self) -> Option<impl Iterator<Item = Rc<Client>> + use<>> {
-        self.sent = self.sent.checked_sub(1)?;
+        self.sent.pop_front()?;
         self.popped += 1;
         Some(self.renewals.pop_front()?.1.into_iter().filter_map(|client| Client::running(&client)))
+    }
+
+    /// Returns a larger number of streams if renewals queue up on `width` streams.
+    fn needed_width(&self, width: usize) -> Option<usize> {
+        let is_late = self.sent.front()?.elapsed() > QUEUED_MAX;
+        let needed = self.sent.len().max(2 * width).min(WIDTH_MAX);
+        (is_late && self.sent.len() > width && needed > width).then_some(needed)
     }
 
     /// Marks all renewals as unsent, to resend them on a new stream. A repeated renewal is
@@ -105,7 +127,7 @@ impl Queue {
         self.renewals
             .retain(|(_, clients)| clients.iter().any(|client| Client::running(client).is_some()));
         self.unsent.clear();
-        self.sent = 0;
+        self.sent.clear();
     }
 }
 
@@ -121,7 +143,6 @@ impl<'a> Subscription<'a> {
     fn new(proxy: &'a Rc<Proxy>, caller: &'a Caller) -> Self {
         let mut lines = proxy.lines.0.borrow_mut();
         let (shared, _) = lines.entry(caller.clone()).or_insert_with(|| {
-            proxy.counters.keepalive_streams.add(1);
             let shared = Rc::<SharedStream>::default();
             let task =
                 tokio::task::spawn_local(Rc::clone(&shared).run(Rc::clone(proxy), caller.clone()));
@@ -140,7 +161,6 @@ impl Drop for Subscription<'_> {
         if clients.is_empty()
             && let Some((_, task)) = self.proxy.lines.0.borrow_mut().remove(self.caller)
         {
-            self.proxy.counters.keepalive_streams.sub(1);
             task.abort();
         }
     }
@@ -182,43 +202,99 @@ pub(super) async fn serve(
     Ok(())
 }
 
+/// Parallel streams to one member. Renewals are sent on the streams in turn, and their responses
+/// are read in the same order.
+struct Calls<'a> {
+    calls: Vec<Call>,
+    sent: usize,
+    answered: usize,
+    counters: &'a Counters,
+}
+
+impl<'a> Calls<'a> {
+    fn open(link: &Link, caller: &Caller, width: usize, counters: &'a Counters) -> Self {
+        let metadata = metadata::shared(caller);
+        let open = |_| link.channel().call(Method::LeaseKeepAlive.path(), &metadata, None);
+        counters.keepalive_streams.add(width as u64);
+        Self { calls: (0..width).map(open).collect(), sent: 0, answered: 0, counters }
+    }
+
+    fn send(&mut self, id: i64) {
+        let request = LeaseKeepAliveRequest { id }.encode_to_vec();
+        self.calls[self.sent % self.calls.len()].send(request.into());
+        self.sent += 1;
+        self.counters.keepalives.add(1);
+    }
+
+    /// The response to the oldest renewal, or the status with which its stream has ended. Cancel
+    /// safe.
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        let answer = self.calls[self.answered % self.calls.len()].next(usize::MAX).await;
+        self.answered += 1;
+        answer.map_err(stream_status)?.ok_or(Status::OK)
+    }
+}
+
+impl Drop for Calls<'_> {
+    fn drop(&mut self) {
+        self.counters.keepalive_streams.sub(self.calls.len() as u64);
+    }
+}
+
 impl SharedStream {
     async fn run(self: Rc<Self>, proxy: Rc<Proxy>, caller: Caller) {
+        let upstream = &proxy.upstream;
+        let mut width = 1;
         loop {
-            let status = match proxy.upstream.link().await {
-                Ok(link) => tokio::select! {
-                    ended = self.session(&proxy, &link, &caller) => ended.inspect_err(|status| link.note(status)).err().unwrap_or(Status::OK),
-                    () = proxy.upstream.until_replaced(&link, Duration::ZERO) => continue,
-                },
+            let link = match upstream.link().await {
+                Ok(link) => link,
                 Err(status) => {
                     self.end_all(&status);
                     continue;
                 }
             };
-            if !self.refuse(&status, proxy.upstream.serving() > 0) {
-                tokio::time::sleep(BACKOFF).await;
+            let calls = Calls::open(&link, &caller, width, &proxy.counters);
+            let ended = tokio::select! {
+                ended = self.session(calls) => ended,
+                () = upstream.until_replaced(&link, Health::Serving, Duration::ZERO) => continue,
+            };
+            match ended {
+                Ok(needed) => width = needed,
+                Err(status) => {
+                    link.note(&status);
+                    if !self.refuse(&status, upstream.healthy() > 0) {
+                        sleep(BACKOFF).await;
+                    }
+                }
             }
         }
     }
 
-    async fn session(&self, proxy: &Proxy, link: &Link, caller: &Caller) -> Result<(), Status> {
-        let call =
-            link.channel().call(Method::LeaseKeepAlive.path(), &metadata::shared(caller), None);
+    /// Renews leases until a stream ends. Returns early with another number of streams if that fits
+    /// the load better.
+    async fn session(&self, mut calls: Calls<'_>) -> Result<usize, Status> {
+        let width = calls.calls.len();
+        let began = Instant::now();
         self.queue.borrow_mut().rewind();
         loop {
             while let Some(id) = self.queue.borrow_mut().next_unsent() {
-                call.send(LeaseKeepAliveRequest { id }.encode_to_vec().into());
-                proxy.counters.keepalives.add(1);
+                calls.send(id);
             }
             let answer = tokio::select! {
                 biased;
-                answer = call.next(usize::MAX) => answer?,
+                answer = calls.next() => answer?,
                 () = self.has_work.notified() => continue,
             };
-            let Some(answer) = answer else { return Ok(()) };
-            for client in self.queue.borrow_mut().pop().into_iter().flatten() {
+            let queue = &mut *self.queue.borrow_mut();
+            for client in queue.pop().into_iter().flatten() {
                 client.answers.borrow_mut().push(answer.clone());
                 client.wake.notify_one();
+            }
+            if let Some(needed) = queue.needed_width(width) {
+                return Ok(needed);
+            }
+            if width > 1 && queue.renewals.is_empty() && began.elapsed() > WIDTH_LIFETIME {
+                return Ok(1);
             }
         }
     }

@@ -18,13 +18,11 @@ pub(super) fn text(proxy: &Proxy) -> String {
     let sum = |of: fn(&Counters) -> &etch_rpc::Counter| {
         shared.threads.iter().map(|thread| of(&thread.counters).get() as f64).sum::<f64>()
     };
-    // Each entry of the cache has a watcher.
-    let watchers = watches.watchers.saturating_sub(shared.cache.len());
     one(
         "etcd_grpc_proxy_watchers_coalescing_total",
         "gauge",
         "Total number of current watchers coalescing",
-        watchers as f64,
+        watches.watchers as f64,
     );
     one(
         "etcd_grpc_proxy_events_coalescing_total",

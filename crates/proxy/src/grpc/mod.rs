@@ -11,11 +11,12 @@ mod dial;
 mod flags;
 mod forward;
 mod keepalive;
-mod layers;
+mod leasing;
 mod listen;
 mod metadata;
 mod metrics;
 pub(crate) mod namespace;
+mod ordering;
 mod pages;
 mod relay;
 mod threads;
@@ -29,11 +30,12 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_cli::{Failure, Matches};
+use etch_client::Client;
 use etch_host::logging::Logger;
 use etch_host::metrics::Grpc;
 use etch_host::{log_info, log_warn, notify};
 use etch_json::Gateway;
-use etch_net::Address;
+use etch_net::{Address, Target};
 use etch_rpc::{Code, Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
 use etch_transcode::Common;
@@ -45,18 +47,17 @@ use crate::signals::Signals;
 use crate::sockets;
 use cache::Cache;
 use cluster::Members;
-use config::{Config, refused};
+use config::{Config, GRACE, refused};
 pub(crate) use flags::flags;
 use keepalive::SharedStreams;
-use layers::Layers;
+use leasing::Leasing;
 use listen::{Listener, Port};
 use namespace::Keys;
+use ordering::Order;
 use threads::{Counters, Thread};
 use upstream::Upstream;
 use watch::Hub;
 
-/// The time that running calls get at shutdown.
-const GRACE: Duration = Duration::from_secs(10);
 /// How often a stopping proxy counts its connections.
 const DRAIN_POLL: Duration = Duration::from_millis(10);
 
@@ -75,7 +76,9 @@ struct Shared {
     calls: Grpc,
     members: Members,
     keys: Keys,
-    layers: Option<Layers>,
+    leasing: Option<Leasing>,
+    /// Set by `--experimental-serializable-ordering`.
+    order: Option<Order>,
     json: Arc<Common>,
     threads: Vec<Thread>,
     log: Logger,
@@ -115,12 +118,32 @@ impl Proxy {
         }
     }
 
+    /// Keeps a client of the proxy's own on the healthy endpoints, or on all endpoints if none is
+    /// healthy. The client's watches and renewals leave an endpoint that is removed.
+    async fn steer(self: Rc<Self>, client: Client) {
+        let mut healthy = Vec::new();
+        loop {
+            healthy = self.upstream.healthy_other_than(&healthy).await;
+            let all = self.shared.endpoints.borrow().clone();
+            let chosen = if healthy.is_empty() { &all } else { &healthy };
+            if let Err(error) = client.set_endpoints(chosen.iter().map(url)) {
+                log_warn!(self.shared.log, "failed to sync endpoints", "error" => error.to_string());
+            }
+        }
+    }
+
     /// Logs a finished call, if that is enabled.
     fn log_call(&self, method: Method, status: &Status) {
         if self.shared.config.log_calls {
             log_info!(self.shared.log, "finished call", "grpc.method" => method.path(), "grpc.code" => status.code.name(), "grpc.error" => &*status.message);
         }
     }
+}
+
+/// The URL of an endpoint.
+fn url(address: &Address) -> String {
+    let scheme = if matches!(address.target, Target::Unix(_)) { "unix" } else { "http" };
+    format!("{scheme}{}://{}", if address.tls { "s" } else { "" }, address.target)
 }
 
 /// How streams end when the proxy stops. Clients then resume elsewhere.
@@ -153,8 +176,11 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let tls = listening_tls(&config, &log)?;
     let ports = bind(&config, tls.as_ref(), &log)?;
     let files = sockets::open_many_files();
-    let layers = tokio::select! {
-        layers = Layers::new(&config, &log) => layers.map_err(refused)?,
+    if config.ordering {
+        log_info!(log, "waiting for linearized read from cluster to recover ordering");
+    }
+    let leasing = tokio::select! {
+        leasing = Leasing::new(&config) => leasing.map_err(refused)?,
         // Connecting can take long if the cluster is down, so let a signal interrupt it.
         _ = signals.next() => return Ok(()),
     };
@@ -171,15 +197,20 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
         members: Members::new(&config),
         keys: Keys::new(&config.namespace),
         json: json(&config.limits),
+        order: config.ordering.then(Order::default),
         stop: channel::Sender::new(false),
         config,
         tls,
-        layers,
+        leasing,
         threads,
         log,
     });
     let proxy = threads::start(&shared, inboxes).await.map_err(refused)?;
-    spawn_local(cluster::run(Arc::clone(&shared)));
+    spawn_local(cluster::run(Rc::clone(&proxy)));
+    spawn_local(cache::expire(Arc::clone(&shared)));
+    if let Some(leasing) = &shared.leasing {
+        spawn_local(Rc::clone(&proxy).steer(leasing.client.clone()));
+    }
     for (port, listener) in ports {
         spawn_local(listen::accept(Arc::clone(&shared), port, listener, files));
     }

@@ -23,7 +23,7 @@ use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::forward::Front;
-use super::watch::{Caller, Watches};
+use super::watch::Watches;
 use super::{Proxy, metadata, relay, upstream};
 
 /// Content types.
@@ -230,10 +230,9 @@ async fn can_watch(proxy: &Proxy) -> Result<(), String> {
     check_health(proxy).await?;
     let create = WatchCreateRequest { key: Bytes::from_static(b"a"), ..<_>::default() };
     let hub = &proxy.shared.hub;
-    match tokio::time::timeout(WATCH_TIMEOUT, Watches::single(hub, Caller::default(), create)).await
-    {
-        Ok(Ok(_)) if hub.is_current() => Ok(()),
-        Ok(Ok(_)) => Err("WATCH ERROR:the member has no leader, or lags".to_owned()),
+    match tokio::time::timeout(WATCH_TIMEOUT, Watches::probe(hub, create)).await {
+        Ok(Ok(())) if hub.is_current() => Ok(()),
+        Ok(Ok(())) => Err("WATCH ERROR:the member has no leader, or lags".to_owned()),
         _ => Err("WATCH TIMEOUT".to_owned()),
     }
 }

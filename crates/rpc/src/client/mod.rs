@@ -8,9 +8,12 @@
 mod headers;
 mod receive;
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -21,11 +24,13 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::codec::frame::Reason;
 use crate::codec::streams::remember;
 use crate::connection::yield_to_others;
 use crate::payload::{Chunk, PREFIX, Payload, PayloadSource};
 use crate::status::{Code, Status};
 use crate::wire::Wire;
+use headers::Common;
 pub use headers::Metadata;
 use state::{State, Stream};
 
@@ -45,6 +50,12 @@ pub enum Failed {
     Unseen(String),
     /// The server may or may not have processed the call.
     Lost(String),
+    /// The server or a load balancer has reset the stream, or answered with an HTTP error. The
+    /// server may or may not have processed the call.
+    Aborted(Status),
+    /// [`Channel::interrupt_marked`] has ended the wait. The call runs until it is dropped, and can
+    /// be read again.
+    Interrupted,
     /// The server answered with an error.
     Refused(Status),
 }
@@ -52,8 +63,43 @@ pub enum Failed {
 impl From<Failed> for Status {
     fn from(failed: Failed) -> Status {
         match failed {
-            Failed::Refused(status) => status,
+            Failed::Refused(status) | Failed::Aborted(status) => status,
+            Failed::Interrupted => Status::new(Code::Unavailable, "the member no longer serves"),
             Failed::Lost(why) | Failed::Unseen(why) => Status::new(Code::Unavailable, why),
+        }
+    }
+}
+
+/// Why a channel accepts no more calls.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Spent {
+    /// [`Channel::retire`] was called, or the stream IDs are used up. Running calls go on.
+    Retired,
+    /// The server has sent a GOAWAY with this error code and text. Running calls may go on.
+    GoAway(Reason, String),
+    /// The connection has ended for this reason.
+    Closed(String),
+}
+
+impl Spent {
+    /// Whether nothing has failed, so that a new connection can take over.
+    pub fn is_graceful(&self) -> bool {
+        matches!(self, Self::Retired | Self::GoAway(Reason::NO_ERROR, _))
+    }
+
+    /// Whether the server demands a longer interval between pings.
+    pub fn is_for_pings(&self) -> bool {
+        matches!(self, Self::GoAway(Reason::ENHANCE_YOUR_CALM, text) if text == "too_many_pings")
+    }
+}
+
+impl fmt::Display for Spent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Retired => f.write_str("the connection takes no more calls"),
+            Self::GoAway(code, text) if text.is_empty() => write!(f, "received GOAWAY {code:?}"),
+            Self::GoAway(code, text) => write!(f, "received GOAWAY {code:?}: {text}"),
+            Self::Closed(why) => write!(f, "the connection ended: {why}"),
         }
     }
 }
@@ -67,7 +113,7 @@ struct Running(Channel);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.0.borrow_mut().close("the connection was closed");
+        self.0.close("the connection was closed");
     }
 }
 
@@ -77,7 +123,7 @@ impl Channel {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        Self::start(State::new(headers::common(authority, tls)), std::future::ready(Ok(io)))
+        Self::start(State::new(Common::new(authority, tls)), std::future::ready(Ok(io)))
     }
 
     /// Like [`Channel::new`], but for an additional connection to the same server. Calls wait until
@@ -97,8 +143,9 @@ impl Channel {
         let running = Running(Self(Rc::new(RefCell::new(state))));
         (running.0.clone(), async move {
             let running = running;
-            if let Ok(io) = dial.await {
-                running.0.run(Wire::new(io)).await;
+            match dial.await {
+                Ok(io) => running.0.run(Wire::new(io)).await,
+                Err(error) => running.0.close(&error.to_string()),
             }
         })
     }
@@ -117,7 +164,11 @@ impl Channel {
                 return Poll::Ready(());
             }
             state.driver = Some(cx.waker().clone());
-            if state.is_drained() { Poll::Ready(()) } else { Poll::Pending }
+            if !state.is_drained() {
+                return Poll::Pending;
+            }
+            send_goaway(state, &mut wire, cx, Reason::NO_ERROR);
+            Poll::Ready(())
         })
         .await;
     }
@@ -131,7 +182,7 @@ impl Channel {
 
     /// Returns whether the channel accepts new calls.
     pub fn is_open(&self) -> bool {
-        !self.0.borrow().is_spent
+        self.0.borrow().spent.is_none()
     }
 
     /// Whether any call is running.
@@ -148,12 +199,40 @@ impl Channel {
 
     /// Stops accepting calls, and closes the connection once the calls already sent have ended.
     pub fn retire(&self) {
-        self.0.borrow_mut().refuse_after(u32::MAX);
+        self.0.borrow_mut().refuse_after(u32::MAX, Spent::Retired);
     }
 
-    /// Waits until the channel no longer accepts new calls.
-    pub async fn spent(&self) {
-        self.until(|state| state.is_spent).await;
+    /// Fails all calls with this reason, and closes the connection.
+    pub fn close(&self, why: &str) {
+        self.0.borrow_mut().close(why);
+    }
+
+    /// Waits until the channel no longer accepts new calls, and returns why.
+    pub async fn spent(&self) -> Spent {
+        self.until(|state| state.spent.is_some()).await;
+        self.0.borrow().spent.clone().expect("a channel stays spent")
+    }
+
+    /// Returns a counter that grows whenever the other side shows that it is alive: bytes have
+    /// arrived, or a full socket has accepted more bytes.
+    pub fn activity(&self) -> u64 {
+        self.0.borrow().activity
+    }
+
+    /// Records how much each running call has received, for [`Channel::interrupt_marked`].
+    pub fn mark_calls(&self) {
+        self.0.borrow_mut().running().for_each(|stream| stream.mark = Some(stream.received()));
+    }
+
+    /// Gives [`Failed::Interrupted`] to each call that waits for the server, and has received
+    /// nothing since [`Channel::mark_calls`].
+    pub fn interrupt_marked(&self) {
+        for stream in self.0.borrow_mut().running() {
+            if stream.mark == Some(stream.received()) && stream.reader.is_some() {
+                stream.is_interrupted = true;
+                stream.wake();
+            }
+        }
     }
 
     /// Completes when the server has answered a ping.
@@ -170,28 +249,57 @@ impl Channel {
     }
 }
 
+/// Reads and writes as much as the socket allows.
 fn turn<IO>(state: &mut State, wire: &mut Wire<IO>, cx: &mut Context<'_>) -> io::Result<()>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut read = 0;
-    while let Poll::Ready(len) = wire.poll_read(cx)? {
-        if len == 0 {
-            return Err(io::Error::other("EOF"));
+    read(state, wire, cx)?;
+    let blocked_since = wire.blocked_since();
+    loop {
+        let has_more = state.pump();
+        match wire.poll_write(&mut state.out, cx) {
+            // The server may have sent its reason before it closed, such as a TLS alert.
+            Poll::Ready(Err(error)) => return read(state, wire, cx).and(Err(error)),
+            Poll::Ready(Ok(())) if has_more => {}
+            _ => break,
         }
-        state.receive(wire.input()).map_err(io::Error::other)?;
-        read += len;
-        if read >= READ_PER_TURN {
+    }
+    state.activity += u64::from(blocked_since.is_some() && blocked_since != wire.blocked_since());
+    Ok(())
+}
+
+fn read<IO>(state: &mut State, wire: &mut Wire<IO>, cx: &mut Context<'_>) -> io::Result<()>
+where
+    IO: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut total = 0;
+    while let Poll::Ready(read) = wire.poll_read(cx) {
+        match read {
+            Ok(0) => return Err(state.explain(io::Error::other("EOF"), wire.input())),
+            Ok(len) => total += len,
+            Err(error) => return Err(state.explain(error, wire.input())),
+        }
+        state.activity += 1;
+        if let Err(error) = state.receive(wire.input()) {
+            send_goaway(state, wire, cx, error.reason);
+            return Err(state.explain(io::Error::other(error), wire.input()));
+        }
+        if total >= READ_PER_TURN {
             yield_to_others(cx);
             break;
         }
     }
-    loop {
-        let has_more = state.pump();
-        if wire.poll_write(&mut state.out, cx)?.is_pending() || !has_more {
-            return Ok(());
-        }
-    }
+    Ok(())
+}
+
+/// Tells the server why the connection closes, if the socket has room for that.
+fn send_goaway<IO>(state: &mut State, wire: &mut Wire<IO>, cx: &mut Context<'_>, reason: Reason)
+where
+    IO: AsyncRead + AsyncWrite + Unpin,
+{
+    state.put_goaway(reason);
+    let _ = wire.poll_write(&mut state.out, cx);
 }
 
 /// A running call. Dropping it cancels it.
@@ -226,6 +334,11 @@ impl Call {
     /// Closes the sending side of the call after the queued messages.
     pub fn finish(&self) {
         self.channel.0.borrow_mut().send(self.slot, None);
+    }
+
+    /// Waits until the response begins or the call ends. Cancel safe.
+    pub async fn responded(&self) -> Result<(), Failed> {
+        poll_fn(|cx| self.poll_fill(1, cx)).await.map(drop)
     }
 
     /// The next message, of at most `max` bytes; `None` if the call has ended with OK. Cancel safe.
@@ -279,6 +392,10 @@ impl Call {
         match &stream.end {
             _ if held >= len => Poll::Ready(Ok(held)),
             Some(end) => Poll::Ready(end.clone().map(|()| held)),
+            None if stream.is_interrupted => {
+                stream.is_interrupted = false;
+                Poll::Ready(Err(Failed::Interrupted))
+            }
             None => {
                 remember(&mut stream.reader, cx.waker());
                 if held == 0 {

@@ -9,8 +9,8 @@ use std::time::Instant;
 use bytes::{Buf, BytesMut};
 use tokio::sync::Notify;
 
-use super::headers::{self, Metadata, Responses};
-use super::{Failed, RESETS_PER_PERIOD};
+use super::headers::{self, Common, Metadata, Responses};
+use super::{Failed, RESETS_PER_PERIOD, Spent};
 use crate::clock::now;
 use crate::codec::Output;
 use crate::codec::frame::{
@@ -48,6 +48,9 @@ pub(super) struct Stream {
     pub(super) inbox: BytesMut,
     pub(super) taken: usize,
     pub(super) reader: Option<Waker>,
+    /// The value of `received` when the calls were last marked.
+    pub(super) mark: Option<usize>,
+    pub(super) is_interrupted: bool,
     pub(super) end: Option<Result<(), Failed>>,
 }
 
@@ -68,6 +71,8 @@ impl Stream {
             inbox: BytesMut::new(),
             taken: 0,
             reader: None,
+            mark: None,
+            is_interrupted: false,
             end: None,
         }
     }
@@ -76,6 +81,11 @@ impl Stream {
         if let Some(reader) = self.reader.take() {
             reader.wake();
         }
+    }
+
+    /// The number of response bytes so far, without the prefixes of consumed messages.
+    pub(super) fn received(&self) -> usize {
+        self.taken.saturating_add(self.inbox.len())
     }
 
     fn can_send(&self) -> bool {
@@ -110,7 +120,7 @@ pub(super) struct State {
     pub(super) resets: VecDeque<u32>,
     pub(super) resets_left: usize,
     next_id: u32,
-    common: Vec<u8>,
+    common: Common,
     /// The buffer for the next request's header block. It may already hold an HPACK table size
     /// update.
     pub(super) block: Vec<u8>,
@@ -118,20 +128,24 @@ pub(super) struct State {
     pub(super) send_window: i64,
     pub(super) initial_window: i64,
     pub(super) max_streams: usize,
+    pub(super) max_header_bytes: usize,
+    /// Whether the server's first SETTINGS frame has arrived.
+    pub(super) has_settings: bool,
+    pub(super) activity: u64,
     /// Received bytes that have not been returned to the connection's window.
     pub(super) received: u32,
     pub(super) responses: Responses,
     /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
     pub(super) pongs: u64,
-    pub(super) is_spent: bool,
-    /// Notified when `pongs` or `is_spent` change.
+    pub(super) spent: Option<Spent>,
+    /// Notified when `pongs` or `spent` change.
     pub(super) changed: Rc<Notify>,
     pub(super) driver: Option<Waker>,
 }
 
 impl State {
-    pub(super) fn new(common: Vec<u8>) -> Self {
+    pub(super) fn new(common: Common) -> Self {
         let mut state = Self {
             slots: Vec::new(),
             free: Vec::new(),
@@ -147,11 +161,14 @@ impl State {
             send_window: DEFAULT_WINDOW.into(),
             initial_window: DEFAULT_WINDOW.into(),
             max_streams: usize::MAX,
+            max_header_bytes: usize::MAX,
+            has_settings: false,
+            activity: 0,
             received: 0,
             responses: Responses::new(),
             partial: None,
             pongs: 0,
-            is_spent: false,
+            spent: None,
             changed: Rc::default(),
             driver: None,
         };
@@ -180,6 +197,16 @@ impl State {
         self.slots[slot].as_mut().expect("a call keeps its slot")
     }
 
+    /// The calls that have not ended.
+    pub(super) fn running(&mut self) -> impl Iterator<Item = &mut Stream> {
+        self.slots.iter_mut().flatten().filter(|stream| stream.end.is_none())
+    }
+
+    pub(super) fn put_goaway(&mut self, reason: Reason) {
+        // The last stream ID is 0, because a server opens no streams.
+        self.put(kind::GOAWAY, 0, 0, &u64::from(reason.0).to_be_bytes());
+    }
+
     pub(super) fn put(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
         self.out.put(&head(payload.len(), kind, flags, id));
         self.out.put(payload);
@@ -203,8 +230,8 @@ impl State {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        self.slots[slot] = Some(Stream { is_queued: !self.is_spent, ..stream });
-        if self.is_spent {
+        self.slots[slot] = Some(Stream { is_queued: self.spent.is_none(), ..stream });
+        if self.spent.is_some() {
             self.end(slot, Err(unseen()));
         } else {
             self.opening.push_back(slot);
@@ -272,8 +299,11 @@ impl State {
     }
 
     /// Stops accepting calls, and fails the calls that are unsent or have a stream ID above `last`.
-    pub(super) fn refuse_after(&mut self, last: u32) {
-        self.is_spent = true;
+    pub(super) fn refuse_after(&mut self, last: u32, why: Spent) {
+        // Keep the first failure. It explains the later ones.
+        if self.spent.as_ref().is_none_or(Spent::is_graceful) {
+            self.spent = Some(why);
+        }
         self.changed.notify_waiters();
         self.wake();
         for slot in 0..self.slots.len() {
@@ -284,14 +314,21 @@ impl State {
     }
 
     pub(super) fn close(&mut self, why: &str) {
-        self.refuse_after(u32::MAX);
+        let why = match &self.spent {
+            Some(goaway @ Spent::GoAway(..)) => format!("{why} ({goaway})"),
+            _ => why.to_owned(),
+        };
+        // A connection that closes without calls after a graceful end has not failed.
+        if !self.is_drained() {
+            self.refuse_after(u32::MAX, Spent::Closed(why.clone()));
+        }
         for slot in std::mem::take(&mut self.by_id).into_values() {
             self.end(slot, Err(Failed::Lost(format!("error reading from server: {why}"))));
         }
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.is_spent && self.by_id.is_empty()
+        self.spent.is_some() && self.by_id.is_empty()
     }
 
     /// Encodes queued frames into the output buffer, round-robin over the streams. Returns `true`
@@ -334,6 +371,13 @@ impl State {
         if left.is_some_and(|left| left.is_zero()) {
             return self.end(slot, Err(too_late()));
         }
+        if self.common.list_size(stream.path, &stream.metadata, left) > self.max_header_bytes {
+            let max = self.max_header_bytes;
+            let why = format!(
+                "header list size to send violates the maximum size ({max} bytes) set by server"
+            );
+            return self.end(slot, Err(Failed::Refused(Status::internal(why))));
+        }
         let id = self.next_id;
         self.next_id += 2;
         (stream.id, stream.send_window) = (id, self.initial_window);
@@ -352,7 +396,7 @@ impl State {
         }
         self.block.clear();
         if id == STREAM_ID_MAX {
-            self.refuse_after(id);
+            self.refuse_after(id, Spent::Retired);
         }
     }
 
@@ -382,7 +426,7 @@ impl State {
 }
 
 fn unseen() -> Failed {
-    Failed::Unseen("the connection takes no more calls".to_owned())
+    Failed::Unseen(Spent::Retired.to_string())
 }
 
 pub(super) fn too_late() -> Failed {

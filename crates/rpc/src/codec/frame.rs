@@ -99,6 +99,7 @@ impl Reason {
     pub const CANCEL: Reason = Reason(8);
     pub const COMPRESSION_ERROR: Reason = Reason(9);
     pub const ENHANCE_YOUR_CALM: Reason = Reason(11);
+    pub const INADEQUATE_SECURITY: Reason = Reason(12);
 
     fn name(self) -> Option<&'static str> {
         Some(match self {
@@ -112,6 +113,7 @@ impl Reason {
             Reason::CANCEL => "CANCEL",
             Reason::COMPRESSION_ERROR => "COMPRESSION_ERROR",
             Reason::ENHANCE_YOUR_CALM => "ENHANCE_YOUR_CALM",
+            Reason::INADEQUATE_SECURITY => "INADEQUATE_SECURITY",
             _ => return None,
         })
     }

@@ -5,6 +5,7 @@ use h2::server::{self, SendResponse};
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::task::{JoinHandle, LocalSet};
 
+use super::connection::Connection;
 use super::*;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -13,7 +14,7 @@ const MOMENT: Duration = Duration::from_millis(1);
 
 fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
     let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
     let upstream_config =
         UpstreamConfig { max_send: usize::MAX, max_recv: usize::MAX, ..<_>::default() };
     let test = async {
@@ -27,6 +28,10 @@ fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
 struct Member {
     is_silent: Cell<bool>,
     lags: Cell<bool>,
+    /// Whether `Status` gets no response, while other calls do.
+    is_status_late: Cell<bool>,
+    /// The responders of the `Lock` calls, if the member holds them back.
+    waiting: RefCell<Option<Vec<SendResponse<Bytes>>>>,
     refusal: Cell<Option<Error>>,
     puts: Cell<usize>,
 }
@@ -43,13 +48,23 @@ impl Member {
         {
             return std::future::pending().await;
         }
+        if self.is_status_late.get() && head.uri.path() == Method::Status.path() {
+            return std::future::pending().await;
+        }
+        if head.uri.path() == Method::Lock.path()
+            && let Some(waiting) = &mut *self.waiting.borrow_mut()
+        {
+            waiting.push(respond);
+            return Ok(());
+        }
         if let Some(error) = self.refusal.get() {
             let refused = Response::builder()
                 .header("grpc-status", error.code() as u16)
                 .header("grpc-message", error.message().replace(' ', "%20"));
             return respond.send_response(refused.body(()).unwrap(), true).map(drop);
         }
-        let mut out = respond.send_response(Response::new(()), false)?;
+        let response = Response::builder().header("content-type", "application/grpc");
+        let mut out = respond.send_response(response.body(()).unwrap(), false)?;
         while let Some(data) = body.data().await.transpose()? {
             body.flow_control().release_capacity(data.len())?;
             let has_leader = Bytes::from_static(b"\0\0\0\0\x02\x20\x07");
@@ -65,10 +80,7 @@ impl Member {
     }
 }
 
-async fn connect(
-    upstream: &Rc<Upstream>,
-    max_streams: u32,
-) -> (Rc<Member>, JoinHandle<&'static str>) {
+async fn connect(upstream: &Rc<Upstream>, max_streams: u32) -> (Rc<Member>, JoinHandle<String>) {
     let (ours, theirs) = tokio::io::duplex(1000);
     let member = Rc::<Member>::default();
     let (serving, upstream) = (Rc::clone(&member), Rc::clone(upstream));
@@ -86,22 +98,28 @@ async fn connect(
             spawn_local(Rc::clone(&serving).answer(request, respond));
         }
     });
-    let address = Address::of_endpoint("member:1", false).unwrap();
+    let address = Address::of_endpoint("unix:///dev/null/member", false).unwrap();
+    let main = Connection::spawn(Channel::new(ours, "member", false), &upstream.config);
+    let link = Link::new(address, main, Arc::clone(&upstream.config), Rc::clone(&upstream.changed));
     let living =
-        spawn_local(
-            async move { upstream.live(upstream.open(address, Box::new(ours)), || {}).await },
-        );
+        spawn_local(async move { upstream.supervise(link, &Logger::discard(), &mut false).await });
     sleep(MOMENT).await;
     (member, living)
+}
+
+async fn until_replaced(upstream: &Upstream, link: &Link) {
+    upstream.until_replaced(link, Health::Busy, MOMENT).await;
 }
 
 async fn call(upstream: &Upstream, method: Method, len: usize) -> Result<(), Status> {
     // Long metadata needs continuation frames, both ways.
     let metadata = Metadata::new([("echo", &vec![b'~'; len.min(20_000)][..])]);
     let message: Bytes = (0..len).map(|at| (at % 251) as u8).collect();
-    let answer = upstream
-        .unary(Request { is_repeatable: false, ..Request::own(method, &metadata, &message) })
-        .await?;
+    let request = Request { is_repeatable: false, ..Request::own(method, &metadata, &message) };
+    let answer = match method {
+        Method::Lock | Method::Defragment => upstream.long_unary(request).await?,
+        _ => upstream.unary(request).await?,
+    };
     assert!(*front(&answer) == message);
     Ok(())
 }
@@ -142,8 +160,8 @@ fn a_call_that_ends_while_it_waits_is_never_sent() {
     run(async |upstream| {
         let (member, _) = connect(&upstream, 1).await;
         let (link, metadata) = (upstream.link().await.unwrap(), Metadata::default());
-        let blocking = link.channel.call(Method::Range.path(), &metadata, None);
-        let late = link.channel.call(
+        let blocking = link.main().call(Method::Range.path(), &metadata, None);
+        let late = link.main().call(
             Method::Put.path(),
             &metadata,
             Some(tokio::time::Instant::now().into_std() + MOMENT),
@@ -161,17 +179,18 @@ fn a_connection_that_takes_no_more_calls_finishes_those_that_it_has() {
     run(async |upstream| {
         let (_, living) = connect(&upstream, 100).await;
         let link = upstream.link().await.unwrap();
-        let watch = link.channel.call(Method::Watch.path(), &Metadata::default(), None);
-        assert_eq!(living.await.unwrap(), "the connection takes no more calls");
+        let watch = link.main().call(Method::Watch.path(), &Metadata::default(), None);
+        // The proxy tries to replace the connection, and finds no socket.
+        assert!(living.await.unwrap().starts_with("received GOAWAY NO_ERROR, and then"));
         assert!(!upstream.is_connected());
         watch.send("news".into());
         assert_eq!(watch.next(4).await, Ok(Some("news".into())));
         // Shared streams stay on the closing connection until there is another connection. Other
         // streams never leave it.
-        assert!(timeout(WAIT, upstream.until_replaced(&link, MOMENT)).await.is_err());
+        assert!(timeout(WAIT, until_replaced(&upstream, &link)).await.is_err());
         connect(&upstream, 100).await;
-        assert!(timeout(LINGER * 2, upstream.until_replaced(&link, MOMENT)).await.is_ok());
-        assert!(timeout(LONG, upstream.until_overtaken(&link, MOMENT)).await.is_err());
+        assert!(timeout(LINGER * 2, until_replaced(&upstream, &link)).await.is_ok());
+        assert!(timeout(LONG, watch.next(4)).await.is_err());
     });
 }
 
@@ -181,9 +200,9 @@ fn a_member_may_be_silent_while_it_defragments_and_at_no_other_time() {
         let (member, living) = connect(&upstream, 100).await;
         member.is_silent.set(true);
         assert!(timeout(LONG, call(&upstream, Method::Defragment, 0)).await.is_err());
-        assert_eq!((living.is_finished(), upstream.serving()), (false, 0));
+        assert_eq!((living.is_finished(), upstream.healthy()), (false, 0));
         assert_eq!(call(&upstream, Method::Put, 1).await.unwrap_err().code, Code::Unavailable);
-        assert_eq!(living.await.unwrap(), "no answer to the question how it is in time");
+        assert!(living.await.unwrap().contains("has sent nothing"));
     });
 }
 
@@ -193,7 +212,7 @@ fn a_member_does_not_serve_while_it_lags() {
         let (member, _) = connect(&upstream, 100).await;
         for lags in [true, false] {
             member.lags.set(lags);
-            upstream.until(|| upstream.serving() == usize::from(!lags)).await;
+            upstream.until(|| upstream.healthy() == usize::from(!lags)).await;
         }
     });
 }
@@ -216,7 +235,68 @@ fn shared_streams_leave_a_member_without_a_leader_once_another_has_one() {
     run(async |upstream| {
         connect(&upstream, 100).await.0.refusal.set(Some(Error::NoLeader));
         let link = upstream.link().await.unwrap();
-        assert!(timeout(LONG, upstream.until_replaced(&link, MOMENT)).await.is_err());
-        tokio::join!(upstream.until_replaced(&link, MOMENT), connect(&upstream, 100));
+        assert!(timeout(LONG, until_replaced(&upstream, &link)).await.is_err());
+        tokio::join!(until_replaced(&upstream, &link), connect(&upstream, 100));
+    });
+}
+
+#[test]
+fn an_endpoint_that_is_no_member_gets_no_calls() {
+    run(async |upstream| {
+        let (stranger, _) = connect(&upstream, 100).await;
+        let (member, _) = connect(&upstream, 100).await;
+        stranger.refusal.set(Some(Error::Corrupt));
+        member.refusal.set(Some(Error::UserEmpty));
+        sleep(LONG).await;
+        assert_eq!(upstream.healthy(), 1);
+        call(&upstream, Method::Put, 1).await.unwrap_err();
+        call(&upstream, Method::Put, 1).await.unwrap_err();
+        assert_eq!((stranger.puts.get(), member.puts.get()), (0, 2));
+    });
+}
+
+#[test]
+fn a_connection_is_not_dead_while_data_arrives() {
+    run(async |upstream| {
+        let (member, living) = connect(&upstream, 100).await;
+        let link = upstream.link().await.unwrap();
+        connect(&upstream, 100).await;
+        let metadata = Metadata::default();
+        let [busy, waiting] =
+            [(); 2].map(|()| link.main().call(Method::Put.path(), &metadata, None));
+        member.is_status_late.set(true);
+        for _ in 0..15 {
+            sleep(Duration::from_secs(1)).await;
+            busy.send("data".into());
+            busy.next(4).await.unwrap();
+        }
+        assert_eq!(link.health(), Health::Busy);
+        assert!(timeout(FAILOVER_DELAY, until_replaced(&upstream, &link)).await.is_err());
+        assert!(matches!(waiting.next(0).await, Err(Failed::Lost(_))), "ends with the connection");
+        assert!(living.await.unwrap().contains("has sent nothing"));
+    });
+}
+
+#[test]
+fn waiting_calls_leave_a_member_that_is_cut_off_and_a_lock_keeps_its_key() {
+    run(async |upstream| {
+        let (member, _) = connect(&upstream, 100).await;
+        member.waiting.replace(Some(Vec::new()));
+        let link = upstream.link().await.unwrap();
+        let stream = link.main().call(Method::Observe.path(), &Metadata::default(), None);
+        let mut lock = std::pin::pin!(call(&upstream, Method::Lock, 1));
+        assert!(timeout(MOMENT, &mut lock).await.is_err());
+        member.lags.set(true);
+        assert!(timeout(LONG, stream.next(0)).await.is_err(), "there is no other member");
+
+        connect(&upstream, 100).await;
+        assert_eq!(stream.next(0).await, Err(Failed::Interrupted));
+        assert!(timeout(LONG, &mut lock).await.is_err(), "a member that lags can still write");
+        member.lags.set(false);
+        member.refusal.set(Some(Error::NoLeader));
+        lock.await.unwrap();
+        let mut first = member.waiting.take().unwrap().remove(0);
+        let canceled = std::future::poll_fn(|cx| first.poll_reset(cx));
+        assert!(timeout(LONG, canceled).await.is_err(), "the member would delete the key");
     });
 }

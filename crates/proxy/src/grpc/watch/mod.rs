@@ -15,12 +15,11 @@ use bytes::{BufMut as _, Bytes};
 use etch_api::Method;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
-use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use etch_host::metrics::Counter;
 use etch_rpc::client::check_length;
 use etch_rpc::{CallInfo, MessageStream, Payload, RunBuf, Status, StreamSender};
 use futures_util::FutureExt as _;
-use prost::Message as _;
 use prost::encoding::int64;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -29,7 +28,7 @@ use super::Proxy;
 use super::metadata::Forwarded;
 pub(super) use engine::{Caller, Counts};
 use engine::{Delivery, Engine, Id};
-pub(super) use session::{FAILOVER_DELAY, run};
+pub(super) use session::run;
 
 /// Bytes that wait for a client before its watchers fall behind.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -95,7 +94,7 @@ impl Hub {
     /// recent progress notification.
     pub(super) async fn prepare_stop(&self) {
         if self.counts().watchers > 0 {
-            self.with(|engine| engine.refresh(0));
+            self.with(|engine| engine.refresh_all());
             tokio::time::sleep(session::TICK).await;
         }
     }
@@ -118,24 +117,11 @@ impl Watches {
         Self { hub: Arc::clone(hub), id: hub.with(|engine| engine.open(caller)) }
     }
 
-    /// Creates one watcher for the proxy itself, and waits for the member's response. `None` if more than the
-    /// confirmation has come: a refusal, or already an event.
-    pub(super) async fn single(
-        hub: &Arc<Hub>,
-        caller: Caller,
-        create: WatchCreateRequest,
-    ) -> Result<Option<Self>, Status> {
-        check_length(create.encoded_len(), REQUEST_BYTES_MAX)?;
-        let watches = Self::open(hub, caller);
+    /// Requests a watcher without a token, and waits until the member confirms or refuses it.
+    pub(super) async fn probe(hub: &Arc<Hub>, create: WatchCreateRequest) -> Result<(), Status> {
+        let watches = Self::open(hub, Caller::default());
         hub.with(|engine| engine.request(watches.id, RequestUnion::CreateRequest(create), 0));
-        let [only] = &watches.take().await?[..] else { return Ok(None) };
-        let response = WatchResponse::decode(&only.batch.parts[0][..]);
-        Ok(response.is_ok_and(|response| !response.canceled).then_some(watches))
-    }
-
-    /// Completes at the next response, or at the end of the stream.
-    pub(super) async fn changed(&self) {
-        drop(self.take().await);
+        watches.take().await.map(drop)
     }
 
     async fn take(&self) -> Result<Vec<Delivery>, Status> {
@@ -166,10 +152,10 @@ impl Watches {
                 proxy.shared.cache.written() > self.hub.with(|engine| engine.revision());
             let creates =
                 requests.iter().any(|request| matches!(request, RequestUnion::CreateRequest(_)));
-            let serving = proxy.upstream.serving();
+            let healthy = proxy.upstream.healthy();
             let mut floor = 0;
             if let Some(range) =
-                range.clone().filter(|_| (is_behind && serving > 0) || (creates && serving > 1))
+                range.clone().filter(|_| (is_behind && healthy > 0) || (creates && healthy > 1))
             {
                 let asked = proxy.upstream.check_read(&Forwarded::of(call).metadata, range, false);
                 floor = Box::pin(timeout(FLOOR_TIMEOUT, asked))

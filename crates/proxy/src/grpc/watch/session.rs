@@ -1,5 +1,6 @@
 //! Connects the watch engine with one member at a time, and moves it to another when that one fails or is cut off.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::mem::take;
@@ -7,23 +8,25 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{WatchRequest, WatchResponse};
 use etch_api::{Error, Method};
+use etch_host::log_warn;
 use etch_rpc::Status;
-use etch_rpc::client::Call;
+use etch_rpc::client::{Call, Failed};
 use prost::Message as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::engine::{Command, Id, TICK_MS};
-use crate::grpc::upstream::{Link, is_members_fault};
+use super::engine::{Caller, Command, Id, TICK_MS};
+use crate::grpc::upstream::{
+    FAILOVER_DELAY, Health, Link, RESENDS_MAX, is_members_fault, stream_status,
+};
 use crate::grpc::{Proxy, metadata};
 
 pub(super) const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The minimum and maximum backoff between sessions.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// How long watches stay on a member without a leader. An election is no reason to move.
-pub(in crate::grpc) const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
 /// If upstream sessions keep failing immediately for this long, the clients' watch streams end with
 /// `Unavailable`.
 const FAILING_MAX: Duration = Duration::from_secs(10);
@@ -36,8 +39,7 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
         if let Ok(link) = proxy.upstream.link().await {
             let began = Instant::now();
             session(&proxy, &link).await;
-            // A load balancer can send a GOAWAY after a number of calls.
-            if began.elapsed() > BACKOFF.1 || link.has_served_to_the_end() {
+            if began.elapsed() > BACKOFF.1 || (link.has_ended() && link.is_healthy()) {
                 (pause, worked) = (BACKOFF.0, Instant::now());
             }
         }
@@ -60,34 +62,34 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
     let (mut calls, mut readers) = (HashMap::new(), JoinSet::new());
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut until_replaced = std::pin::pin!(proxy.upstream.until_replaced(link, FAILOVER_DELAY));
+    let replaced = proxy.upstream.until_replaced(link, Health::Busy, FAILOVER_DELAY);
+    let mut until_replaced = std::pin::pin!(replaced);
+    let mut has_warned = false;
     loop {
-        hub.is_current.store(link.serves(), Ordering::Relaxed);
-        let commands = hub.with(|engine| {
+        hub.is_current.store(link.is_healthy() && !link.has_ended(), Ordering::Relaxed);
+        let (commands, has_several_members) = hub.with(|engine| {
             engine.distrusts_progress = link.has_early_progress();
-            take(&mut engine.commands)
+            (take(&mut engine.commands), engine.has_several_members())
         });
+        if has_several_members && !std::mem::replace(&mut has_warned, true) {
+            log_warn!(proxy.shared.log, "an endpoint leads to several members; clients with different tokens no longer share watches", "address" => link.address.text);
+        }
         for command in commands {
             match command {
                 Command::Open(id, caller) => {
-                    let call = Rc::new(link.channel().call(
-                        Method::Watch.path(),
-                        &metadata::shared(&caller),
-                        None,
-                    ));
-                    let (proxy, link, reading) =
-                        (Rc::clone(proxy), Rc::clone(link), Rc::clone(&call));
-                    let reader = readers.spawn_local(async move {
-                        let status = read(&proxy, id, &reading).await.err().unwrap_or(Status::OK);
-                        link.note(&status);
-                        (id, status)
-                    });
-                    calls.insert(id, (call, reader));
+                    let stream = Rc::new(WatchStream::new());
+                    let task = run_stream(
+                        Rc::clone(proxy),
+                        Rc::clone(link),
+                        Rc::clone(&stream),
+                        id,
+                        caller,
+                    );
+                    calls.insert(id, (stream, readers.spawn_local(task)));
                 }
                 Command::Send(id, union) => {
-                    calls[&id]
-                        .0
-                        .send(WatchRequest { request_union: Some(union) }.encode_to_vec().into());
+                    let request = WatchRequest { request_union: Some(union) };
+                    calls[&id].0.send(request.encode_to_vec().into());
                 }
                 Command::Close(id) => {
                     calls.remove(&id).into_iter().for_each(|(_, reader)| reader.abort())
@@ -100,7 +102,7 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
             () = &mut until_replaced => return,
             Some(ended) = readers.join_next() => {
                 let Ok((id, status)) = ended else { continue };
-                let has_no_leader = status == Error::NoLeader.into() && proxy.upstream.serving() == 0;
+                let has_no_leader = status == Error::NoLeader.into() && proxy.upstream.healthy() == 0;
                 if is_members_fault(&status) && !has_no_leader {
                     return;
                 }
@@ -110,9 +112,67 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
     }
 }
 
+/// Passes a stream's responses to the engine. Returns the stream's ID and how the stream has ended.
+async fn run_stream(
+    proxy: Rc<Proxy>,
+    link: Rc<Link>,
+    stream: Rc<WatchStream>,
+    id: Id,
+    caller: Caller,
+) -> (Id, Status) {
+    let status = match stream.open(&link, &caller).await {
+        Ok(call) => read(&proxy, id, &call).await.err().unwrap_or(Status::OK),
+        Err(failed) => stream_status(failed),
+    };
+    link.note(&status);
+    (id, status)
+}
+
+/// A watch stream to the member. It is opened again if it crosses a GOAWAY, so that the other
+/// streams need not move.
+struct WatchStream {
+    call: RefCell<Option<Rc<Call>>>,
+    /// All requests so far, until the member's first response.
+    unanswered: RefCell<Option<Vec<Bytes>>>,
+}
+
+impl WatchStream {
+    fn new() -> Self {
+        Self { call: RefCell::default(), unanswered: RefCell::new(Some(Vec::new())) }
+    }
+
+    fn send(&self, request: Bytes) {
+        if let Some(unanswered) = &mut *self.unanswered.borrow_mut() {
+            unanswered.push(request.clone());
+        }
+        if let Some(call) = &*self.call.borrow() {
+            call.send(request);
+        }
+    }
+
+    /// Opens the stream, and waits for the member's first response.
+    async fn open(&self, link: &Link, caller: &Caller) -> Result<Rc<Call>, Failed> {
+        let metadata = metadata::shared(caller);
+        let mut resends = 0;
+        loop {
+            link.until_open().await;
+            let call = Rc::new(link.channel().call(Method::Watch.path(), &metadata, None));
+            self.unanswered.borrow().iter().flatten().for_each(|sent| call.send(sent.clone()));
+            self.call.replace(Some(Rc::clone(&call)));
+            match call.responded().await {
+                Err(Failed::Unseen(_)) if resends < RESENDS_MAX => resends += 1,
+                responded => {
+                    self.unanswered.take();
+                    return responded.map(|()| call);
+                }
+            }
+        }
+    }
+}
+
 async fn read(proxy: &Proxy, id: Id, call: &Call) -> Result<(), Status> {
     let hub = &proxy.shared.hub;
-    while let Some(message) = call.next(usize::MAX).await? {
+    while let Some(message) = call.next(usize::MAX).await.map_err(stream_status)? {
         let mut response =
             WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         if let Some(namespace) = proxy.shared.keys.namespace() {

@@ -5,7 +5,8 @@
 //! tokens. So one probe of each token and range stays on the member as a *guard*, and the guarded
 //! watchers end when the member cancels the guard. After a change of permissions, feeds wait until
 //! the member has checked all guards. Clients without a token have feeds of their own, and need no
-//! guards.
+//! guards. If the streams lead to several members, each account has feeds of its own, and no feed
+//! waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -19,7 +20,7 @@ use etch_rpc::auth_notice;
 
 use super::clients::Verdict;
 use super::streams::Role;
-use super::{Caller, Command, Engine, Id, NO_WATCHER, Range, WatchId, linked};
+use super::{Caller, Command, Engine, Id, KEEP_ALIVE_TICKS, NO_WATCHER, Range, WatchId, linked};
 
 /// The range for probes that only need the current revision. Every member rejects a watch on an
 /// empty range, and the rejection has a response header.
@@ -27,9 +28,6 @@ const EMPTY_RANGE: Range = (Bytes::from_static(b"a"), Bytes::from_static(b"a"));
 /// How many ticks the shared watches wait for the member to recheck an account's permissions. After
 /// that, the account's clients are ended.
 const CHECK_TICKS: u64 = 20;
-/// The number of ticks between keepalive requests on a control stream. A load balancer closes an
-/// idle stream, which cannot be reopened if its token has expired.
-const KEEP_ALIVE_TICKS: u64 = 50;
 
 /// The client streams with the same token and require-leader flag, and their permission checks.
 #[derive(Default)]
@@ -40,8 +38,9 @@ pub(super) struct Account {
     pub(super) live: Id,
     control: Id,
     /// The unanswered permission probes, in the order sent, because a rejection has no watch ID. A
-    /// probe without a client request recreates a guard watch.
+    /// probe without a client request recreates a guard watch, or keeps the stream alive.
     probes: VecDeque<(Id, Option<Request>)>,
+    /// The number of probes without a client request.
     restoring: usize,
     guards: BTreeMap<Id, Guard>,
     by_range: BTreeMap<Range, Id>,
@@ -247,7 +246,8 @@ impl Engine {
     /// Handles the member's notice that permissions have changed, and has the accounts rechecked.
     pub(super) fn auth_changed(&mut self, notice: &WatchResponse) {
         let change = change(notice);
-        if change.0 != self.auth_change.0 || change.1 > self.auth_change.1 {
+        let is_new = change.0 != self.auth_change.0 || change.1 > self.auth_change.1;
+        if is_new && !self.has_several_members {
             self.auth_change = change;
             self.accounts
                 .keys()
@@ -262,9 +262,12 @@ impl Engine {
     /// blocks all shared watches. etcd does not respond for a token from before a restore.
     pub(super) fn tick_accounts(&mut self) {
         if self.ticks.is_multiple_of(KEEP_ALIVE_TICKS) {
-            let guarded = self.accounts.values().filter(|account| !account.guards.is_empty());
-            let request = || RequestUnion::ProgressRequest(WatchProgressRequest {});
-            self.commands.extend(guarded.map(|account| Command::Send(account.control, request())));
+            self.accounts
+                .keys()
+                .copied()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|id| self.keep_alive(id));
         }
         if self.unchecked.is_empty() {
             self.checked_at = self.ticks;
@@ -280,13 +283,28 @@ impl Engine {
         }
     }
 
+    /// Sends a request on an account's control stream that the member answers.
+    fn keep_alive(&mut self, id: Id) {
+        let account = linked(&mut self.accounts, id);
+        if !account.guards.is_empty() {
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            self.commands.push(Command::Send(account.control, request));
+        } else if account.probes.is_empty() {
+            // A member ignores progress requests on a stream without watches.
+            account.restoring += 1;
+            self.probe(id, EMPTY_RANGE, None);
+        }
+    }
+
     /// Updates whether the shared watches must pause until the member has rechecked this account's
     /// permissions.
     fn review(&mut self, id: Id) {
         let (member, change) = self.auth_change;
         let is_unchecked = |account: &&Account| {
             let is_outdated = account.checked.0 == member && account.checked.1 < change;
-            !account.guards.is_empty() && (account.restoring > 0 || is_outdated)
+            !self.has_several_members
+                && !account.guards.is_empty()
+                && (account.restoring > 0 || is_outdated)
         };
         match self.accounts.get(&id).filter(is_unchecked) {
             Some(account) if account.restoring == 0 => {

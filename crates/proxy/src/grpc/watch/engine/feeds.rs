@@ -22,6 +22,8 @@ pub(super) struct Topic {
     prev_kv: bool,
     fragment: bool,
     has_token: bool,
+    /// The only account that may subscribe, if accounts do not share this feed.
+    account: Option<Id>,
 }
 
 /// An upstream watch that many watchers share. Between calls into the engine, a feed always has
@@ -113,12 +115,14 @@ impl Engine {
     ) -> Id {
         let account = self.clients[&client].account;
         let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
+        let has_token = self.accounts[&account].caller.token.is_some();
         let topic = Topic {
             range: (request.key.clone(), request.range_end.clone()),
             filters: known.into_iter().filter(|filter| request.filters.contains(filter)).collect(),
             prev_kv: request.prev_kv,
             fragment: request.fragment,
-            has_token: self.accounts[&account].caller.token.is_some(),
+            has_token,
+            account: (has_token && self.has_several_members).then_some(account),
         };
         let new = self.new_id();
         let id = *self.by_topic.entry(topic.clone()).or_insert(new);
@@ -128,6 +132,37 @@ impl Engine {
             self.attach(id);
         }
         id
+    }
+
+    /// Splits the feeds that accounts may not share, or merges those that they may share again.
+    /// Returns the new feeds, which the caller must attach.
+    pub(super) fn regroup_feeds(&mut self) -> BTreeSet<Id> {
+        let is_private = self.has_several_members;
+        let is_outdated = |topic: &Topic| topic.has_token && topic.account.is_some() != is_private;
+        let outdated = self.by_topic.extract_if(.., |topic, _| is_outdated(topic));
+        let mut regrouped = BTreeSet::new();
+        for id in outdated.map(|(_, id)| id).collect::<Vec<_>>() {
+            self.detach(id);
+            let Some(old) = self.feeds.remove(&id) else { continue };
+            for ((account, client_id), mut subscriber) in old.subscribers {
+                let topic = Topic { account: is_private.then_some(account), ..old.topic.clone() };
+                let unused = self.new_id();
+                let new = *self.by_topic.entry(topic.clone()).or_insert(unused);
+                // The watchers join the new feed when it is confirmed, each at its own revision.
+                let client = linked(&mut self.clients, client_id);
+                subscriber.fall_behind(client, old.next);
+                subscriber.all.iter().for_each(|id| linked(&mut client.watchers, *id).feed = new);
+                let feed = self.feeds.entry(new).or_insert(Feed { topic, ..Feed::default() });
+                if feed.next == 0 || (1..feed.next).contains(&old.next) {
+                    feed.next = old.next;
+                    feed.quiet_since = old.quiet_since;
+                }
+                feed.highest = feed.highest.max(old.highest);
+                feed.subscribers.insert((account, client_id), subscriber);
+                regrouped.insert(new);
+            }
+        }
+        regrouped
     }
 
     /// Removes a watcher from its feed, and returns its range.

@@ -40,6 +40,9 @@ pub(super) const TICK_MS: u64 = 100;
 /// How many ticks a newly connected member may stay below the highest revision seen. After that,
 /// its history counts as diverged.
 const LAG_TICKS: u64 = 30;
+/// The number of ticks between keepalive requests on an idle stream. A load balancer closes an idle
+/// stream (nginx after 60 s), and all watches would then be created again.
+const KEEP_ALIVE_TICKS: u64 = 200;
 /// The ID in responses that belong to no watcher.
 const NO_WATCHER: i64 = -1;
 
@@ -89,6 +92,10 @@ pub(super) struct Engine {
     /// The header with the highest revision.
     head: ResponseHeader,
     continuity: Continuity,
+    /// The member that has sent the first response since the last reset, or 0.
+    first_member: u64,
+    /// Whether another member has responded too, as behind a load balancer of single calls.
+    has_several_members: bool,
     /// The member's ID, and the last permission change that it reported on a stream of shared
     /// watches.
     auth_change: (u64, i64),
@@ -134,6 +141,11 @@ impl Engine {
         self.head.revision
     }
 
+    /// Whether the streams lead to several members, so that accounts do not share feeds.
+    pub(super) fn has_several_members(&self) -> bool {
+        self.has_several_members
+    }
+
     pub(super) fn counts(&self) -> Counts {
         let watches = || self.streams.values().map(|stream| stream.watches.len());
         Counts {
@@ -154,10 +166,15 @@ impl Engine {
         self.checked_at = self.ticks;
         self.waiting_readers.clear();
         (self.continuity, self.auth_change) = (Continuity::Unknown, (0, 0));
+        self.first_member = 0;
+        self.has_several_members = false;
+        self.regroup_feeds();
         for account in self.accounts.keys().copied().collect::<Vec<_>>() {
             self.open_control(account);
         }
-        feeds.iter().for_each(|feed| self.attach(*feed));
+        for feed in self.feeds.keys().copied().collect::<Vec<_>>() {
+            self.attach(feed);
+        }
     }
 
     /// Ends the streams of all clients.
@@ -176,6 +193,20 @@ impl Engine {
         }
         self.tick_accounts();
         self.tick_progress();
+    }
+
+    /// Stops sharing feeds between accounts if a second member responds. A guard protects a feed
+    /// only if both are on the same member, because members apply a revocation at different times.
+    /// Every stream responds before its first event, so no event is shared before the detection.
+    fn observe_member(&mut self, member: u64) {
+        if self.first_member == 0 {
+            self.first_member = member;
+        } else if member != 0 && member != self.first_member && !self.has_several_members {
+            self.has_several_members = true;
+            self.regroup_feeds().into_iter().for_each(|feed| self.attach(feed));
+            self.unchecked.clear();
+            self.wakers.append(&mut self.waiting_readers);
+        }
     }
 
     /// Compares a response header with the newest one seen, to detect a cluster that was replaced

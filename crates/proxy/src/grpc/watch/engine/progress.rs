@@ -14,11 +14,15 @@ use etch_api::pb::etcdserverpb::{ResponseHeader, WatchProgressRequest, WatchResp
 
 use super::clients::Client;
 use super::streams::Role;
-use super::{Command, Continuity, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
+use super::{
+    Command, Continuity, Delivery, Engine, Id, KEEP_ALIVE_TICKS, NO_WATCHER, WatchId, linked,
+};
 
-/// The number of ticks between progress requests for idle shared watches. The responses keep the
-/// resume revision recent, so that it is not compacted.
+/// The number of ticks between refreshes of idle shared watches. A refresh keeps the resume revision
+/// recent, so that it is not compacted.
 const REFRESH_TICKS: u64 = 10;
+/// The maximum number of streams in one refresh. With authentication, each token can have a stream.
+const REFRESH_STREAMS_MAX: usize = 32;
 /// How many ticks a progress round may hold a client's events back before the round is restarted.
 const ROUND_TICKS: u64 = 10;
 /// The maximum number of pending progress requests per client. Further requests get no response of
@@ -171,7 +175,10 @@ impl Engine {
     }
 
     pub(super) fn tick_progress(&mut self) {
-        self.refresh(REFRESH_TICKS);
+        self.ask_older_than(KEEP_ALIVE_TICKS);
+        if self.ticks.is_multiple_of(REFRESH_TICKS) {
+            self.refresh();
+        }
         let mut waiting = Vec::new();
         for (id, client) in &mut self.clients {
             if client
@@ -187,10 +194,31 @@ impl Engine {
         waiting.into_iter().for_each(|client| self.begin_round(client));
     }
 
+    /// Requests progress on all streams of shared watches.
+    pub(crate) fn refresh_all(&mut self) {
+        self.ask_older_than(0);
+    }
+
+    /// Requests progress on the streams of shared watches that were asked longest ago. The first
+    /// stream is always asked, to learn whether the revision has moved. The others are asked only if
+    /// they are behind.
+    fn refresh(&mut self) {
+        let live = self.streams.iter().filter(|(_, stream)| stream.role == Role::Live);
+        let mut by_age: Vec<_> = live.map(|(id, stream)| (stream.asked_at, *id)).collect();
+        by_age.sort_unstable();
+        let mut by_age = by_age.into_iter().map(|(_, id)| id);
+        let first = by_age.next();
+        let behind = by_age.filter(|id| self.streams[id].through < self.head.revision);
+        for id in first.into_iter().chain(behind).take(REFRESH_STREAMS_MAX).collect::<Vec<_>>() {
+            linked(&mut self.streams, id).is_asking = false;
+            self.ask(id);
+        }
+    }
+
     /// Repeats the progress requests that clients wait for, because etcd may drop them. Also
     /// requests progress on streams of shared watches that were last asked at least `age` ticks
     /// ago.
-    pub(crate) fn refresh(&mut self, age: u64) {
+    fn ask_older_than(&mut self, age: u64) {
         let mut due = Vec::new();
         for (id, stream) in &mut self.streams {
             let is_old = stream.asked_at.is_none_or(|at| self.ticks >= at + age);

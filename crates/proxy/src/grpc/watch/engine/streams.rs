@@ -8,9 +8,16 @@ use etch_api::Status;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchResponse};
 use etch_rpc::auth_notice;
+use prost::Message as _;
 
 use super::clients::Verdict;
 use super::{Caller, Command, Engine, Id, NO_WATCHER, linked};
+
+/// A stream gets no further watches after this many bytes of create requests. By default, nginx ends
+/// a call whose requests exceed 1 MiB, and the watches must fit when they are all created again.
+const CREATE_BYTES_MAX: usize = 512 << 10;
+/// The bytes that a create request and its cancellation need besides the watch's own fields.
+const REQUEST_OVERHEAD: usize = 24;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Role {
@@ -29,6 +36,7 @@ pub(super) struct Stream {
     pub(super) watches: BTreeMap<Id, Watch>,
     /// The unanswered create requests, in the order sent, because a rejection has no watch ID.
     opening: VecDeque<Id>,
+    create_bytes: usize,
     /// The number of progress responses, and the revision of the last.
     pub(super) answers: u64,
     pub(super) through: i64,
@@ -79,7 +87,10 @@ impl Engine {
         create: WatchCreateRequest,
     ) -> (Id, Id) {
         // The response to an earlier progress request would seem to cover the history that this watch has yet to read.
-        let fits = |stream: &Stream| create.start_revision == 0 || stream.asked_at.is_none();
+        let fits = |stream: &Stream| {
+            (create.start_revision == 0 || stream.asked_at.is_none())
+                && stream.create_bytes < CREATE_BYTES_MAX
+        };
         if !self.streams.get(&id).is_some_and(fits) {
             let token = self.accounts[&account].caller.token.clone();
             id = self.open_stream(role, Caller { token, requires_leader: false });
@@ -88,6 +99,7 @@ impl Engine {
         let stream = linked(&mut self.streams, id);
         stream.watches.insert(watch_id, Watch { owner, confirmed: None, parts: Vec::new() });
         stream.opening.push_back(watch_id);
+        stream.create_bytes += create.encoded_len() + REQUEST_OVERHEAD;
         let create = WatchCreateRequest { watch_id, ..create };
         self.commands.push(Command::Send(id, RequestUnion::CreateRequest(create)));
         (id, watch_id)
@@ -121,7 +133,11 @@ impl Engine {
     /// Handles a watch response from the member on upstream stream `id`.
     pub(crate) fn receive(&mut self, id: Id, response: WatchResponse) {
         let header = response.header.unwrap_or_default();
-        if header.revision > 0 && self.streams.contains_key(&id) {
+        if !self.streams.contains_key(&id) {
+            return;
+        }
+        self.observe_member(header.member_id);
+        if header.revision > 0 {
             self.observe(header);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return };

@@ -1,5 +1,6 @@
 //! Cases that the random simulation does not generate, or for which its checker is too lenient.
 
+use super::super::KEEP_ALIVE_TICKS;
 use super::*;
 
 fn watch_from_now(world: &mut World, token: &'static str) -> Id {
@@ -81,4 +82,58 @@ fn a_token_for_which_the_member_is_silent_ends_only_its_own_clients() {
     world.settle();
     assert_eq!(world.engine.counts().watchers, 1);
     assert!(world.engine.feeds.values().all(|feed| feed.is_confirmed));
+}
+
+/// Opens a client that watches a key of its own, so that it has a stream of shared watches.
+fn watch_own_key(world: &mut World, token: Option<Bytes>, key: String) {
+    let id = world.engine.open(Caller { token, requires_leader: false });
+    let create = pb::WatchCreateRequest { key: key.into(), ..<_>::default() };
+    world.engine.request(id, RequestUnion::CreateRequest(create), 0);
+}
+
+/// Runs the world for some ticks, and returns the number of requests on each stream.
+fn count_requests(world: &mut World, ticks: u64) -> BTreeMap<Id, usize> {
+    let mut counts = BTreeMap::new();
+    for _ in 0..ticks {
+        world.engine.tick();
+        for command in &world.engine.commands {
+            if let Command::Send(id, _) = command {
+                *counts.entry(*id).or_default() += 1;
+            }
+        }
+        world.run(true);
+    }
+    counts
+}
+
+#[test]
+fn idle_streams_are_kept_alive_and_not_polled() {
+    let mut world = World::new(1);
+    watch_own_key(&mut world, None, "anonymous".into());
+    (0..99).for_each(|n| watch_own_key(&mut world, Some(n.to_string().into()), n.to_string()));
+    world.settle();
+    let counts = count_requests(&mut world, KEEP_ALIVE_TICKS);
+    assert_eq!(counts.len(), 200, "each stream has a request");
+    assert!(counts.values().sum::<usize>() <= 220, "{counts:?}");
+
+    (0..5).for_each(|_| world.write());
+    world.cluster.applied = world.cluster.model.revision();
+    count_requests(&mut world, 60);
+    let next = world.cluster.applied + 1;
+    assert!(world.engine.feeds.keys().all(|feed| world.engine.position(*feed) == next));
+}
+
+#[test]
+fn no_stream_carries_more_requests_than_nginx_allows() {
+    let mut world = World::new(1);
+    (0..30).for_each(|n| watch_own_key(&mut world, None, format!("{n:060000}")));
+    world.settle();
+    world.change_member();
+    world.settle();
+    assert_eq!(world.engine.counts().watches, 30);
+    for stream in world.streams.values() {
+        assert!(
+            stream.watches.values().map(|(create, _)| create.key.len()).sum::<usize>() < 1 << 20
+        );
+    }
 }

@@ -17,6 +17,7 @@ use super::Task;
 pub(super) struct Cluster {
     pub(super) model: Model,
     pub(super) is_etcd: bool,
+    /// The member that handles the current stream.
     pub(super) member: u64,
     pub(super) applied: i64,
     /// Tokens without permissions, with the revision at which they lost them.

@@ -1,5 +1,5 @@
 //! The engine in seeded worlds, under the watch checker of the members' simulator: clients that come, go and stop reading,
-//! users that lose permissions or tokens, compactions, and members that fail or lag.
+//! users that lose permissions or tokens, compactions, members that fail or lag, and load balancers.
 //!
 //! `ETCH_PROXY_SEEDS=100..200` chooses the seeds.
 
@@ -71,6 +71,10 @@ struct World {
     streams: BTreeMap<Id, Stream>,
     clients: BTreeMap<Id, Client>,
     history: History,
+    /// The ID of the first member behind the endpoint, and the number of members. A load balancer
+    /// spreads the streams over them.
+    first_member: u64,
+    members: u64,
 }
 
 impl World {
@@ -86,7 +90,8 @@ impl World {
             expired,
         };
         let (streams, clients, history) = <_>::default();
-        Self { engine: Engine::new(rng.usize(600..6000)), rng, cluster, streams, clients, history }
+        let engine = Engine::new(rng.usize(600..6000));
+        Self { engine, rng, cluster, streams, clients, history, first_member: 1, members: 1 }
     }
 
     fn step(&mut self) {
@@ -118,7 +123,10 @@ impl World {
             (..175, Some(id)) => {
                 self.cluster.expired.extend(self.clients[&id].token.clone().map(Some))
             }
-            (..179, _) => self.change_member(),
+            (..179, _) => {
+                self.change_member();
+                self.members = if self.rng.u8(..3) == 0 { 3 } else { 1 };
+            }
             (..184, _) => {
                 let request = pb::CompactionRequest {
                     revision: (revision - self.rng.i64(0..8)).max(1),
@@ -220,7 +228,7 @@ impl World {
     fn change_member(&mut self) {
         self.streams.clear();
         self.engine.reset();
-        self.cluster.member += 1;
+        self.first_member += self.members;
         self.cluster.applied = (self.cluster.model.revision() - self.rng.i64(0..5)).max(1);
     }
 
@@ -240,6 +248,7 @@ impl World {
             }
         }
         for (id, stream) in &mut self.streams {
+            self.cluster.member = self.first_member + *id as u64 % self.members;
             if all || self.rng.u8(..3) == 0 {
                 stream.step(&self.cluster, &mut self.rng, all);
             }
@@ -362,11 +371,12 @@ impl World {
         self.check_progress();
         self.clients.values_mut().for_each(|client| client.is_paused = false);
         self.check_progress();
+        assert!(self.members > 1 || !self.engine.has_several_members());
         let mut topics = BTreeSet::new();
-        for (client, place) in self
+        for (id, client, place) in self
             .clients
-            .values()
-            .flat_map(|client| client.running.values().map(move |place| (client, place)))
+            .iter()
+            .flat_map(|(id, client)| client.running.values().map(move |place| (id, client, place)))
         {
             let watch = &mut self.history.watches[*place];
             watch.drained = true;
@@ -375,7 +385,9 @@ impl World {
                 progress_notify: false,
                 ..watch.request.clone()
             };
-            topics.insert((client.token.is_some(), topic.encode_to_vec()));
+            let is_private = client.token.is_some() && self.engine.has_several_members();
+            let account = is_private.then(|| self.engine.clients[id].account);
+            topics.insert((client.token.is_some(), account, topic.encode_to_vec()));
         }
         let watches = self.streams.values().flat_map(|stream| stream.watches.values());
         assert_eq!(

@@ -1,5 +1,4 @@
-//! `--experimental-serializable-ordering` and `--experimental-leasing-prefix`: key requests that go
-//! through the layers of the Rust client.
+//! `--experimental-leasing-prefix`: key requests that go through the leasing layer of the Rust client.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,17 +9,14 @@ use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method};
 use etch_client::{CallOptions, Client, Kv};
-use etch_host::log_info;
-use etch_host::logging::Logger;
 use etch_rpc::{CallInfo, Code, Status};
 use prost::{Message, Name};
 
 use super::Proxy;
 use super::config::Config;
 use super::metadata::Forwarded;
+use super::ordering::ATTEMPTS;
 
-/// The maximum number of retries while a member's revision is older than one already returned to a client.
-const ATTEMPTS: u32 = 20;
 /// How long a permission is cached, and the timeout of its next check.
 const PERMISSION_AGE: Duration = Duration::from_secs(1);
 const PERMISSIONS_MAX: usize = 1 << 16;
@@ -28,35 +24,30 @@ const PERMISSIONS_MAX: usize = 1 << 16;
 /// Common Name of the proxy's renewed certificate.
 const NO_TOKEN: &str = "none";
 
-/// The KV service with the configured layers.
-pub(super) struct Layers {
+/// The KV service with leasing.
+pub(super) struct Leasing {
+    pub(super) client: Client,
     kv: Arc<dyn Kv>,
     /// When a token was last allowed to read a range.
     allowed: Mutex<HashMap<[Vec<u8>; 3], Instant>>,
 }
 
-impl Layers {
+impl Leasing {
     /// Wraps a client of the cluster in the configured layers, innermost first: ordering, namespace, leasing. The
-    /// leasing layer's own keys are therefore inside the namespace. `None` if ordering and leasing are off.
-    pub(super) async fn new(
-        config: &Config,
-        log: &Logger,
-    ) -> Result<Option<Layers>, etch_client::Error> {
-        if !config.ordering && config.leasing_prefix.is_empty() {
+    /// leasing layer's own keys are therefore inside the namespace. `None` if leasing is off.
+    pub(super) async fn new(config: &Config) -> Result<Option<Self>, etch_client::Error> {
+        if config.leasing_prefix.is_empty() {
             return Ok(None);
         }
         let mut client = Client::connect(config.client()).await?;
         if config.ordering {
-            log_info!(log, "waiting for linearized read from cluster to recover ordering");
             client = client.ordered(ATTEMPTS);
         }
         if !config.namespace.is_empty() {
             client = client.namespaced(config.namespace.clone());
         }
-        if !config.leasing_prefix.is_empty() {
-            client = client.leasing(config.leasing_prefix.clone()).await?;
-        }
-        Ok(Some(Layers { kv: client.kv(), allowed: Mutex::default() }))
+        let client = client.leasing(config.leasing_prefix.clone()).await?;
+        Ok(Some(Self { kv: client.kv(), client, allowed: Mutex::default() }))
     }
 
     /// Checks the read permission, because the leasing layer serves from its cache without doing so. While the cluster
@@ -93,7 +84,7 @@ impl Layers {
         Ok(())
     }
 
-    /// Serves a call through the layers; `None` if they do not handle it.
+    /// Serves a call through the layer; `None` if the layer does not handle it.
     pub(super) async fn unary(
         &self,
         proxy: &Proxy,
@@ -102,11 +93,9 @@ impl Layers {
         message: &Bytes,
     ) -> Option<Result<Bytes, Status>> {
         let config = &proxy.shared.config;
-        if !config.leasing_prefix.is_empty() {
-            for range in reads(method, message.clone()) {
-                if let Err(status) = self.authorize(proxy, call, range).await {
-                    return Some(Err(status));
-                }
+        for range in reads(method, message.clone()) {
+            if let Err(status) = self.authorize(proxy, call, range).await {
+                return Some(Err(status));
             }
         }
         let token = call.metadata_str("token").or_else(|| call.metadata_str("authorization"));

@@ -1,0 +1,197 @@
+//! The health check of a link: a status request and a linearizable member list, neither with a
+//! token.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::Method;
+use etch_api::pb::etcdserverpb::{
+    MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse,
+};
+use etch_rpc::client::{Channel, Failed};
+use etch_rpc::{Code, Status};
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::connection::{SILENCE_MAX, silence};
+use super::link::Link;
+use super::{Request, front, is_members_fault, is_no_leader, start};
+use crate::grpc::metadata;
+
+/// A member that takes longer than this to reach the leader's commit index lags.
+const LAG_MAX: Duration = Duration::from_secs(2);
+/// The longest delay of a health check that other data on its connection can explain.
+const BUSY_MAX: Duration = Duration::from_secs(20);
+
+/// How well a member serves, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::grpc) enum Health {
+    Serving,
+    /// The health check is late, perhaps because it waits behind other data.
+    Busy,
+    /// The member answers, but more than `LAG_MAX` behind its leader. It may also be defragmenting.
+    Lagging,
+    /// The member is a learner, or refuses calls.
+    Down,
+    /// The member has no leader, so none of its writes can take effect.
+    Leaderless,
+}
+
+/// Which member a link leads to, by the headers of its responses.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Identity {
+    /// With authentication on, the health check gets no header.
+    #[default]
+    Unknown,
+    Member(u64),
+    /// A load balancer spreads the calls over several members.
+    Several,
+}
+
+impl Identity {
+    /// Whether a response with this header is from another member than all earlier responses.
+    pub(super) fn excludes(self, header: Option<ResponseHeader>) -> bool {
+        matches!((self, header), (Self::Member(id), Some(header)) if header.member_id != id)
+    }
+
+    fn with(self, header: Option<ResponseHeader>) -> Self {
+        match (self, header) {
+            _ if self.excludes(header) => Self::Several,
+            (Self::Unknown, Some(header)) => Self::Member(header.member_id),
+            _ => self,
+        }
+    }
+}
+
+/// Why a health check has not passed.
+pub(super) enum Problem {
+    /// The connection has shown no activity for `SILENCE_MAX`.
+    Silent,
+    /// The connection has ended or got a GOAWAY before the check reached the member.
+    NotAsked,
+    Lagging,
+    Down(String),
+    Leaderless,
+}
+
+impl From<Failed> for Problem {
+    fn from(failed: Failed) -> Self {
+        match failed {
+            Failed::Unseen(_) => Self::NotAsked,
+            Failed::Refused(status) if is_no_leader(&status) => Self::Leaderless,
+            failed => Self::Down(Status::from(failed).to_string()),
+        }
+    }
+}
+
+/// Whether a member has refused a call for its missing token, or by a limit. Since a member reports
+/// a missing leader first, such a refusal shows that the member serves.
+fn is_denial(status: &Status) -> bool {
+    // Some releases of etcd send the errors of their `auth` package without a code.
+    status.message.starts_with("auth: ")
+        || matches!(
+            status.code,
+            Code::InvalidArgument
+                | Code::PermissionDenied
+                | Code::Unauthenticated
+                | Code::ResourceExhausted
+        )
+}
+
+async fn ask<A: Message + Default>(
+    channel: &Channel,
+    method: Method,
+    message: Bytes,
+) -> Result<A, Failed> {
+    let call = start(channel, &Request::own(method, &metadata::for_checks(), &message));
+    while call.responded().await == Err(Failed::Interrupted) {}
+    let answer = call.answer(usize::MAX, usize::MAX).await?;
+    Ok(A::decode(&front(&answer)[..]).unwrap_or_default())
+}
+
+/// Asks for a member's status. Returns `None` if the member denies the call.
+pub(super) async fn ask_status(channel: &Channel) -> Result<Option<StatusResponse>, Failed> {
+    match ask(channel, Method::Status, Bytes::new()).await {
+        Err(Failed::Refused(status)) if is_denial(&status) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+impl Link {
+    /// Checks the member, and updates the link's health.
+    pub(super) async fn check(&self) -> Result<(), Problem> {
+        let channel = self.main();
+        let late = async {
+            sleep(LAG_MAX).await;
+            self.worsen(Health::Busy);
+            sleep(BUSY_MAX).await;
+            self.worsen(Health::Lagging);
+            pending().await
+        };
+        let checked = tokio::select! {
+            biased;
+            checked = self.ask_member(&channel) => checked,
+            () = self.until_dead(&channel) => Err(Problem::Silent),
+            never = late => never,
+        };
+        match checked {
+            Ok(()) => self.set_health(Health::Serving),
+            Err(Problem::NotAsked) => {}
+            Err(Problem::Lagging) => self.set_health(Health::Lagging),
+            Err(Problem::Silent | Problem::Down(_)) => self.set_health(Health::Down),
+            Err(Problem::Leaderless) => self.set_health(Health::Leaderless),
+        }
+        checked
+    }
+
+    async fn until_dead(&self, channel: &Channel) {
+        silence(channel, SILENCE_MAX).await;
+        // etcd does not answer before it has defragmented its database.
+        while Arc::strong_count(&self.config.defragmenting) > 1 {
+            self.worsen(Health::Lagging);
+            silence(channel, SILENCE_MAX).await;
+        }
+    }
+
+    async fn ask_member(&self, channel: &Channel) -> Result<(), Problem> {
+        self.check_status(channel).await?;
+        let mut read = pin!(self.check_read(channel));
+        if let Ok(checked) = timeout(LAG_MAX, &mut read).await {
+            return checked;
+        }
+        // The read is late. If a later request overtakes it, the connection is not the cause.
+        tokio::select! {
+            biased;
+            checked = read => checked,
+            checked = self.check_status(channel) => checked.and(Err(Problem::Lagging)),
+        }
+    }
+
+    async fn check_status(&self, channel: &Channel) -> Result<(), Problem> {
+        let Some(status) = ask_status(channel).await? else { return Ok(()) };
+        self.identity.update(|identity| identity.with(status.header));
+        self.version.replace(status.version);
+        if status.leader == 0 {
+            return Err(Problem::Leaderless);
+        }
+        if status.is_learner {
+            return Err(Problem::Down("the member is a learner".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Makes a linearizable read with `MemberList`, which waits for the read index before it checks
+    /// authentication, and reads no key.
+    async fn check_read(&self, channel: &Channel) -> Result<(), Problem> {
+        let message = MemberListRequest { linearizable: true }.encode_to_vec().into();
+        match ask::<MemberListResponse>(channel, Method::MemberList, message).await {
+            Ok(list) => self.identity.update(|identity| identity.with(list.header)),
+            Err(Failed::Refused(status)) if !is_members_fault(&status) => {}
+            Err(failed) => return Err(failed.into()),
+        }
+        Ok(())
+    }
+}
