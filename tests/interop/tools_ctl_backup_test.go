@@ -108,7 +108,10 @@ func TestBackupWithTLSAndAuthentication(t *testing.T) {
 		t.Error(out)
 	}
 	text := ok[[]byte](t)(os.ReadFile(metrics))
-	if !regexp.MustCompile(`\netch_backup_last_success_seconds \d{10}\n$`).Match(text) {
+	// The alerts find the backup's cluster by this label.
+	status := o.once("endpoint status --user=root:r"+secure, succeeds)
+	source := strings.Split(status, ", ")[1]
+	if !regexp.MustCompile(`\netch_backup_last_success_seconds\{server_id="` + source + `"\} \d{10}\n$`).Match(text) {
 		t.Errorf("%s", text)
 	}
 }

@@ -79,11 +79,15 @@ fn remove(path: &Path) -> Result<(), String> {
 
 /// Writes the time of a successful backup for Prometheus' node exporter. The file is world-readable
 /// because the exporter runs as another user, and is replaced atomically.
-pub fn write_metrics(path: &Path) -> Result<(), String> {
+///
+/// `source` is the ID of the member that was copied. The alerts find the backup's cluster by
+/// comparing the label with that of `etcd_server_id`.
+pub fn write_metrics(path: &Path, source: u64) -> Result<(), String> {
     const NAME: &str = "etch_backup_last_success_seconds";
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let text = format!(
-        "# HELP {NAME} Unix time of the last successful backup.\n# TYPE {NAME} gauge\n{NAME} {now}\n"
+        "# HELP {NAME} Unix time of the last successful backup.\n# TYPE {NAME} gauge\n\
+         {NAME}{{server_id=\"{source:x}\"}} {now}\n"
     );
     let mut part = path.as_os_str().to_owned();
     part.push(SUFFIX);

@@ -91,13 +91,13 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
             () = tokio::time::sleep(timeout) => Err(not_saved(format!("timed out after {}", go::duration(timeout)))),
         }
     });
-    let Saved { path, size, endpoint } = saved?;
+    let Saved { path, size, endpoint, member_id } = saved?;
     let later =
         |why| Failure::new(exit::ERROR, format!("{} was saved, but: {why}", path.display()));
     directory.prune(&path, matches.unsigned("keep")).map_err(later)?;
     match matches.text("metrics-file") {
         "" => {}
-        file => directory::write_metrics(Path::new(file)).map_err(later)?,
+        file => directory::write_metrics(Path::new(file), member_id).map_err(later)?,
     }
     if matches.is_on("quiet") {
         return Ok(());
@@ -132,6 +132,13 @@ struct Saved {
     path: PathBuf,
     size: u64,
     endpoint: String,
+    member_id: u64,
+}
+
+/// A member that is up to date, and so can be copied.
+struct Source {
+    client: Client,
+    member_id: u64,
 }
 
 impl Backup<'_> {
@@ -139,12 +146,13 @@ impl Backup<'_> {
     async fn save(&self, failures: &mut Vec<String>) -> Result<Saved, Failure> {
         let mut endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
         loop {
-            let (at, client) = self.choose(&endpoints).await.map_err(|refusals| {
-                not_saved([&failures[..], &refusals[..]].concat().join("; "))
-            })?;
+            let (at, Source { client, member_id }) =
+                self.choose(&endpoints).await.map_err(|refusals| {
+                    not_saved([&failures[..], &refusals[..]].concat().join("; "))
+                })?;
             let endpoint = endpoints.remove(at);
             match self.download(&client).await {
-                Ok((path, size)) => return Ok(Saved { path, size, endpoint }),
+                Ok((path, size)) => return Ok(Saved { path, size, endpoint, member_id }),
                 Err(Broken::Source(why)) => failures.push(format!("{endpoint}: {why}")),
                 Err(Broken::Disk(why)) => return Err(not_saved(why)),
             }
@@ -166,10 +174,10 @@ impl Backup<'_> {
         Ok(endpoints)
     }
 
-    /// Returns the index and client of the first endpoint that proves to be up to date, or the
+    /// Returns the index and member of the first endpoint that proves to be up to date, or the
     /// errors of all endpoints. The endpoints are probed concurrently, so an endpoint that is down
     /// causes no delay.
-    async fn choose(&self, endpoints: &[String]) -> Result<(usize, Client), Vec<String>> {
+    async fn choose(&self, endpoints: &[String]) -> Result<(usize, Source), Vec<String>> {
         let probe = async |(at, endpoint): (usize, &String)| Ok((at, self.probe(endpoint).await?));
         let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
         let mut refusals = Vec::new();
@@ -184,7 +192,7 @@ impl Backup<'_> {
 
     /// Checks that the endpoint is up to date and has no CORRUPT alarm. A member that answers a
     /// linearizable read has applied everything that the cluster committed before the read.
-    async fn probe(&self, endpoint: &str) -> Result<Client, String> {
+    async fn probe(&self, endpoint: &str) -> Result<Source, String> {
         let failed = |error| fail::at(endpoint, &error);
         let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
             Error::Deadline { .. } => {
@@ -194,12 +202,12 @@ impl Backup<'_> {
         })?;
         let asking = client.with_timeout(self.parts.limit);
         let status = asking.status(endpoint).await.map_err(failed)?;
-        let id = status.header.map_or(0, |header| header.member_id);
-        if status.errors.iter().any(|error| is_corrupt(error, id)) {
+        let member_id = status.header.map_or(0, |header| header.member_id);
+        if status.errors.iter().any(|error| is_corrupt(error, member_id)) {
             return Err(format!("{endpoint}: it has the alarm CORRUPT"));
         }
         match asking.get("health").count_only().await {
-            Ok(_) => Ok(client),
+            Ok(_) => Ok(Source { client, member_id }),
             Err(_) if status.leader == 0 => Err(failed(EtcdError::NoLeader.into())),
             Err(error) => Err(failed(error)),
         }
