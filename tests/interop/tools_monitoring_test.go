@@ -22,7 +22,8 @@ func docsFile(t testing.TB, name string) string {
 // TestMonitoringFiles wants each metric of the alerts and of the dashboard to exist.
 func TestMonitoringFiles(t *testing.T) {
 	t.Parallel()
-	types, _ := connect(t, startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0",
+	id := newAuthority(t, "ca").sign(t, "member", nil)
+	types, _ := connect(t, startServer(t, "etch", "--peer-cert-file="+id.cert, "--peer-key-file="+id.key, "--listen-peer-urls=https://127.0.0.1:0",
 		"--archive-url=file://"+t.TempDir(), "--archive-unencrypted")).families(t)
 	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
 	// These need a second member, an alarm, a backup or --auto-join.
@@ -56,6 +57,34 @@ func TestAlertsAreInTheManual(t *testing.T) {
 	}
 	if counts["critical"] != 7 {
 		t.Errorf("alerts by severity: %v", counts)
+	}
+}
+
+// TestAlertsJudgeEachCluster wants each aggregation to keep clusters apart, and each alert to fire in a test of
+// tests/monitoring. Those tests run beside two healthy clusters, which must have every metric of the rules.
+func TestAlertsJudgeEachCluster(t *testing.T) {
+	t.Parallel()
+	read := func(pattern string) (text string) {
+		for _, path := range ok[[]string](t)(filepath.Glob(filepath.Join("..", "monitoring", pattern))) {
+			text += string(ok[[]byte](t)(os.ReadFile(path)))
+		}
+		return text
+	}
+	rules, tests, healthy := docsFile(t, "monitoring/alerts.yaml"), read("*.yaml"), read("rules/healthy-clusters.yaml")
+	for _, aggregation := range regexp.MustCompile(`\b(sum|count|min|max|avg|group)( by \([^)]*\)| ?\()`).FindAllString(rules, -1) {
+		if !strings.Contains(aggregation, " by (job, namespace") {
+			t.Errorf("%q mixes clusters", aggregation)
+		}
+	}
+	for _, alert := range regexp.MustCompile(`- alert: (\w+)`).FindAllStringSubmatch(rules, -1) {
+		if !strings.Contains(tests, `{alertname="`+alert[1]+`"`) {
+			t.Errorf("%s fires in no test", alert[1])
+		}
+	}
+	for _, metric := range regexp.MustCompile(`\b(etcd|etch|grpc_server|process)_\w*[a-z]\b`).FindAllString(rules, -1) {
+		if !strings.Contains(healthy, "record: "+metric+",") {
+			t.Errorf("the healthy clusters lack %s", metric)
+		}
 	}
 }
 
@@ -130,4 +159,22 @@ func TestCertificateMetrics(t *testing.T) {
 	}
 	metricIs(t, s, series("client", serial, "member", "server"), shown(later))
 	metricIs(t, s, old, "")
+}
+
+// TestGeneratedCertificatesHaveNoExpiry: nobody verifies or renews them, so they must raise no alert. The CA of the
+// clients is verified, and keeps its metric.
+func TestGeneratedCertificatesHaveNoExpiry(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0",
+		"--auto-tls", "--listen-metrics-urls=https://127.0.0.1:0", "--trusted-ca-file="+newAuthority(t, "ca").file)
+	_, values := (&Side{Server: s}).families(t)
+	var found []string
+	for series := range values {
+		if strings.HasPrefix(series, "etch_tls_certificate_expiry_timestamp_seconds{") {
+			found = append(found, series)
+		}
+	}
+	if len(found) != 1 || !strings.Contains(found[0], `usage="ca"`) {
+		t.Error(found)
+	}
 }

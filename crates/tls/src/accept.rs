@@ -110,7 +110,8 @@ impl Acceptor {
         };
         let server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
         let refused = Refused { server_name, ..refused };
-        let config = Arc::clone(&self.current().config);
+        let loaded = self.current();
+        let config = Arc::clone(&loaded.config);
         let mut accept = pin!(with_anchor(start.into_stream(config)));
         // The first poll computes the signature; the rest is cheap in comparison.
         let first = async || poll_fn(|cx| Poll::Ready(accept.as_mut().poll(cx))).await;
@@ -133,7 +134,7 @@ impl Acceptor {
             let dns_names = leaf.dns_names.clone();
             return Err(Refused { ip_addresses, dns_names, ..refused.because(why) });
         }
-        let io = Tracked::new(io, &self.connections, anchor);
+        let io = Tracked::new(io, &self.connections, anchor, loaded.own.as_ref());
         Ok(Secured { io, common_name: leaf.map(|leaf| leaf.common_name) })
     }
 }

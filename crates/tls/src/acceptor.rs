@@ -7,7 +7,7 @@ use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 
-use crate::anchors::{AuthorityUse, Connections};
+use crate::anchors::{Anchor, AuthorityUse, Connections};
 use crate::chain::Trusted;
 use crate::ciphers;
 use crate::crl::Revoked;
@@ -29,6 +29,8 @@ pub struct Acceptor {
 /// The TLS configuration built from the certificate, key, CA and CRL files.
 pub(crate) struct Loaded {
     pub config: Arc<ServerConfig>,
+    /// The certificate that the port presents.
+    pub own: Option<Anchor>,
     /// The CAs of client certificates; empty if none are requested.
     trusted: Arc<Trusted>,
     expiries: Vec<Expiry>,
@@ -73,7 +75,7 @@ impl Acceptor {
     }
 
     /// Returns the expiry times of this member's own certificates and of the certificates in the
-    /// trusted CA file.
+    /// trusted CA file. A generated certificate is left out.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.current().expiries.clone()
     }
@@ -145,15 +147,19 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
     if options.prefers_http1 {
         config.alpn_protocols.reverse();
     }
-    Ok(Loaded { config: Arc::new(config), trusted, expiries: expiries(options, texts) })
+    Ok(Loaded {
+        config: Arc::new(config),
+        own: Anchor::of_file(cert),
+        trusted,
+        expiries: expiries(options, texts),
+    })
 }
 
 fn expiries(options: &Options, texts: &Texts<'_>) -> Vec<Expiry> {
-    let files = [
-        ("server", &options.cert_file),
-        ("client", &options.client_cert_file),
-        ("ca", &options.trusted_ca_file),
-    ];
+    let mut files = vec![("client", &options.client_cert_file), ("ca", &options.trusted_ca_file)];
+    if !options.is_generated {
+        files.push(("server", &options.cert_file));
+    }
     // An unset path fails to parse, and so contributes no certificates.
     let of = |(usage, path): (_, &String)| {
         expiry::of(usage, &files::chain(texts.of(path)).unwrap_or_default())

@@ -14,6 +14,7 @@ use x509_parser::prelude::{FromDer, X509Name};
 
 use crate::certificate::Certificate;
 use crate::chain::Trusted;
+use crate::files::{self, Named};
 
 /// Identifies a trust anchor. A reissued certificate with the same subject and key is still trusted
 /// as the same CA.
@@ -34,6 +35,12 @@ impl Anchor {
             public_key: cert.public_key.to_vec(),
             serial: cert.serial.to_vec(),
         }
+    }
+
+    /// The first certificate of a file, which is the one that a process presents as its own.
+    pub(crate) fn of_file(file: Named<'_>) -> Option<Anchor> {
+        let chain = files::chain(file).ok()?;
+        Certificate::parse(chain.first()?).ok().map(|cert| Anchor::of(&cert))
     }
 
     pub(crate) fn name(&self) -> String {
@@ -144,7 +151,15 @@ pub struct Tracked<IO> {
 }
 
 impl<IO> Tracked<IO> {
-    pub(crate) fn new(io: IO, connections: &Arc<Connections>, anchor: Option<Anchor>) -> Self {
+    /// Counts the connection, unless its trust anchor is `own`, this process's certificate. Members
+    /// that share one certificate can trust it directly, and its renewal does not remove a CA.
+    pub(crate) fn new(
+        io: IO,
+        connections: &Arc<Connections>,
+        anchor: Option<Anchor>,
+        own: Option<&Anchor>,
+    ) -> Self {
+        let anchor = anchor.filter(|anchor| Some(anchor) != own);
         Tracked { io, _counted: anchor.map(|anchor| connections.add(anchor)) }
     }
 

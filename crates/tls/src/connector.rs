@@ -10,7 +10,7 @@ use rustls::client::Resumption;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::client::TlsStream;
 
-use crate::anchors::{AuthorityUse, Connections, Tracked, with_anchor};
+use crate::anchors::{Anchor, AuthorityUse, Connections, Tracked, with_anchor};
 use crate::chain::Trusted;
 use crate::ciphers;
 use crate::client::{Client, Trust};
@@ -43,6 +43,8 @@ pub struct Connector {
 struct Loaded {
     config: Arc<ClientConfig>,
     trusted: Arc<Trusted>,
+    /// The certificate that this member presents, if any.
+    own: Option<Anchor>,
 }
 
 impl fmt::Debug for Connector {
@@ -78,11 +80,12 @@ impl Connector {
         let name =
             if self.options.server_name.is_empty() { host } else { &self.options.server_name };
         let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
-        let config = Arc::clone(&self.current().config);
+        let loaded = self.current();
+        let config = Arc::clone(&loaded.config);
         let (done, anchor) = with_anchor(handshake(config, bare, stream)).await;
         let stream =
             done.map_err(|error| etch_net::with_context(format_args!("TLS to {host}"), error))?;
-        Ok(Tracked::new(stream, &self.connections, anchor))
+        Ok(Tracked::new(stream, &self.connections, anchor, loaded.own.as_ref()))
     }
 
     /// The current configuration, reloaded first if a file has changed.
@@ -120,5 +123,5 @@ fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> Result<L
     // Disable session resumption, so that every connection verifies the peer's certificate against
     // the current CA file.
     config.resumption = Resumption::disabled();
-    Ok(Loaded { config: Arc::new(config), trusted })
+    Ok(Loaded { config: Arc::new(config), trusted, own: Anchor::of_file(texts.of(cert)) })
 }

@@ -7,6 +7,9 @@ pub struct Options {
     pub cert_file: String,
     /// The path of the private key for `cert_file`.
     pub key_file: String,
+    /// Whether auto TLS has generated `cert_file`. The remote side does not verify such a
+    /// certificate, so its expiry is not reported.
+    pub is_generated: bool,
     /// The path of the certificate to present on outgoing connections. An acceptor only checks that
     /// the file can be loaded.
     pub client_cert_file: String,

@@ -12,6 +12,7 @@ use rcgen::{
 };
 use x509_parser::time::ASN1Time;
 
+use crate::options::Options;
 use crate::reasons::rfc3339;
 
 /// The paths of a certificate and its key.
@@ -23,6 +24,15 @@ pub struct SelfSigned {
     pub key_file: PathBuf,
     /// The expiry time, if the certificate was just generated.
     pub made_until: Option<String>,
+}
+
+impl SelfSigned {
+    /// Makes a port present this certificate.
+    pub fn apply_to(&self, options: &mut Options) {
+        options.cert_file = self.cert_file.display().to_string();
+        options.key_file = self.key_file.display().to_string();
+        options.is_generated = true;
+    }
 }
 
 const YEAR: i64 = 365 * 24 * 60 * 60;

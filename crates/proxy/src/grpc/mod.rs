@@ -264,8 +264,7 @@ fn listening_tls(config: &Config, log: &Logger) -> Result<Option<Arc<Acceptor>>,
         let dir = Path::new(&config.data_dir).join("fixtures").join("proxy");
         let hosts = [config.listen.clone()];
         let made = self_signed(&dir, &hosts, config.self_signed_years).map_err(refused)?;
-        options.cert_file = made.cert_file.display().to_string();
-        options.key_file = made.key_file.display().to_string();
+        made.apply_to(&mut options);
         if let Some(end) = made.made_until {
             log_warn!(log, "automatically generate certificates", "certificate-validity-bound-not-after" => end);
         }

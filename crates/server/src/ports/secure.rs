@@ -87,8 +87,7 @@ fn use_self_signed(
     let dir = Path::new(&config.data_dir).join("fixtures").join(name);
     let made = self_signed(&dir, hosts, config.self_signed_cert_validity)
         .map_err(|why| format!("failed to get {name} self-signed certs: {why}"))?;
-    options.cert_file = made.cert_file.display().to_string();
-    options.key_file = made.key_file.display().to_string();
+    made.apply_to(options);
     if let Some(end) = made.made_until {
         log_warn!(log, "automatically generate certificates", "certificate-validity-bound-not-after" => end);
         log_info!(log, "created cert file", "path" => options.cert_file);
