@@ -12,9 +12,9 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# The number of pods.
+# The number of pods. When you lower it, a hook removes the members before their pods go.
 replicaCount: 3
-# The number of pods, from the first, that are members. Default: replicaCount. To shrink, lower this first.
+# The number of pods, from the first, that are members. Default: replicaCount. To shrink without hooks, lower this first.
 members: null
 
 # Pods that serve clients from a copy and are no members, behind the Service RELEASE-etcd-replicas. See docs/replicas.md.
@@ -58,7 +58,7 @@ auth:
     create: true
     # With each upgrade, run a Job that fails unless authentication is on, with this password.
     check: true
-    # Default: that in the existing Secret RELEASE-etcd, or else a random one.
+    # Default: that in the existing Secret RELEASE-etcd, or else a random one. With volumes, `helm uninstall` keeps that Secret.
     rootPassword: ""
     existingSecret: ""
     # Default: etcd-root-password.
@@ -68,7 +68,7 @@ auth:
     # jwt or simple.
     type: jwt
     privateKey:
-      # Default: the existing Secret RELEASE-etcd-jwt-token, or else a new key.
+      # Default: the existing Secret RELEASE-etcd-jwt-token, or else a new key. With `helm template`, give your own.
       existingSecret: ""
       filename: jwt-token.pem
     signMethod: RS256
@@ -101,6 +101,8 @@ archive:
   url: ""
   # Only restore from it, and make no backup: for a practice restore.
   readOnly: false
+  # For a store without conditional puts, such as Google Cloud Storage. Only with replicaCount: 1.
+  singleWriter: false
   # A Secret with the key `archive.key`, from age-keygen. Keep a copy outside of Kubernetes.
   keySecret: ""
   unencrypted: false

@@ -129,7 +129,7 @@ func chartChanges(r *release) {
 	before := r.has(3)
 	fine(t, r.apply(chart, "replicaCount=0,persistence.size=8192Mi"))
 	r.awaitPods(0, 0)
-	r.refuses("replicaCount=1", "1 of 3 members are no quorum")
+	r.refuses("replicaCount=1", "first start it with replicaCount=3")
 	fine(t, r.apply(chart, "replicaCount=3,containerPorts.client=2389,containerPorts.metrics=9091", newPeers))
 	r.awaitPods(3, 3)
 
@@ -140,7 +140,6 @@ func chartChanges(r *release) {
 	r.awaitOutput("(exit status 0)", "etcdctl", "user", "add", "root:first", "--endpoints=http://127.0.0.1:2379")
 	r.awaitOutput("(exit status 0)", "etcdctl", "auth", "enable", "--endpoints=http://127.0.0.1:2379")
 	r.refuses("auth.rbac.create=false", "cannot turn authentication off")
-	r.refuses("auth.rbac.existingSecret=shop-etcd", "Helm would delete")
 	r.refuses("auth.rbac.rootPassword=second", "cannot change root's password")
 	fine(t, r.call("PATCH", r.objects()+"/secrets/shop-etcd", `{"stringData": {"etcd-root-password": "second"}}`, nil))
 	fine(t, r.apply(chart, "auth.rbac.rootPassword=second"))

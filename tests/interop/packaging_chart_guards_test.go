@@ -26,7 +26,7 @@ func TestChartGuards(t *testing.T) {
 	for name, run := range map[string]func(*release){
 		"policy": guardsPolicy, "no-volumes": guardsNoVolumes, "shrink": guardsShrink, "first": guardsFirstInstall,
 		"subchart": guardsSubchart, "orphans": guardsOrphans, "requests": guardsRequests, "names": guardsNames,
-		"pod-down": guardsPodDown, "opening": guardsOpening,
+		"pod-down": guardsPodDown, "opening": guardsOpening, "uninstall": guardsUninstall,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -112,13 +112,13 @@ func guardsNoVolumes(r *release) {
 	r.report(3, 3)
 	r.refuses("replicaCount=0", "deletes all data")
 	r.refuses("containerPorts.peer=2390", "take a backup")
-	r.refuses("replicaCount=2,logLevel=warn", "first set members=2")
+	r.refuses("replicaCount=2,logLevel=warn", "in an upgrade of its own")
 	fine(r.t, r.apply(chart, "members=2"))
 	r.report(3, 2)
-	fine(r.t, r.apply(chart, "replicaCount=2"))
+	r.upgrade("replicaCount=2", "--no-hooks")
 	r.refuses("logLevel=warn", "fewer than three")
 	fine(r.t, r.apply(chart, "replicaCount=5,members=5,logLevel=warn"))
-	r.refuses("replicaCount=3,members=3,logLevel=info", "first set members=3")
+	r.refuses("replicaCount=3,members=3,logLevel=info", "in an upgrade of its own")
 }
 
 func guardsPodDown(r *release) {
@@ -142,15 +142,50 @@ func guardsOpening(r *release) {
 	hasParts(r.t, "without allowExternal", fmt.Sprint(err), "yours keeps out")
 }
 
+// upgrade is apply with flags, and returns Helm's output. The Job of a hook would never end here.
+func (r *release) upgrade(values string, flags ...string) string {
+	r.t.Helper()
+	args := []string{"upgrade", "shop", chart, "-n", r.namespace, "--reset-then-reuse-values", "--set", values}
+	return ok[string](r.t)(helm(r.t, r.config, append(args, flags...)...))
+}
+
 func guardsShrink(r *release) {
+	hasHook := func(values string, want bool) {
+		r.t.Helper()
+		out := r.upgrade(values, "--dry-run=server")
+		if strings.Contains(out, "helm.sh/hook: pre-upgrade") != want || !strings.Contains(out, "--if-running") {
+			r.t.Errorf("%s: the hook of a rollback is missing, or that of the upgrade is there: %t", values, !want)
+		}
+	}
 	fine(r.t, r.apply(chart, noLogins, "replicaCount=5"))
 	r.report(5, 5)
-	fine(r.t, r.apply(chart, "replicaCount=3"))
-	r.report(3, 3)
-	r.refuses("replicaCount=2", "has had 5 members")
-	fine(r.t, r.apply(chart, "members=2"))
-	r.report(3, 2)
-	fine(r.t, r.apply(chart, "replicaCount=2"))
+	hasHook("replicaCount=6", false)
+	hasHook("replicaCount=4", true)
+	hasHook("replicaCount=0", false)
+	// A member that is down keeps its vote for five minutes after the list is shortened.
+	fine(r.t, r.apply(chart, "members=3"))
+	r.report(5, 3)
+	hasHook("replicaCount=3", true)
+	fine(r.t, r.apply(chart, "replicaCount=0"))
+	r.refuses("replicaCount=2,members=2", "first start it with replicaCount=3")
+}
+
+// guardsUninstall: root's password stays as long as the volumes, and no value replaces it.
+func guardsUninstall(r *release) {
+	const values = "replicaCount=1,auth.token.enabled=false"
+	fine(r.t, r.apply(chart, values))
+	r.report(1, 1)
+	r.logIn()
+	password := r.access.Password
+	ok[string](r.t)(helm(r.t, r.config, "uninstall", "shop", "-n", r.namespace))
+	r.awaitText(r.set(), "404 Not Found")
+	r.refuses(values+",auth.rbac.rootPassword=other", "kept with the volumes")
+	fine(r.t, r.apply(chart, values))
+	if r.logIn(); r.access.Password != password {
+		r.t.Error("the password has changed")
+	}
+	fine(r.t, r.apply(chart, "auth.token.enabled=true"))
+	r.refuses("auth.token.privateKey.existingSecret=shop-etcd-jwt-token", "Helm would delete")
 }
 
 func guardsFirstInstall(r *release) {

@@ -37,6 +37,10 @@ func TestChartRenders(t *testing.T) {
 	render := func(values string, flags ...string) (string, error) {
 		return helm(t, "", append([]string{"template", "shop", chart, "--set", "auth.token.type=simple," + values}, flags...)...)
 	}
+	const singleWriter = "archive.url=s3://backups,archive.unencrypted=true,archive.singleWriter=true,"
+	hasParts(t, "a single writer", ok[string](t)(render(singleWriter+"replicaCount=1")), "ETCD_ARCHIVE_SINGLE_WRITER")
+	hasParts(t, "a key that the next rendering would replace",
+		ok[string](t)(render("auth.token.type=jwt,auth.rbac.existingSecret=root")), "immutable: true")
 	for values, refusal := range map[string]string{
 		"disasterRecovery.enabled=true":       "set archive.url",
 		"image.repository=bitnamilegacy/etcd": "name etch's image",
@@ -51,6 +55,7 @@ func TestChartRenders(t *testing.T) {
 		"extraEnvVars[0].name=POD_NAME":       "must be the pod's name",
 		ownPolicy + "mine":                    "mine keeps out",
 
+		singleWriter + "replicaCount=3": "needs replicaCount=1",
 		"extraEnvVars[0].name=ETCD_LISTEN_METRICS_URLS,extraEnvVars[0].value=http://0.0.0.0:2381":      "set containerPorts.metrics",
 		"auth.client.enableAuthentication=true":                                                        "no certificate is checked",
 		"auth.peer.enableAuthentication=true,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true": "no certificate is checked",
@@ -116,6 +121,7 @@ func TestChartChanges(t *testing.T) {
 		"no-volumes":    chartHasNoVolumes,
 		"rendered":      chartIsOnlyRendered,
 		"read-replicas": chartHasReadReplicas,
+		"from-2d85971b": chartUpgradesFrom("2d85971b", "--reuse-values"),
 		"from-f3fb951c": chartUpgradesFrom("f3fb951c", "--reset-then-reuse-values"),
 	})
 }
@@ -427,21 +433,44 @@ func chartSecure(r *release) {
 	r.hasNoInitJob()
 }
 
-// chartScales: 3 -> 5 -> 3 restarts none of the first three pods.
+// votersAre demands this number of voters at once. By itself, a voter without a pod leaves only after five minutes.
+func (r *release) votersAre(want int) {
+	r.t.Helper()
+	r.with("the member list", func(ctx context.Context, client *clientv3.Client) error {
+		list, err := client.MemberList(ctx)
+		if err == nil && len(list.Members) != want {
+			r.t.Fatalf("the members are %v", list.Members)
+		}
+		return err
+	})
+}
+
+// chartScales goes from three members to five, and back by each way: a rollback, the value `members` and an upgrade. None
+// of the first three pods restarts.
 func chartScales(r *release) {
 	t := r.t
 	fine(t, r.apply(chart, "auth.rbac.create=false,auth.token.enabled=false,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true"))
 	r.awaitJob("init")
 	first := r.awaitPods(3, 3)
 	r.write("first")
-	fine(t, r.apply(chart, "replicaCount=5"))
-	r.awaitPods(5, 5)
-	r.has(5, "first")
-	r.refuses("replicaCount=2", "2 of 5 members are no quorum")
-	fine(t, r.apply(chart, "members=3"))
-	r.has(3, "first")
-	r.awaitPods(5, 3)
+	grow := func() {
+		fine(t, r.apply(chart, "replicaCount=5"))
+		r.awaitPods(5, 5)
+		r.has(5, "first")
+	}
+	fine(t, r.apply(chart, "commonAnnotations.a=b"))
+	grow()
+	r.rollBack("2")
+	r.votersAre(3)
+	r.awaitPods(3, 3)
+
+	grow()
+	r.refuses("replicaCount=3,logLevel=warn", "in an upgrade of its own")
+	fine(t, r.apply(chart, "members=4"))
+	r.has(4, "first")
+	r.awaitPods(5, 4)
 	fine(t, r.apply(chart, "replicaCount=3,members=null"))
+	r.votersAre(3)
 	for i, p := range r.awaitPods(3, 3) {
 		if p.Metadata.UID != first[i].Metadata.UID {
 			t.Errorf("%s was restarted", p.Metadata.Name)
@@ -475,7 +504,6 @@ func chartRestores(r *release) {
 	r.has(3, "first")
 	a.reaches(t, r.write("second"))
 
-	// The Secret goes with the release, and root gets the new password.
 	ok[string](t)(helm(t, r.config, "uninstall", "shop", "-n", r.namespace))
 	r.await("the pods are gone", func() error {
 		if pods := r.members(); len(pods) > 0 {
@@ -483,6 +511,8 @@ func chartRestores(r *release) {
 		}
 		return nil
 	})
+	// Without its Secret, root gets a new password.
+	fine(t, r.call("DELETE", r.objects()+"/secrets/shop-etcd", nil, nil))
 	if err := r.apply(chart, values); err == nil || !strings.Contains(err.Error(), "root's password does not") {
 		t.Fatal(err)
 	}

@@ -9,7 +9,6 @@ Sets .Live, once, so that all templates decide on the same facts:
   isForeign       whether another chart has made it
   headless        the headless Service
   listed          the length of the list of members
-  mostListed      the greatest length that it has had
   extras          the objects of extraDeploy
   hasClaims       whether the first pod's claim exists
   record          the data of the founding's record
@@ -44,7 +43,6 @@ Sets .Live, once, so that all templates decide on the same facts:
   "isForeign" (and (not (empty $set)) (not $env.ETCD_AUTO_JOIN_FILE))
   "headless" $headless
   "listed" $listed
-  "mostListed" (dig "metadata" "annotations" "etch/most-listed" 0 $members | max $listed)
   "extras" list
   "hasClaims" (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) | empty | not)
   "record" (lookup "v1" "ConfigMap" $namespace (print $name "-founding") | dig "data" dict)

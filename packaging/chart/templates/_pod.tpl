@@ -51,12 +51,14 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 {{- end -}}
 {{- end -}}
 
-{{/* Takes the root and a pod's name. Gives the variables with which `etcdctl cluster` reaches that pod. */}}
+{{/* Takes the root and the names of one or more pods. Gives the variables with which `etcdctl cluster` reaches them. */}}
 {{- define "etch.toolVariables" -}}
 {{- $root := first . -}}
+{{- $urls := list -}}
+{{- range rest . }}{{ $urls = append $urls (include "etch.peerURL" (list $root .)) }}{{ end -}}
 {{- $files := include "etch.tlsFiles" (list $root "peer") | fromYaml -}}
 {{- include "etch.variables" (dict
-  "ETCDCTL_PEER_URL" (include "etch.peerURL" .)
+  "ETCDCTL_PEER_URL" (join "," $urls)
   "ETCDCTL_PEER_CERT" $files.cert
   "ETCDCTL_PEER_KEY" $files.key
   "ETCDCTL_PEER_CACERT" $files.trusted
@@ -64,7 +66,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 ) -}}
 {{- end -}}
 
-{{/* The same for its client port. A certificate may have only the name of the Service. */}}
+{{/* The same for the client port of one pod. A certificate may have only the name of the Service. */}}
 {{- define "etch.clientVariables" -}}
 {{- $root := first . -}}
 {{- $files := include "etch.tlsFiles" (list $root "client") | fromYaml -}}
@@ -156,6 +158,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_ARCHIVE_UNENCRYPTED" $v.archive.unencrypted
   "ETCD_ARCHIVE_INSTANCE_CREDENTIALS" $v.archive.instanceCredentials
   "ETCD_ARCHIVE_READ_ONLY" $v.archive.readOnly
+  "ETCD_ARCHIVE_SINGLE_WRITER" $v.archive.singleWriter
   "AWS_REGION" $v.archive.region
   "AWS_ENDPOINT_URL" $v.archive.endpoint
 ) }}

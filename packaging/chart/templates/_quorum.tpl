@@ -1,3 +1,12 @@
+{{/* Not empty if this upgrade leaves out pods that may be members. A hook then removes those members first. */}}
+{{- define "etch.shrinks" -}}
+{{- $pods := int .Values.replicaCount }}
+{{- $hadPods := dig "spec" "replicas" 0 .Live.set | int }}
+{{- /* Without volumes, the members have gone with their pods. */}}
+{{- $hasMembers := and (not .Live.mayFound) (or $hadPods (include "etch.hasDisk" .)) }}
+{{- if and $hasMembers $pods (lt $pods (max $hadPods .Live.listed)) }}true{{ end }}
+{{- end -}}
+
 {{/* Refuses to stop or replace pods that the quorum or the data depends on. */}}
 {{- define "etch.checkQuorum" -}}
 {{- $live := .Live }}
@@ -10,15 +19,14 @@
 {{- /* Only voters are ready. They may not have left yet, although the list is short. */}}
 {{- $ready := dig "status" "readyReplicas" 0 $live.set }}
 {{- $voters := max $live.listed $ready }}
+{{- $isChanged := ne (get $new.metadata.annotations "etch/template") (dig "metadata" "annotations" "etch/template" "" $live.set) }}
 
-{{- if and $pods (lt $pods $voters) (not $live.isForeign) (or $hasDisk $hadPods) }}
-{{- $advice := printf "first set members=%d alone, and wait until the others have left" $pods }}
-{{- if le (mul 2 $pods) $voters }}
-{{- fail (printf "%d of %d members are no quorum: %s" $pods $voters $advice) }}
-{{- else if le (mul 2 $pods) $live.mostListed }}
-{{- fail (printf "the cluster has had %d members, which may all still vote: %s" $live.mostListed $advice) }}
-{{- else if and (not $hasDisk) (le (mul 2 (sub $pods 1)) (max $voters $live.mostListed)) }}
-{{- fail (printf "without volumes, one replaced pod would then cost the quorum: %s" $advice) }}
+{{- /* The hook that removes the members needs a cluster that runs, and reaches it with the new values. */}}
+{{- if include "etch.shrinks" . }}
+{{- if not $hadPods }}
+{{- fail (printf "the stopped cluster has %d members, and a member must leave before its pod goes: first start it with replicaCount=%d" $live.listed $live.listed) }}
+{{- else if $isChanged }}
+{{- fail (printf "an upgrade that removes pods cannot also change the pods: set replicaCount=%d in an upgrade of its own" $pods) }}
 {{- end }}
 {{- end }}
 
@@ -26,7 +34,6 @@
 {{- fail (printf "with OrderedReady a stopped cluster never starts, as its first pod waits for the others: run `%s --cascade=orphan`, and set podManagementPolicy=Parallel" $delete) }}
 {{- end }}
 
-{{- $isChanged := ne (get $new.metadata.annotations "etch/template") (dig "metadata" "annotations" "etch/template" "" $live.set) }}
 {{- if and $isChanged $pods (gt $hadPods 2) (not $live.mayFound) (ne (toString .Values.updateStrategy.type) "OnDelete") }}
 {{- /* A rollout replaces the last pod at once, whether or not those before it are ready. */}}
 {{- $down := list }}

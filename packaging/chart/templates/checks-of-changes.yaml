@@ -147,7 +147,15 @@
 {{- if and $was (not $is) }}
 {{- fail (printf "the Secret %s is missing, or its key %s: first copy root's password there from the Secret %s" (include "etch.passwordSecret" .) (include "etch.passwordKey" .) $secret) }}
 {{- else if and $was (ne $was $is) }}
-{{- fail (printf "values cannot change root's password in a cluster that exists: first run `etcdctl --user root user passwd root`, and put the new password into the key %s of the Secret %s" $key $secret) }}
+{{- fail (printf "values cannot change root's password in a cluster that exists: run `etcdctl --user root user passwd root` unless root has the new password already, and put the new password into the key %s of the Secret %s" $key $secret) }}
+{{- end }}
+{{- end }}
+
+{{- /* After `helm uninstall`, the Secret may have the only copy of the password that opens the volumes. */}}
+{{- if and $live.mayFound $live.hasClaims (not $live.set) (include "etch.hasPassword" .) (not $v.auth.rbac.existingSecret) }}
+{{- $kept := lookup "v1" "Secret" $namespace $name | dig "data" $key "" | b64dec | trim }}
+{{- if and $kept (ne $kept (include "etch.password" . | b64dec | trim)) }}
+{{- fail (printf "auth.rbac.rootPassword is not the password that was kept with the volumes: leave the value out. If the volumes are empty or have your password, first run `%s delete secret %s`" $kubectl $name) }}
 {{- end }}
 {{- end }}
 

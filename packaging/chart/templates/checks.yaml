@@ -30,6 +30,9 @@
 {{- if and $v.archive.url (eq (empty $v.archive.keySecret) (not $v.archive.unencrypted)) }}
 {{- fail "archive.url needs either archive.keySecret or archive.unencrypted" }}
 {{- end }}
+{{- if and $v.archive.url $v.archive.singleWriter (gt (int $v.replicaCount) 1) }}
+{{- fail "archive.singleWriter needs replicaCount=1: all members have the same settings, and several would overwrite each other's objects" }}
+{{- end }}
 {{- range $name := list "client" "peer" }}
 {{- $side := get $v.auth $name }}
 {{- if and $side.enableAuthentication (or (not $side.secureTransport) $side.useAutoTLS) }}

@@ -1,4 +1,4 @@
-{{- /* Takes a dict of `root`, `args` of `etcdctl cluster`, and optionally `isClient` and `record`. */ -}}
+{{- /* Takes a dict of `root`, `args` of `etcdctl cluster`, and optionally `isClient`, `record` and the `pods` to ask. */ -}}
 {{- define "etch.jobPod" -}}
 {{- $root := .root }}
 {{- $v := $root.Values }}
@@ -18,7 +18,7 @@ spec:
       {{- include "etch.container" $root | nindent 6 }}
       {{- $password := and $secrets.password (printf "--password-file=/etc/etch/password/%s" (include "etch.passwordKey" $root)) }}
       command: {{ concat (list "etcdctl" "cluster") .args (list $password) | compact | toJson }}
-      {{- $env := include "etch.toolVariables" (list $root $first) }}
+      {{- $env := include "etch.toolVariables" (prepend (.pods | default (list $first)) $root) }}
       {{- if .isClient }}{{ $env = print $env (include "etch.clientVariables" (list $root $first)) }}{{ end }}
       env: {{- fromYamlArray $env | uniq | toYaml | nindent 8 }}
       resources: {{ $v.init.resources | default dict | toJson }}
@@ -96,17 +96,25 @@ data: {{ last . | toJson }}
 {{- end }}
 
 {{- $temporary := dict "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- if has (int $v.replicaCount) (list 1 2) }}
 {{- $kept := list }}
 {{- range until (include "etch.members" . | int) }}{{ $kept = append $kept (printf "%s-%d" (include "etch.fullname" $) .) }}{{ end }}
+{{- /* No revision knows from how many pods it will be rolled back to, so each has that hook. */}}
+{{- range list (and $kept "pre-rollback") (and (include "etch.shrinks" .) "pre-upgrade") | compact }}
 ---
-# The pods of this revision would be no quorum of a cluster that has grown since.
+# A member leaves the cluster before its pod goes. Otherwise it would keep its vote, and count as a failed member.
 apiVersion: batch/v1
 kind: Job
-metadata: {{- include "etch.metadata" (dict "root" . "name" (include "etch.jobName" (list . "shrink")) "annotations" (merge (dict "helm.sh/hook" "pre-rollback") $temporary)) | nindent 2 }}
+metadata: {{- include "etch.metadata" (dict "root" $ "name" (include "etch.jobName" (list $ "shrink")) "annotations" (merge (dict "helm.sh/hook" .) $temporary)) | nindent 2 }}
 spec:
   backoffLimit: 1
-  template: {{- include "etch.jobPod" (dict "root" . "isClient" true "args" (list "shrink" "--if-running" "--wait-timeout=1m" (print "--keep=" (join "," $kept)))) | nindent 4 }}
+  # Less than Helm's default timeout, so that a pod that starts late removes no member after Helm has given up.
+  activeDeadlineSeconds: 280
+  template:
+    {{- /* A rollback may be what makes the pods run again. */}}
+    {{- include "etch.jobPod" (dict "root" $ "isClient" true "pods" $kept "args" (list
+      "shrink" "--wait-timeout=1m" (print "--keep=" (join "," $kept))
+      (and (eq . "pre-rollback") "--if-running")
+    )) | nindent 4 }}
 {{- end }}
 
 {{- if and $live.mayFound $live.set (not $live.set.isOrphaned) (ne (dig "spec" "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" $live.set) "Delete") }}

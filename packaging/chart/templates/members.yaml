@@ -1,9 +1,7 @@
-{{- include "etch.look" . }}
-{{- $most := dict "etch/most-listed" (include "etch.members" . | max .Live.mostListed | toString) -}}
 # Members read this list again when it changes, so scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
-metadata: {{- include "etch.metadata" (dict "root" . "name" (printf "%s-members" (include "etch.fullname" .)) "annotations" $most) | nindent 2 }}
+metadata: {{- include "etch.metadata" (dict "root" . "name" (printf "%s-members" (include "etch.fullname" .))) | nindent 2 }}
 data:
   list: |
     {{- range until (include "etch.members" . | int) }}

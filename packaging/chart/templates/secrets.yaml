@@ -1,15 +1,16 @@
 {{- /* A Secret that exists keeps its value. */ -}}
+{{- include "etch.look" . }}
 {{- $namespace := include "etch.namespace" . }}
 {{- if and (include "etch.hasPassword" .) (not .Values.auth.rbac.existingSecret) }}
-{{- include "etch.look" . }}
 {{- $password := include "etch.password" . }}
-{{- /* Volumes outlive `helm uninstall`, and only the password that they have opens them. */}}
+{{- /* Volumes outlive `helm uninstall`, and only the password that they have opens them. So the Secret stays too. */}}
+{{- $annotations := include "etch.hasDisk" . | empty | ternary dict (dict "helm.sh/resource-policy" "keep") }}
 {{- if and (not $password) (or .Live.hasClaims (and .Live.set (not .Live.mayFound))) }}
 {{- fail "the volumes exist, and root's password does not: give auth.rbac.rootPassword, or auth.rbac.create=false if they have no users" }}
 {{- end }}
 apiVersion: v1
 kind: Secret
-metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
+metadata: {{- include "etch.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 {{- if not (or $password .Live.isVisible) }}
 # Each `helm template` draws another password, which must not replace the only copy of the cluster's.
 immutable: true
@@ -24,6 +25,10 @@ data:
 apiVersion: v1
 kind: Secret
 metadata: {{- include "etch.metadata" (dict "root" . "name" $name) | nindent 2 }}
+{{- if not .Live.isVisible }}
+# Each `helm template` draws another key. A pod that restarted with it would refuse the tokens of the other pods.
+immutable: true
+{{- end }}
 data:
   {{ $file }}: {{ or (lookup "v1" "Secret" $namespace $name | dig "data" $file "") (genPrivateKey "rsa" | b64enc) }}
 {{- end }}
