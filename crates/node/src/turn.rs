@@ -82,8 +82,12 @@ impl<T: Caller> Node<T> {
     }
 
     fn may_propose_unsynced(&self) -> bool {
-        self.installing.is_none()
-            && apply_unsynced::may_propose(self.is_batch_in_flight(), self.raft.unwritten_bytes())
+        // A follower passes a replica's proposals on only within an election timeout, so they must
+        // not wait for its WAL. They wait at the leader, as the proposals of another member do.
+        let is_relaying = self.forwarded_bytes > 0 && !self.raft.is_leader();
+        let has_room =
+            apply_unsynced::may_propose(self.is_batch_in_flight(), self.raft.unwritten_bytes());
+        self.installing.is_none() && (is_relaying || has_room)
     }
 
     fn handle(&mut self, ready: Ready, out: &mut Output<T>) {

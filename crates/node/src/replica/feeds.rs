@@ -182,6 +182,20 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
+    /// Sends the replicas to another source while this node's disk hangs. The node still knows a
+    /// leader, but no longer passes on proposals and read-index requests.
+    pub(super) fn dismiss_replicas_if_disk_hangs(&mut self) {
+        if !self.disk_hangs() {
+            return;
+        }
+        // A database copy needs no disk write, and would be expensive to repeat.
+        let feeds = self.feeds.feeds.iter().filter(|(_, feed)| feed.stage != Stage::Copies);
+        let links: Vec<u64> = feeds.map(|(link, _)| *link).collect();
+        for link in links {
+            self.end_link(link, "the source's disk hangs".into());
+        }
+    }
+
     pub(super) fn feed_replicas(&mut self) {
         // A snapshot restarts the log before it replaces the state.
         if self.feeds.feeds.is_empty() || self.installing.is_some() {

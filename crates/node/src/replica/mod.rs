@@ -50,6 +50,7 @@ impl<T: Caller> Node<T> {
     /// Adds the messages for the source and for read replicas to `out`, at the end of a turn.
     pub(crate) fn send_on_links(&mut self, out: &mut Output<T>) {
         self.report_to_source();
+        self.dismiss_replicas_if_disk_hangs();
         self.feed_replicas();
         out.links.append(&mut self.link_messages);
     }

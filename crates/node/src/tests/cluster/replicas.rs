@@ -114,6 +114,29 @@ fn a_paused_source_drops_the_proposals_that_waited_for_it() {
 }
 
 #[test]
+fn the_proposals_of_a_replica_do_not_wait_for_the_wal_of_a_follower() {
+    let mut cluster = Cluster::with_replica();
+    cluster.members[2].log_stalls = true;
+    cluster.put(0, ALL, 1);
+    // The follower's own put is lost, so its batch stays in flight during the WAL write.
+    cluster.members[2].put("own", 2);
+    cluster.turn(2);
+    assert_eq!(cluster.take(MessageType::MsgProp).len(), 1);
+    assert!(cluster.passes_put(0));
+}
+
+#[test]
+fn a_source_whose_disk_hangs_dismisses_its_replicas() {
+    let mut cluster = Cluster::with_replica();
+    cluster.members[2].log_stalls = true;
+    cluster.put(0, ALL, 1);
+    cluster.wait(config(0).request_timeout_ms, ALL);
+    assert_eq!(cluster.members[2].link_end(), None);
+    cluster.wait(100, ALL);
+    assert_eq!(cluster.members[2].link_end(), Some("the source's disk hangs".into()));
+}
+
+#[test]
 fn a_replica_whose_clock_stood_still_soon_writes_again() {
     let mut cluster = Cluster::with_replica();
     cluster.wait(5000, ALL);
