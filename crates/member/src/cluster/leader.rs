@@ -7,18 +7,25 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_peer::CallLimits;
+use futures_util::stream::{self, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use prost::Message as _;
+use tokio::time::timeout;
 
 use super::routes::{
-    CAUGHT_UP, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, decode_integers,
+    CAUGHT_UP, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEW_SINGLY, decode_integers,
     encode_integers,
 };
 use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The concurrent requests for one batch of renewals that is split.
+const SPLIT_RENEWALS_MAX: usize = 16;
+/// A batch that is split is answered once no renewal has finished for this time. The replica repeats
+/// the unfinished renewals singly.
+const SPLIT_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest response, which may list all keys of a lease.
 const MAX_RESPONSE_BYTES: usize = 100 << 20;
 
@@ -71,10 +78,30 @@ async fn call(
 pub async fn relay(member: &Member, mut request: Request<Bytes>) -> Option<Response<Bytes>> {
     request.headers_mut().remove(RELAY);
     let (leader, urls) = (member.view.leader(), member.leader_urls());
-    tokio::select! {
-        answer = call(member, &urls, request, member.request_timeout_ms) => answer,
-        () = leader_replaced(member, leader, &urls) => None,
+    let batch = (request.uri().path() == LEASE_BATCH).then(|| request.body().clone());
+    let answer = tokio::select! {
+        answer = call(member, &urls, request, member.request_timeout_ms) => answer?,
+        () = leader_replaced(member, leader, &urls) => return None,
+    };
+    // If the leader does not know batches, split the batch here, near the leader. The replica may
+    // be so distant that leases would expire while it renews them singly.
+    let must_split = answer.status() == StatusCode::NOT_FOUND && !member.view.is_replica();
+    match batch.filter(|_| must_split).and_then(|body| decode_integers(&body)) {
+        Some(ids) => Some(Response::new(encode_integers(&renew_each(member, ids).await).into())),
+        None => Some(answer),
     }
+}
+
+/// Renews leases with one request each, and returns what the leader would answer to a batch.
+async fn renew_each(member: &Member, ids: Vec<i64>) -> Vec<i64> {
+    let mut ttls = vec![RENEW_SINGLY; ids.len()];
+    let mut renewals = stream::iter(ids.into_iter().enumerate())
+        .map(async |(position, id)| (position, renew(member, id).await))
+        .buffer_unordered(SPLIT_RENEWALS_MAX);
+    while let Ok(Some((position, renewed))) = timeout(SPLIT_STALL_TIMEOUT, renewals.next()).await {
+        ttls[position] = renewed.unwrap_or(RENEW_SINGLY);
+    }
+    ttls
 }
 
 /// Returns once a member other than `leader` leads. The old leader may have stopped or be cut off, and waiting for its
