@@ -101,6 +101,8 @@ pub struct Net {
     next_token: Cell<u64>,
     /// Whether a graceful stop has begun.
     is_stopping: Cell<bool>,
+    /// Notified when a graceful stop begins.
+    stop_announced: Notify,
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
     /// Cached permissions, refreshed when they change.
@@ -169,6 +171,7 @@ impl Net {
             streams: RefCell::default(),
             next_token: Cell::new(0),
             is_stopping: Cell::new(false),
+            stop_announced: Notify::new(),
             rpc,
             permissions: RefCell::default(),
             budgets: RefCell::default(),
@@ -361,6 +364,7 @@ impl Net {
     /// Tells the watch streams that their connections are about to be closed.
     pub fn announce_stop(&self) {
         self.is_stopping.set(true);
+        self.stop_announced.notify_waiters();
         self.streams.borrow().values().for_each(|stream| stream.notify_one());
     }
 
@@ -370,6 +374,13 @@ impl Net {
     pub fn drop_calls(&self) {
         drop((self.reads.take(), self.waiting.take()));
         self.searches.clear();
+    }
+
+    /// Completes once a graceful stop has begun.
+    pub async fn stopping(&self) {
+        if !self.is_stopping() {
+            self.stop_announced.notified().await;
+        }
     }
 
     /// Whether [`Net::announce_stop`] has been called.

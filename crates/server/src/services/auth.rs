@@ -231,7 +231,7 @@ pub async fn authenticate(
             biased;
             checked = check_password(net, from, &request) => checked?,
             // A login can wait for a minute. The client should use another member instead.
-            () = stopping(net) => return Err(Status::NOT_PROCESSED),
+            () = net.stopping() => return Err(Status::NOT_PROCESSED),
         };
         let simple_token = match net.shared.guard.tokens {
             // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
@@ -258,14 +258,6 @@ pub async fn authenticate(
             return signed(net, &request.name, revision, done).await;
         }
         log_info!(net.member.log, "revision when password checked became stale; retrying");
-    }
-}
-
-/// Returns soon after a graceful stop has begun.
-async fn stopping(net: &Net) {
-    const POLL_INTERVAL: Duration = Duration::from_millis(200);
-    while !net.is_stopping() {
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

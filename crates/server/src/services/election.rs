@@ -39,7 +39,7 @@ pub async fn campaign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> 
 async fn run_campaign(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
     let prefix = lock_queue::prefix(&request.name);
-    let (queued, joined, header) =
+    let (mut queued, joined, header) =
         QueuedKey::join(caller, &prefix, request.value.clone(), lease).await?;
     if joined.before.is_some_and(|before| before != request.value) {
         let announce = lock_queue::proclaim(&queued.key, joined.created, request.value, lease);

@@ -2,7 +2,7 @@
 //! store with the client's permissions, and waits until the client is first.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
@@ -25,6 +25,9 @@ use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
+/// How long a call still waits in the queue after a read replica has begun to stop. The replica's
+/// ports are closed meanwhile, so clients that have no other endpoint cannot renew their leases.
+const REPLICA_STOP_GRACE: Duration = Duration::from_millis(500);
 
 /// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
 /// services come from a client, and have no gRPC code.
@@ -39,6 +42,8 @@ pub fn plain(error: Status) -> Status {
 pub enum Failure {
     /// A rule of the limits file refused the call. The status reaches the client unchanged.
     Limit(Status),
+    /// The server stops, and the client should repeat the call.
+    Stopped,
     /// Any other error. [`plain`] converts its code for the client.
     Other(Status),
 }
@@ -53,6 +58,7 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Limit(error) => error,
+            Failure::Stopped => Error::Stopped.into(),
             Failure::Other(error) => plain(error),
         }
     }
@@ -213,6 +219,28 @@ impl QueuedKey {
     /// Waits until the key is first. Returns false if the key is gone or is deleted meanwhile: its lease has ended, and
     /// nothing is granted to an ended lease (etcd issues 11456, 9921). The header is that of the last read.
     pub async fn wait(
+        &mut self,
+        prefix: &Bytes,
+    ) -> Result<(bool, Option<pb::ResponseHeader>), Failure> {
+        let net = &self.caller.net;
+        let stopped = async {
+            net.stopping().await;
+            tokio::time::sleep(REPLICA_STOP_GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            outcome = self.wait_until_first(prefix) => return outcome,
+            () = stopped, if net.member.view.is_replica() => {}
+        }
+        // Delete the key before answering. The client's next call uses the same key, and a late
+        // deletion would take the lock from it.
+        if std::mem::take(&mut self.delete_on_drop) {
+            self.leave().await;
+        }
+        Err(Failure::Stopped)
+    }
+
+    async fn wait_until_first(
         &self,
         prefix: &Bytes,
     ) -> Result<(bool, Option<pb::ResponseHeader>), Failure> {
@@ -256,6 +284,17 @@ impl QueuedKey {
         net.shared.usage.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
     }
 
+    /// Returns the future that deletes the key.
+    fn leave(&self) -> impl Future<Output = ()> + use<> {
+        let caller = self.caller.clone();
+        let leave = lock_queue::leave(&self.key, self.created);
+        async move {
+            // Delete the key even if the token was revoked, or the key would block the queue. If
+            // this fails, the key expires with its lease.
+            let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
+        }
+    }
+
     /// Keeps the key instead of deleting it on drop.
     pub fn keep(mut self) {
         self.delete_on_drop = false;
@@ -264,16 +303,9 @@ impl QueuedKey {
 
 impl Drop for QueuedKey {
     fn drop(&mut self) {
-        if !self.delete_on_drop {
-            return;
+        if self.delete_on_drop {
+            tokio::task::spawn_local(self.leave());
         }
-        let caller = self.caller.clone();
-        let leave = lock_queue::leave(&self.key, self.created);
-        tokio::task::spawn_local(async move {
-            // Delete the key even if the token was revoked, or the key would block the queue. If
-            // this fails, the key expires with its lease.
-            let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
-        });
     }
 }
 
