@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/http"
 	"os"
 	"os/exec"
 	"slices"
@@ -137,6 +138,62 @@ func TestReplicaWithACertificate(t *testing.T) {
 	stranger.hasNoData(t)
 }
 
+// Users and members have certificates of one CA.
+func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
+	t.Parallel()
+	const cause = "users have certificates of the same CA"
+	ca := newAuthority(t, "ca")
+	member, user := ca.peerFlags(t, "member"), ca.peerFlags(t, "shop")
+	forClients := ca.mutual(ca.sign(t, "server", nil))
+	source := func(t *testing.T, flags ...string) *cluster {
+		c := newSecureCluster(t, []string{"etch"}, func(int) []string { return slices.Concat(member, forClients, sourceFlags, flags) })
+		c.members[0].setFlag("listen-client-urls", "https://"+c.members[0].own())
+		c.start(t)
+		return c
+	}
+	launch := func(t *testing.T, name string, sources, certificate []string) readReplica {
+		r := newReplica(t, name, sources, certificate...)
+		r.feed = fmt.Sprint("https://127.0.0.1:", freePort(t))
+		r.setFlag("listen-peer-urls", r.feed)
+		r.Launch(t)
+		return r
+	}
+	t.Run("by default", func(t *testing.T) {
+		t.Parallel()
+		c := source(t)
+		launch(t, "shop", c.peers, user).isRefused(t, c.members[0], cause)
+	})
+	for _, flag := range []string{"--peer-cert-allowed-cn=member", "--peer-cert-allowed-hostname=localhost", "--replica-feed=any-peer"} {
+		t.Run(flag, func(t *testing.T) {
+			t.Parallel()
+			parent := launch(t, "parent", source(t, flag).peers, member)
+			fine(t, parent.awaitReady())
+			// The parent has no TLS settings for clients, and knows of the users' CA only from its source.
+			launch(t, "shop", []string{parent.feed}, user).isRefused(t, parent.Server, cause)
+		})
+	}
+}
+
+func TestReplicaFeedIsOff(t *testing.T) {
+	t.Parallel()
+	c := newSources(t, 1)
+	source := c.members[0]
+	source.Env = []string{"ETCD_REPLICA_FEED=false"}
+	endsWith(t, source, "ETCD_REPLICA_FEED")
+	source.Env = []string{"ETCD_REPLICA_FEED=off"}
+	c.start(t)
+	r := newReplica(t, "r", c.peers)
+	r.Launch(t)
+	r.isUnready(t, "--replica-feed=off")
+	r.hasNoData(t)
+	// A replica sends this request after a successful probe, and the source may have restarted in between.
+	response := ok[*http.Response](t)(http.Post(c.peers[0]+"/etch/feed/1", "", nil))
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusServiceUnavailable {
+		t.Error(response.Status)
+	}
+}
+
 func TestReplicaOfASourceWithLocalClients(t *testing.T) {
 	ip := installed(t, "ip")
 	if !hasOwnNames(t) {
@@ -155,7 +212,7 @@ func TestReplicaOfASourceWithLocalClients(t *testing.T) {
 
 	// A replica does not open to other machines what certificates protect.
 	ca := newAuthority(t, "ca")
-	certs := slices.Concat(ca.peerFlags(t, "peer"), ca.mutual(ca.sign(t, "server", nil)))
+	certs := slices.Concat(ca.peerFlags(t, "peer"), ca.mutual(ca.sign(t, "server", nil)), []string{"--peer-cert-allowed-cn=peer"})
 	secure := newSecureCluster(t, []string{"etch"}, func(int) []string { return slices.Concat(certs, sourceFlags) })
 	secure.members[0].setFlag("listen-client-urls", fmt.Sprintf("http://%s,https://%s:%d", secure.members[0].own(), address, freePort(t)))
 	secure.start(t)

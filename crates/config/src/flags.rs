@@ -322,6 +322,11 @@ static AUTO_JOIN: &[Flag] = &[
         Text(|c| &mut c.replica_of),
         "Serve the whole API from a copy of the data, without being a member. Takes the peer URLs of members, observers or other replicas, and follows one of them.",
     ),
+    own(
+        "replica-feed",
+        Choice(&["auto", "any-peer", "off"], |c| &mut c.replica_feed),
+        "Which read replicas may copy the data from the peer port. 'auto' (the default) refuses certificates that could be a user's, 'any-peer' accepts every certificate that the peer port accepts, and 'off' refuses all replicas.",
+    ),
 ];
 
 static SECURITY: &[Flag] = &[

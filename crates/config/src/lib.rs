@@ -152,6 +152,8 @@ pub struct Config {
     /// The comma-separated peer URLs that a read replica may follow. Empty unless the server is a
     /// read replica.
     pub replica_of: String,
+    /// Which read replicas this server feeds: `auto`, `any-peer` or `off`. Empty means `auto`.
+    pub replica_feed: String,
     /// Continuous backup.
     pub archive: Archive,
     /// `--integrity-checks` and `--scrub-interval`.
@@ -373,6 +375,7 @@ impl Default for Config {
             discovery: Discovery::default(),
             auto_join: AutoJoin::default(),
             replica_of: String::new(),
+            replica_feed: String::new(),
             archive: Archive::default(),
             integrity: Integrity::default(),
             certs_dir: String::new(),

@@ -1,4 +1,4 @@
-//! `--replica-of` and its checks.
+//! `--replica-of`, `--replica-feed` and their checks.
 
 use etch_host::logging::Level;
 use serde_json::json;
@@ -17,16 +17,18 @@ impl Config {
         Ok(sources)
     }
 
-    /// Validates and applies `--replica-of`. An error stops the server even if the setting came
-    /// from the environment or the configuration file, because without the setting the server would
-    /// create a new cluster.
+    /// Validates and applies `--replica-of` and `--replica-feed`. An error stops the server even if
+    /// the setting came from the environment or the configuration file. Without the first setting
+    /// the server would create a new cluster, and without the second it might give its data away.
     pub(super) fn apply_replica(
         &mut self,
         command_line: &Config,
         env: &[(String, String)],
         notes: &mut Vec<Note>,
     ) -> Result<(), String> {
-        require_read("replica-of", |config| &config.replica_of, [self, command_line], env, notes)?;
+        let configs = [&*self, command_line];
+        require_read("replica-of", |config| &config.replica_of, configs, env, notes)?;
+        require_read("replica-feed", |config| &config.replica_feed, configs, env, notes)?;
         if self.mode() != Mode::Replica {
             return Ok(());
         }

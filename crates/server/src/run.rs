@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, watch};
 use crate::archive::Archiver;
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
+use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
@@ -102,6 +103,15 @@ pub fn serve(
     let member = &shared.member;
     let acceptors = listeners.iter().filter_map(|listener| listener.port.tls.clone());
     let _ = shared.vitals.acceptors.set(acceptors.collect());
+    let tls_of = |is_peer: bool| {
+        let ports = listeners.iter().map(|listener| &listener.port);
+        ports
+            .filter(|port| (port.kind == PortKind::Peer) == is_peer)
+            .find_map(|port| port.tls.clone())
+    };
+    if let Some(both) = tls_of(true).zip(tls_of(false)) {
+        let _ = shared.source.acceptors.set(both);
+    }
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
         Deployment::General => thread::available_parallelism().map_or(1, usize::from),

@@ -74,6 +74,16 @@ impl Acceptor {
         self.connections.by_authority(&self.current().trusted)
     }
 
+    /// Returns whether one client certificate could satisfy both acceptors: they trust the same CA,
+    /// or one trusts a CA that has issued a CA of the other. Allowed names and revocation lists are
+    /// ignored.
+    pub fn shares_authority_with(&self, other: &Acceptor) -> bool {
+        let algorithms = provider(&[]).signature_verification_algorithms.all;
+        let ours = &self.current().trusted;
+        let theirs = &other.current().trusted;
+        ours.covers_any_of(theirs, algorithms) || theirs.covers_any_of(ours, algorithms)
+    }
+
     /// Returns the expiry times of this member's own certificates and of the certificates in the
     /// trusted CA file. A generated certificate is left out.
     pub fn expiries(&self) -> Vec<Expiry> {

@@ -54,6 +54,16 @@ impl Trusted {
         self.of_subject(&anchor.subject).any(|trusted| trusted.public_key == anchor.public_key)
     }
 
+    /// Returns whether a certificate of `other` is trusted here too, or was issued by a certificate
+    /// that is trusted here.
+    pub(crate) fn covers_any_of(&self, other: &Trusted, algorithms: Algorithms) -> bool {
+        let mut others = other.0.values().flatten().filter_map(|der| Certificate::parse(der).ok());
+        others.any(|theirs| {
+            self.has(&Anchor::of(&theirs))
+                || self.of_subject(theirs.issuer).any(|ours| theirs.is_signed_by(&ours, algorithms))
+        })
+    }
+
     fn of_subject<'t>(&'t self, subject: &[u8]) -> impl Iterator<Item = Certificate<'t>> {
         let found = self.0.get(subject).into_iter().flatten();
         found.filter_map(|der| Certificate::parse(der).ok())

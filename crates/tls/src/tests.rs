@@ -234,6 +234,28 @@ async fn who_is_not_let_in_is_told_apart() {
     assert_eq!(refused.server_name, "localhost");
 }
 
+#[test]
+fn acceptors_share_an_authority_if_one_certificate_could_satisfy_both() {
+    // Both root CAs have the same name.
+    let [ours, other] = [Files::new(), Files::new()];
+    ours.sign("intermediate", "intermediate", &[], |ca| *ca = authority_params("intermediate"));
+    ours.write("bundle.pem", &(other.authority.pem() + &ours.authority.pem()));
+    let acceptor = |options| Acceptor::new(options, silent()).expect("good files");
+    let trusting = |file| Options { trusted_ca_file: ours.path(file), ..ours.mutual() };
+    let root = acceptor(ours.mutual());
+    for (options, is_shared) in [
+        (ours.mutual(), true),
+        (trusting("bundle.pem"), true),
+        (trusting("intermediate.pem"), true),
+        (other.mutual(), false),
+        (ours.options(), false),
+    ] {
+        let second = acceptor(options);
+        assert_eq!(root.shares_authority_with(&second), is_shared, "{second:?}");
+        assert_eq!(second.shares_authority_with(&root), is_shared, "{second:?}");
+    }
+}
+
 #[tokio::test]
 async fn names_that_are_allowed() {
     let files = Files::new();

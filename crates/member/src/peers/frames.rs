@@ -83,6 +83,9 @@ pub struct Welcome {
     pub quota_bytes: i64,
     /// Whether clients on other machines need a certificate.
     pub needs_certificates: bool,
+    /// Whether users and peers have certificates of the same CA, at this source or at its source.
+    #[serde(default)]
+    pub shares_ca: bool,
 }
 
 impl Frame {

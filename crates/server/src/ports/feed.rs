@@ -24,20 +24,24 @@ use http::{HeaderValue, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::calls::Net;
-use crate::http::error;
+use crate::http::{error, whole};
 use crate::process::join_state::JoinState;
 use crate::services::auth::check_password;
+use crate::shared::Shared;
 
 /// The maximum number of replicas that follow one source directly. Further replicas must follow
 /// another replica.
 const FEEDS_MAX: usize = 128;
 /// How long a source that ends a link waits for the replica's last proposals.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The refusal of a server with `--replica-feed=off`.
+const FEED_IS_OFF: &str = "it feeds no replicas (--replica-feed=off)";
 
 /// Answers a replica's `GET` probe, which asks whether this process can currently serve as its
 /// source.
-pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Response<Bytes> {
-    let obstacle = member.map_or_else(|| Some("it has no data to give".into()), obstacle);
+pub(super) fn page(join: Option<&JoinState>, shared: Option<&Shared>) -> Response<Bytes> {
+    let member = shared.map(|shared| &shared.member);
+    let obstacle = shared.map_or_else(|| Some("it has no data to give".into()), obstacle);
     let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
     let status = if has_withdrawn { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
     let refusal = |why: String| error(status, &why);
@@ -56,9 +60,11 @@ pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Respons
 }
 
 /// Why this member takes no new replica.
-fn obstacle(member: &Member) -> Option<String> {
+fn obstacle(shared: &Shared) -> Option<String> {
     const WRONG_DATA: &str = "its data is damaged, or differs from that of other members";
+    let member = &shared.member;
     Some(match member.serving() {
+        _ if shared.source.is_off => FEED_IS_OFF.into(),
         Serving::Starting | Serving::Stopping | Serving::Removed => {
             "it is starting or stopping".into()
         }
@@ -87,11 +93,18 @@ fn check_data(member: &Member) -> Result<(), End> {
 
 /// How a replica was authorized. A replica can read all data and write as any user.
 enum Trust {
-    /// The replica has a verified peer certificate, with which it could take part in raft.
+    /// The replica has a verified peer certificate that cannot be a user's.
     Certificate,
     /// The replica has the rights of a root client: it knows the root password with this hash, or
     /// authentication is off (`None`).
     Client(Option<Vec<u8>>),
+}
+
+/// Whether a user's certificate may be of a CA that the peer port trusts. A replica also relies on
+/// its source for this, since the replica may have no TLS settings for clients.
+fn shares_ca(shared: &Shared) -> bool {
+    let at_source = shared.join.as_ref().is_some_and(|join| join.current().source_shares_ca);
+    at_source || shared.source.shares_ca()
 }
 
 /// Returns the hash of the root password, or `None` while authentication is off.
@@ -109,6 +122,13 @@ impl Trust {
         let refuse = |why: &str| Err(Frame::Untrusted(format!("{why} {CERTIFICATE}")));
         let address = peer.remote.map(|remote| remote.ip());
         if peer.common_name.is_some() {
+            if !net.shared.source.trusts_all_peers && shares_ca(&net.shared) {
+                return Err(Frame::Untrusted(
+                    "users have certificates of the same CA as peers, so the source needs \
+                     --peer-cert-allowed-cn, or --replica-feed=any-peer"
+                        .into(),
+                ));
+            }
             return Ok(Self::Certificate);
         }
         if net.shared.needs_certificates {
@@ -152,6 +172,9 @@ fn end(why: End) -> Frame {
 
 /// Answers a replica's `POST`, and spawns the task that serves the replication link.
 pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<PlainBody> {
+    if net.shared.source.is_off {
+        return error(StatusCode::SERVICE_UNAVAILABLE, FEED_IS_OFF).map(whole);
+    }
     let (net, peer, (to, response)) = (Rc::clone(net), Rc::clone(peer), duplex::outgoing());
     tokio::task::spawn_local(async move {
         let (mut from, log) = (Receiver::new(body), &net.member.log);
@@ -181,7 +204,7 @@ pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<
 async fn admit(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Trust, Frame> {
     net.member.linearize().await.map_err(|why| end(why.message().into()))?;
     let trust = Trust::of(net, peer, password).await?;
-    obstacle(&net.member).map_or(Ok(trust), |why| Err(end(End::Failed(why))))
+    obstacle(&net.shared).map_or(Ok(trust), |why| Err(end(End::Failed(why))))
 }
 
 async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End {
@@ -279,6 +302,7 @@ async fn send(
         database_bytes: member.sizes().0,
         quota_bytes,
         needs_certificates,
+        shares_ca: shares_ca(&net.shared),
         ..net.shared.source.welcome.clone()
     };
     frames::send(to, [Frame::Welcome(welcome)]).await?;

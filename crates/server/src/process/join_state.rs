@@ -147,6 +147,8 @@ pub struct Current {
     pub upstream: Vec<u64>,
     /// The name of a replica's source.
     pub source: String,
+    /// Whether users and peers have certificates of the same CA at the replica's last source.
+    pub source_shares_ca: bool,
     /// Whether this replica has discarded data that must not be served. Its downstream replicas
     /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,

@@ -1,12 +1,13 @@
 //! Replication state that is shared between threads: a source's settings and a replica's lag.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_config::Config;
 use etch_config::urls::Url;
 use etch_member::peers::frames::Welcome;
+use etch_tls::Acceptor;
 use tokio::sync::Semaphore;
 
 /// The maximum number of concurrent database transfers to replicas.
@@ -14,11 +15,18 @@ const COPIES_MAX: usize = 2;
 
 /// The state that a server needs to feed replicas.
 pub struct Source {
-    /// The template of the `Welcome` frame for new replicas. The database size is filled in when
-    /// the frame is sent.
+    /// The template of the `Welcome` frame for new replicas. The fields that can change are filled
+    /// in when the frame is sent.
     pub welcome: Welcome,
     /// Limits the concurrent database transfers to replicas.
     pub copies: Semaphore,
+    /// Whether the feed is turned off (`--replica-feed=off`).
+    pub is_off: bool,
+    /// Whether the operator has declared that no user has a certificate that the peer port accepts,
+    /// with a list of allowed names or with `--replica-feed=any-peer`.
+    pub trusts_all_peers: bool,
+    /// The TLS acceptors of the peer ports and of the client ports, if both use TLS.
+    pub acceptors: OnceLock<(Arc<Acceptor>, Arc<Acceptor>)>,
     client_urls: Vec<Url>,
 }
 
@@ -36,9 +44,23 @@ impl Source {
             needs_certificates: config.client_tls.options.demands_certificates()
                 && config.listen_client_urls.iter().any(Url::is_tls)
                 && unguarded_urls(config).all(is_local),
+            shares_ca: false,
         };
-        let client_urls = config.listen_client_urls.clone();
-        Self { welcome, copies: Semaphore::new(COPIES_MAX), client_urls }
+        let peers = &config.peer_tls.options;
+        let checks_names = !peers.allowed_cns.is_empty() || !peers.allowed_hostnames.is_empty();
+        Self {
+            welcome,
+            copies: Semaphore::new(COPIES_MAX),
+            is_off: config.replica_feed == "off",
+            trusts_all_peers: checks_names || config.replica_feed == "any-peer",
+            acceptors: OnceLock::new(),
+            client_urls: config.listen_client_urls.clone(),
+        }
+    }
+
+    /// Whether this server's peer ports and client ports trust the same CA now.
+    pub fn shares_ca(&self) -> bool {
+        self.acceptors.get().is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
     }
 
     /// Whether a client port could be reached from this address; none is a Unix socket.

@@ -76,6 +76,7 @@ impl Replica {
             let join = &self.host.join;
             join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
             join.source_needs_certificates.store(now.needs_certificates, Ordering::Relaxed);
+            join.current().source_shares_ca = now.shares_ca;
             let (source, began) = (connection.source, Instant::now());
             let why = self.follow(member, connection).await;
             log_warn!(member.log, "left a source", "source" => self.urls[source], "error" => why.to_string());
