@@ -80,7 +80,12 @@ func TestReplicaWithAPassword(t *testing.T) {
 	admin.must(t, through.login(t, "ann", "ann"), "KV/Range", rng("own", ""))
 	readsValue(t, userClient(t, outdated.Server, "root"), "key", "root's")
 
+	// The file changes first, and the source restarts before the password changes too.
 	file(t, dir, "updated", "new")
+	source.Restart(t, syscall.SIGTERM)
+	readsValue(t, userClient(t, updated.Server, "root"), "key", "root's")
+	admin = connect(t, source)
+	root = admin.login(t, "root", "root")
 	admin.must(t, root, "Auth/UserChangePassword", &pb.AuthUserChangePasswordRequest{Name: "root", Password: "new"})
 	outdated.isRefused(t, source, "does not have root's password")
 	hasOnlyOwnKey(t, userClient(t, updated.Server, "ann"))

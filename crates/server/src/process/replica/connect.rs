@@ -128,17 +128,44 @@ impl Replica {
         Ok(())
     }
 
+    /// Connects with the password in the file, and after a refusal with the last accepted password.
+    /// So the operator can update the file before changing root's password.
     async fn connect(&self, source: usize) -> Result<Connection, NoSource> {
-        let (url, config) = (&self.urls[source], &self.host.join.config);
         self.probe(source).await?;
-        // If the password file is unreadable, connect without a password. The source may need none,
-        // and otherwise the replica must see its refusal.
-        let read = config.join_password();
-        let password = read.clone().unwrap_or_default();
+        // If the password file is unreadable, connect anyway. The source may need no password, and
+        // otherwise the replica must see its refusal.
+        let read = self.host.join.config.join_passwords();
+        let mut passwords = read.clone().unwrap_or_default();
+        let accepted = self.accepted_password.borrow().clone();
+        passwords.extend(accepted.filter(|accepted| !passwords.contains(accepted)));
+        let mut passwords = passwords.into_iter();
+        loop {
+            let password = passwords.next();
+            match self.open_link(source, password.clone()).await {
+                Ok(connection) => {
+                    self.accepted_password.replace(password);
+                    return Ok(connection);
+                }
+                Err(none) if none.refusers.is_empty() => return Err(none),
+                Err(_) if passwords.len() > 0 => {}
+                Err(mut none) => {
+                    none.causes.extend(read.err());
+                    return Err(none);
+                }
+            }
+        }
+    }
+
+    async fn open_link(
+        &self,
+        source: usize,
+        password: Option<String>,
+    ) -> Result<Connection, NoSource> {
+        let url = &self.urls[source];
         let opening = async {
             let (to, mut from) =
                 self.client.duplex(url, PATH, PROBE_TIMEOUT).await.map_err(NoSource::of)?;
-            let hello = Frame::Hello { name: config.name.clone(), password };
+            let hello = Frame::Hello { name: self.host.join.config.name.clone(), password };
             frames::send(&to, [hello]).await.map_err(NoSource::of)?;
             match frames::receive_first(&mut from).await.map_err(NoSource::of)? {
                 Frame::Welcome(welcome) => {
@@ -148,10 +175,9 @@ impl Replica {
                     }
                     Ok(Connection { source, welcome, to, from })
                 }
-                Frame::Untrusted(why) => Err(NoSource {
-                    refusers: [source].into(),
-                    ..NoSource::of(read.err().unwrap_or(why))
-                }),
+                Frame::Untrusted(why) => {
+                    Err(NoSource { refusers: [source].into(), ..NoSource::of(why) })
+                }
                 _ => Err(NoSource::of("it has sent a wrong frame")),
             }
         };

@@ -36,6 +36,8 @@ pub struct Replica {
     id: u64,
     urls: Vec<String>,
     sources: RefCell<Sources>,
+    /// The password with which a source last accepted this replica.
+    accepted_password: RefCell<Option<String>>,
     client: etch_peer::Client,
     directory: Arc<Directory>,
 }
@@ -65,6 +67,7 @@ impl Role for Replica {
             id,
             sources: RefCell::new(Sources::new(urls.len(), random())),
             urls,
+            accepted_password: RefCell::default(),
             client: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
             directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
             host,
