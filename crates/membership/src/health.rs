@@ -15,7 +15,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-pub use self::checks::{Archive, Certificate, Checks, RepairTest, Replica, Vitals};
+pub use self::checks::{Archive, Certificate, Checks, FailedCopies, RepairTest, Replica, Vitals};
 pub use self::view::View;
 use crate::{MemberStatus, Survey};
 

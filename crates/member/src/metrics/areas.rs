@@ -182,7 +182,7 @@ area! {
 area! {
     /// Read replicas and their sources.
     Replica {
-        copies: Counter = counter(), "etch_replica_copies_total", "Databases that this replica has copied from its sources.";
+        copies: Counter = counter(), "etch_replica_copies_total", "Copies of the database that this replica has begun, including those that failed.";
         feeds: Gauge = gauge(), "etch_replica_feeds", "Replicas whose source is this process.";
         lag: Gauge = gauge(), "etch_replica_lag_milliseconds", "How long this replica takes to catch up with the cluster. It grows while there is no source, and is 0 on a member.";
         lag_entries: Gauge = gauge(), "etch_replica_lag_entries", "Entries that this replica knows to be committed, and has not applied.";

@@ -3,6 +3,8 @@
 //! Members of different releases read these types, so fields are only ever added. Ages are measured
 //! on the monotonic clock of the reporting process.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// The results of a process's own checks.
@@ -56,6 +58,25 @@ pub struct Replica {
     pub lag_entries: u64,
     /// How long the replica takes to catch up with the cluster.
     pub lag_ms: u64,
+    /// The copies of the database that have failed since the replica last caught up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_copies: Option<FailedCopies>,
+}
+
+/// A replica's consecutive attempts to copy the database and catch up, which have all failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailedCopies {
+    /// The number of attempts.
+    pub count: u64,
+    /// The error of the last attempt.
+    pub error: String,
+}
+
+impl fmt::Display for FailedCopies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "attempt {} has failed: {}", self.count, self.error)
+    }
 }
 
 /// The result of testing whether a process could repair itself now by rejoining as a new member.

@@ -21,8 +21,11 @@ impl Survey {
 }
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
-    for Replica { name, revision, lag_ms, .. } in view.survey.replicas() {
-        if revision == 0 {
+    for Replica { name, revision, lag_ms, failed_copies, .. } in view.survey.replicas() {
+        if let Some(failed) = failed_copies {
+            let text = format!("The replica {name} copies the database again; {failed}.");
+            out.add(Level::Warning, text);
+        } else if revision == 0 {
             out.add(Level::Note, format!("The replica {name} copies the database."));
         } else if lag_ms > LAG_MAX_MS {
             out.add(Level::Warning, format!("The replica {name} is {} s behind.", lag_ms / 1000))

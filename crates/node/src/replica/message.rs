@@ -111,7 +111,10 @@ impl From<&str> for End {
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Behind => "the replica is behind the entries that the source keeps",
+            Self::Behind => {
+                "the replica is behind the entries that the source keeps; the source's \
+                 --memory-limit and --snapshot-catchup-entries limit them"
+            }
             Self::OtherHistory => "the cluster was restored or replaced",
             Self::Differs => "the replica's data differs from that of the cluster",
             Self::Failed(why) => why,

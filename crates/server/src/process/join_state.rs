@@ -15,7 +15,7 @@ use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
 use etch_membership::health::Replica;
-use etch_membership::health::{Checks, RepairTest};
+use etch_membership::health::{Checks, FailedCopies, RepairTest};
 use etch_membership::{
     ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, State, Status,
 };
@@ -112,7 +112,7 @@ pub struct JoinState {
     current: Mutex<Current>,
     /// How often the state has become `Damaged`.
     repairs: Arc<Counter>,
-    /// How many times this replica has copied the database of a source.
+    /// How many times this replica has begun to copy the database of a source.
     pub copies: Counter,
     /// The lag of a replica.
     pub lag: Lag,
@@ -149,6 +149,8 @@ pub struct Current {
     pub source: String,
     /// Whether users and peers have certificates of the same CA at the replica's last source.
     pub source_shares_ca: bool,
+    /// The copies of the database that have failed since the replica last caught up.
+    pub failed_copies: Option<FailedCopies>,
     /// Whether this replica has discarded data that must not be served. Its downstream replicas
     /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,
@@ -343,6 +345,7 @@ impl JoinState {
         let id = self.current().instance;
         let mut us =
             Replica { id, name, source, client_urls, version, lag_ms, ..Replica::default() };
+        us.failed_copies.clone_from(&self.current().failed_copies);
         let Some(member) = self.current().member.clone() else { return vec![us] };
         let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
         us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());

@@ -21,6 +21,11 @@ use crate::process::host::blocking;
 use crate::process::room;
 use crate::run;
 
+/// The error of a copy during which the source has dropped entries that the replica would need.
+const TOO_MANY_WRITES: &str = "the writes during the copy exceeded what the source keeps for \
+    replicas, which is an eighth of its --memory-limit and at most 256 MiB or half its database; \
+    raise that limit, or use a faster link";
+
 impl Replica {
     /// Downloads the source's database and starts a node on the copy. `has_begun` is set when the
     /// source has sent a part of its database.
@@ -35,7 +40,10 @@ impl Replica {
             let (checked, bytes) = (config.clone(), welcome.database_bytes);
             blocking(move || room::check(&checked, bytes)).await.map_err(End::Failed)?;
             frames::send(to, [Frame::Node(Message::Copy)]).await?;
-            self.download(from, has_begun).await?;
+            self.download(from, has_begun).await.map_err(|why| match why {
+                End::Behind => TOO_MANY_WRITES.into(),
+                why => why,
+            })?;
             let identity = Identity { member: self.id, cluster: welcome.cluster };
             let started = self.host.start(config, move |config, log| {
                 Startup::new(config, run::memory_shares(config), log)?.recover_copy(identity)
@@ -77,7 +85,9 @@ impl Replica {
             match frames::receive(from).await? {
                 Frame::Piece(piece) if piece.is_empty() => return Ok(()),
                 Frame::Piece(piece) => {
-                    *has_begun = true;
+                    if !std::mem::replace(has_begun, true) {
+                        self.host.join.copies.inc();
+                    }
                     file = blocking(move || file.write_all(&piece).map(|()| file))
                         .await
                         .map_err(failed)?;

@@ -57,6 +57,7 @@ impl Replica {
                 sleep(POLL_INTERVAL).await;
             }
             join.lag.end(began.elapsed());
+            join.current().failed_copies = None;
             member.lifecycle.set_published();
             sleep(REPORT_INTERVAL).await;
         }

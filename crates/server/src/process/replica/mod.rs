@@ -109,10 +109,13 @@ impl Replica {
     async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
         let (join, source, mut has_begun) = (&self.host.join, connection.source, false);
 
-        self.report(State::Joining, format!("copies the database of {}", self.urls[source]), false);
+        let mut activity = format!("copies the database of {}", self.urls[source]);
+        if let Some(failed) = &join.current().failed_copies {
+            activity = format!("{activity}; {failed}");
+        }
+        self.report(State::Joining, activity, false);
         let served = match self.copy(&mut connection, &mut has_begun).await {
             Ok(member) => {
-                join.copies.inc();
                 join.current().has_withdrawn = false;
                 let began = Instant::now();
                 let why = self.serve(&member, connection).await;
@@ -120,6 +123,9 @@ impl Replica {
                     return Err(fatal);
                 }
                 log_warn!(join.log, "discarding the replica's data", "reason" => why);
+                if !member.lifecycle.progress().is_published {
+                    self.count_failed_copy(why.clone());
+                }
                 self.report(State::Joining, why, false);
                 join.lag.begin();
                 // Halt instead of stopping gracefully: running calls cannot finish without a
@@ -141,10 +147,19 @@ impl Replica {
                     self.sources.borrow_mut().following();
                     return Ok(REFUSED_PAUSE);
                 }
+                log_warn!(join.log, "a copy of the database has failed", "source" => self.urls[source], "error" => why.to_string());
+                self.count_failed_copy(why.to_string());
                 Duration::ZERO
             }
         };
         Ok(Duration::from_millis(self.sources.borrow_mut().discarded(served.as_millis() as u64)))
+    }
+
+    fn count_failed_copy(&self, error: String) {
+        let mut current = self.host.join.current();
+        let failed = current.failed_copies.get_or_insert_default();
+        failed.count += 1;
+        failed.error = error;
     }
 
     fn report(&self, state: State, reason: String, is_ready: bool) {
