@@ -95,11 +95,24 @@ func (r readReplica) isUnready(t testing.TB, cause string) {
 	})
 }
 
-// hasCopied checks how many databases it has taken.
+// hasCopied checks how many copies of the database the replica has begun.
 func (r readReplica) hasCopied(t testing.TB, want float64) {
 	t.Helper()
 	if got := r.metricSum(t, "etch_replica_copies_total"); got != want {
 		t.Errorf("%s has taken %v copies, not %v", r.name(), got, want)
+	}
+}
+
+// keptFile is the first snapshot file in which the replica keeps a discarded database.
+func (r readReplica) keptFile() string { return filepath.Join(r.files().Dir, "kept-1.db") }
+
+// hasKept waits for keptFile, and checks that the file can be restored and has this value.
+func (r readReplica) hasKept(t testing.TB, key, want string) {
+	t.Helper()
+	r.says(t, "kept the replica's data", r.keptFile())
+	restoreTo(t, r.keptFile(), filepath.Join(t.TempDir(), "restored"))
+	if got := keysInSnapshot(t, r.keptFile())[key]; got != want {
+		t.Errorf("in the kept file, %s is %q, not %q", key, got, want)
 	}
 }
 

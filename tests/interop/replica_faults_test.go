@@ -6,7 +6,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
+	"regexp"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -120,10 +123,21 @@ func TestReplicaWithoutALeader(t *testing.T) {
 // The replica is paused while its source gets other data, so that the source's log can grow beyond its own.
 func TestReplicaTakesANewCopy(t *testing.T) {
 	t.Parallel()
-	restore := func(t *testing.T, c *cluster, backup, token string) {
+	restore := func(t *testing.T, c *cluster, backup, token string, flags ...string) {
 		c.members[0].wipe(t)
-		restoreTo(t, backup, c.members[0].Dir, "--name="+c.name(0), "--initial-cluster="+c.initial(0),
-			"--initial-advertise-peer-urls="+c.peers[0], "--initial-cluster-token="+token)
+		restoreTo(t, backup, c.members[0].Dir, append(flags, "--name="+c.name(0), "--initial-cluster="+c.initial(0),
+			"--initial-advertise-peer-urls="+c.peers[0], "--initial-cluster-token="+token)...)
+	}
+	// runAhead makes the stopped source drop the entry at the replica's index.
+	runAhead := func(t *testing.T, c *cluster, key string) {
+		source := c.members[0]
+		source.Own = append(source.Own, "--snapshot-count=5", "--snapshot-catchup-entries=2")
+		source.Start(t)
+		client := c.client(t)
+		for i := range 60 {
+			putValue(t, client, key, fmt.Sprint("missed ", i))
+		}
+		source.Stop(t, syscall.SIGTERM)
 	}
 	restoreSame := func(t *testing.T, c *cluster, backup string) { restore(t, c, backup, c.token) }
 	for _, row := range []struct {
@@ -136,16 +150,11 @@ func TestReplicaTakesANewCopy(t *testing.T) {
 		{"replaced", "restored or replaced", "backed up", 0, func(t *testing.T, c *cluster, backup string) { restore(t, c, backup, "other") }},
 		{"wiped and ahead", "", "", 20, func(t *testing.T, c *cluster, _ string) { c.members[0].wipe(t) }},
 		{"another digest", "differs", "forged", 0, func(t *testing.T, c *cluster, _ string) { falsify(t, c.members[0], "latest", "forged") }},
-		{"behind", "behind the entries", "missed 59", 0, func(t *testing.T, c *cluster, _ string) {
-			source := c.members[0]
-			source.Own = append(source.Own, "--snapshot-count=5", "--snapshot-catchup-entries=2")
-			source.Start(t)
-			client := c.client(t)
-			for i := range 60 {
-				putValue(t, client, "key", fmt.Sprint("missed ", i))
-			}
-			source.Stop(t, syscall.SIGTERM)
+		{"restored with a raised revision, and far ahead", "restored or replaced", "backed up", 0, func(t *testing.T, c *cluster, backup string) {
+			restore(t, c, backup, c.token, "--bump-revision=1000000000", "--mark-compacted")
+			runAhead(t, c, "other")
 		}},
+		{"behind", "behind the entries", "missed 59", 0, func(t *testing.T, c *cluster, _ string) { runAhead(t, c, "key") }},
 	} {
 		t.Run(row.name, func(t *testing.T) {
 			t.Parallel()
@@ -181,8 +190,68 @@ func TestReplicaTakesANewCopy(t *testing.T) {
 			(&cluster{members: []*Server{c.members[0], parent.Server, child.Server}}).agree(t)
 			parent.hasCopied(t, 2)
 			child.hasCopied(t, 2)
+			// A row without a cause can look like ordinary progress to the replica.
+			if row.name == "behind" {
+				if _, err := os.Stat(parent.keptFile()); err == nil {
+					t.Error("the replica has kept data that the cluster has too")
+				}
+			} else if row.cause != "" {
+				parent.hasKept(t, "key", "latest")
+			}
 		})
 	}
+}
+
+// The replica has a write that the only surviving member has missed.
+func TestReplicaInARecovery(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 3)
+	r := startReplica(t, "r", c.peers)
+	c.members[0].Stop(t, syscall.SIGTERM)
+	revision := putValue(t, newClient(t, r.Server), "key", "latest")
+	c.members[1].Stop(t, syscall.SIGKILL)
+	c.members[2].Stop(t, syscall.SIGKILL)
+	c.launch(t, 0)
+	var code []string
+	until(t, "the plan names the replica", func() error {
+		plan, _, _ := clusterCommand(t, "recover", "--peer-url", c.peers[0])
+		plan = strings.Join(strings.Fields(plan), " ")
+		code = regexp.MustCompile(`--confirm \w+`).FindAllString(plan, 1)
+		if code == nil || !strings.Contains(plan, fmt.Sprintf("r (revision %d). To keep the newer writes", revision)) {
+			return errors.New(plan)
+		}
+		return nil
+	})
+	clusterPrints(t, c, 0, "Recovered", append([]string{"recover", "--peer-url", c.peers[0]}, strings.Fields(code[0])...)...)
+	r.hasKept(t, "key", "latest")
+	until(t, "the status names the file", func() error {
+		if status, _, _ := clusterCommand(t, "status", "--peer-url", c.peers[0]); !strings.Contains(status, "kept-1.db") {
+			return errors.New(status)
+		}
+		return nil
+	})
+}
+
+// The link is so slow that no copy ends, and the source keeps 8 MiB of writes for a replica.
+func TestReplicaExplainsAFailedCopy(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1, "--memory-limit=64MiB")
+	client, value := c.client(t), strings.Repeat("x", 500_000)
+	for i := range 20 {
+		putValue(t, client, fmt.Sprint("key", i), value)
+	}
+	link := fleetLink{Listen: fmt.Sprint("127.0.0.1:", freePort(t)), Target: strings.TrimPrefix(c.peers[0], "http://"), Rate: 500_000}
+	link.start(t)
+	r := newReplica(t, "r", []string{"http://" + link.Listen})
+	r.Launch(t)
+	r.isUnready(t, "copies the database")
+	eventually(t, "the copy is counted", func() bool { return r.metricSum(t, "etch_replica_copies_total") == 1 })
+	for range 20 {
+		putValue(t, client, "busy", value)
+	}
+	r.isUnready(t, "attempt 1 has failed: the writes during the copy exceeded")
+	clusterPrints(t, c, 0, "--memory-limit", "status", "--peer-url", c.peers[0])
+	eventually(t, "the second copy is counted", func() bool { return r.metricSum(t, "etch_replica_copies_total") == 2 })
 }
 
 func TestReplicaWithDamage(t *testing.T) {

@@ -187,6 +187,12 @@ impl Member {
         others.into_iter().filter(move |(id, _)| *id != us)
     }
 
+    /// The index of the last applied entry, and the revision after that entry.
+    pub fn position(&self) -> etch_node::replica::Position {
+        let latest = self.comparison.digests.latest();
+        etch_node::replica::Position { index: latest.index, revision: latest.revision }
+    }
+
     /// Returns when everything applied so far is in the B+tree.
     pub async fn commit_everything(&self) -> Result<(), Error> {
         self.ask(Command::CommitAll).await.map(drop)

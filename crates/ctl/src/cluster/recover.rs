@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, stdin};
 use bytes::Bytes;
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
+use etch_membership::health::Replica;
 use etch_membership::{
     Answer, Entry, Plan, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
 };
@@ -86,6 +87,7 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
             plan.last.1
         )
     }));
+    lines.extend(replica_advice(survey, plan));
     let is_silent = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Silent(_));
     let silent: Vec<_> = survey
         .answers
@@ -101,6 +103,29 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
         ));
     }
     format!("\n{}", lines.iter().map(|line| wrap(line)).collect::<String>())
+}
+
+/// Names the read replicas, and says what to do if one is ahead of the chosen member.
+fn replica_advice(survey: &Survey, plan: &Plan) -> Option<String> {
+    let replicas = survey.searching_replicas();
+    let newest = replicas.iter().max_by_key(|replica| replica.revision)?;
+    let status = survey.status(&plan.url)?;
+    let revision = status.member.as_ref().or(status.stored.as_ref())?.revision;
+    let describe = |replica: &Replica| {
+        format!("{} (revision {})", visible(replica.name.as_bytes()), replica.revision)
+    };
+    let mut advice = format!(
+        "{} has revision {revision}. These read replicas will replace their data too: {}.",
+        survey.name(&plan.url),
+        enumerate(&replicas.iter().map(describe).collect::<Vec<_>>())
+    );
+    if newest.revision > revision {
+        advice += &format!(
+            " To keep the newer writes, run `etchctl snapshot save` on {} and restore that file instead.",
+            visible(newest.name.as_bytes())
+        );
+    }
+    Some(advice)
 }
 
 /// Joins names as English text: `a`, `a and b`, or `a, b and c`.
@@ -195,6 +220,22 @@ Acknowledged writes that only a and c had will be lost.
 Make sure that a is off, not just unreachable.
 ";
         assert_eq!(survivors(&survey, Some(&plan)) + &consequences(&survey, &plan), want);
+    }
+
+    #[test]
+    fn the_plan_advises_a_snapshot_only_of_a_replica_that_is_ahead() {
+        let advice = |revision| {
+            let mut status = voter("b", 0, 7);
+            status.member.as_mut().expect("a voter").revision = 5;
+            let replica = Replica { name: "r1".into(), revision, ..Replica::default() };
+            status.checks.get_or_insert_default().searching_replicas = vec![replica];
+            let survey = survey([silent(), etch(status), silent()]);
+            replica_advice(&survey, &plan_recovery(&survey).expect("a plan")).expect("a replica")
+        };
+        let named =
+            "b has revision 5. These read replicas will replace their data too: r1 (revision 5).";
+        assert_eq!(advice(5), named);
+        assert!(advice(6).contains("run `etchctl snapshot save` on r1"));
     }
 
     #[test]

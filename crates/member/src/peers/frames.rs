@@ -10,7 +10,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use crc32c::crc32c;
 use etch_api::pb::raftpb;
 use etch_membership::health::Replica;
-use etch_node::replica::{End, Message};
+use etch_node::replica::{End, Message, Position};
 use etch_peer::codec::{self, MAX_MESSAGE};
 use etch_peer::duplex::{Receiver, Sender};
 use prost::Message as _;
@@ -25,6 +25,8 @@ pub const UPSTREAM: &str = "x-etch-upstream";
 /// A header of the response to `GET`: the responder's cluster id, even while the cluster has no
 /// leader. 0 for a replica without a cluster.
 pub const CLUSTER: &str = "x-etch-cluster";
+/// A header of the `GET` request of a replica that has data: its ID, name and revision, as JSON.
+pub const SEARCHER: &str = "x-etch-replica";
 /// A link ends after this time without a byte. A replica that is following a source disconnects
 /// much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,6 +88,8 @@ pub struct Welcome {
     /// Whether users and peers have certificates of the same CA, at this source or at its source.
     #[serde(default)]
     pub shares_ca: bool,
+    /// How far the source's state has come. Older releases do not send it.
+    pub position: Option<Position>,
 }
 
 impl Frame {

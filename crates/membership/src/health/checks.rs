@@ -36,6 +36,10 @@ pub struct Checks {
     /// The read replicas that follow this process, directly or through other replicas. A replica
     /// lists itself first.
     pub replicas: Vec<Replica>,
+    /// The read replicas with data that have recently asked this process to be their source. While
+    /// the cluster has no leader, no replica has a source, and only this list names them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub searching_replicas: Vec<Replica>,
 }
 
 /// A read replica, as it has last reported itself.
@@ -61,6 +65,9 @@ pub struct Replica {
     /// The copies of the database that have failed since the replica last caught up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_copies: Option<FailedCopies>,
+    /// The paths of the snapshot files in which the replica keeps discarded databases.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept_files: Vec<String>,
 }
 
 /// A replica's consecutive attempts to copy the database and catch up, which have all failed.

@@ -1,7 +1,7 @@
 //! Health checks of the read replicas that the members report.
 //!
 //! The cluster does not depend on replicas, so a replica never makes it unhealthy. Replicas without
-//! a source are not covered, because no member knows of them.
+//! a source are not judged, because a member may not know of them.
 
 use super::{Judgment, Level, Replica, View};
 use crate::Survey;
@@ -13,15 +13,33 @@ impl Survey {
     /// Returns the read replicas, sorted by name and without duplicates. A replica that has changed
     /// its source may be reported by both sources for a while.
     pub fn replicas(&self) -> Vec<Replica> {
-        let mut all: Vec<Replica> = self.checks().flat_map(|c| &c.replicas).cloned().collect();
-        all.sort_by(|a, b| (&a.name, a.id, a.lag_ms).cmp(&(&b.name, b.id, b.lag_ms)));
-        all.dedup_by_key(|replica| replica.id);
-        all
+        distinct(self.checks().flat_map(|checks| &checks.replicas))
+    }
+
+    /// Returns the read replicas that have data and are looking for a source, sorted by name and
+    /// without duplicates.
+    pub fn searching_replicas(&self) -> Vec<Replica> {
+        distinct(self.checks().flat_map(|checks| &checks.searching_replicas))
     }
 }
 
+fn distinct<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Vec<Replica> {
+    let mut all: Vec<Replica> = replicas.cloned().collect();
+    all.sort_by(|a, b| (&a.name, a.id, a.lag_ms).cmp(&(&b.name, b.id, b.lag_ms)));
+    all.dedup_by_key(|replica| replica.id);
+    all
+}
+
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
-    for Replica { name, revision, lag_ms, failed_copies, .. } in view.survey.replicas() {
+    for Replica { name, revision, lag_ms, failed_copies, kept_files, .. } in view.survey.replicas()
+    {
+        if !kept_files.is_empty() {
+            let files = kept_files.join(" and ");
+            out.add(Level::Warning, format!("The replica {name} keeps earlier data in {files}."))
+                .advise(
+                    "It may have writes that a restore or recovery has lost. Move or delete it.",
+                );
+        }
         if let Some(failed) = failed_copies {
             let text = format!("The replica {name} copies the database again; {failed}.");
             out.add(Level::Warning, text);

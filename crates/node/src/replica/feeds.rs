@@ -152,18 +152,21 @@ impl<T: Caller> Node<T> {
         }
         // An entry may be applied before it is in the stored log, which may still have an older one in its place.
         let entry = self.raft.entry(index);
+        let digest = self.state.digests().at(index);
+        let differs = digest.is_some_and(|ours| ours != resume.digest);
+        // A digest can outlast its entry. A replica that differs keeps its data for the operator.
+        let without_entry = if differs { End::Differs } else { End::Behind };
         let term = match &entry {
             Some(entry) => entry.term,
-            None if self.installing.is_some() => return Err(End::Behind),
-            None => self.raft.log().term_of(index).ok_or(End::Behind)?,
+            None if self.installing.is_some() => return Err(without_entry),
+            None => self.raft.log().term_of(index).ok_or(without_entry)?,
         };
         let mut hashes = entry.as_ref().map(hash).zip(resume.hash);
         mutant!(ResumedByIndexAndTerm, hashes = None);
         if term != resume.term || hashes.is_some_and(|(ours, theirs)| ours != Some(theirs)) {
             return Err(End::OtherHistory);
         }
-        let digest = self.state.digests().at(index);
-        if digest.is_some_and(|ours| ours != resume.digest) {
+        if differs {
             return Err(End::Differs);
         }
         if !is_our_copy && hashes.is_none() && digest.is_none() {

@@ -63,6 +63,25 @@ pub struct Resume {
     pub hash: Option<u64>,
 }
 
+/// How far the state of a replica or of its source has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The store's revision after that entry.
+    pub revision: i64,
+}
+
+impl Position {
+    /// Whether applying entries could lead from `earlier` to this position. An entry raises the
+    /// revision by at most one, whereas a restore or a recovery lowers it or raises it by far more.
+    pub fn may_follow(self, earlier: Self) -> bool {
+        let entries = self.index.checked_sub(earlier.index);
+        let revisions = u64::try_from(self.revision.saturating_sub(earlier.revision)).ok();
+        entries.zip(revisions).is_some_and(|(entries, revisions)| revisions <= entries)
+    }
+}
+
 /// The value for [`Resume::hash`].
 pub(crate) fn hash(entry: &raft::eraftpb::Entry) -> Option<u64> {
     let data = Some(&entry.data).filter(|data| !data.is_empty())?;
@@ -119,5 +138,18 @@ impl fmt::Display for End {
             Self::Differs => "the replica's data differs from that of the cluster",
             Self::Failed(why) => why,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_or_recovered_cluster_does_not_follow_from_a_replicas_position() {
+        let replica = Position { index: 100, revision: 50 };
+        let follows = |(index, revision)| Position { index, revision }.may_follow(replica);
+        assert_eq!([(100, 50), (200, 50), (200, 150)].map(follows), [true; 3]);
+        assert_eq!([(99, 50), (200, 49), (200, 151)].map(follows), [false; 3]);
     }
 }

@@ -17,7 +17,7 @@ pub(crate) use self::feeds::Feeds;
 pub(crate) use self::follow::Follower;
 #[cfg(test)]
 pub(crate) use self::message::hash;
-pub use self::message::{End, Heartbeat, Message, Resume};
+pub use self::message::{End, Heartbeat, Message, Position, Resume};
 pub use self::sources::Sources;
 use crate::Caller;
 use crate::node::Node;

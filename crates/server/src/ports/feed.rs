@@ -20,7 +20,7 @@ use etch_peer::SnapshotSource as _;
 use etch_peer::duplex::{self, Receiver, Sender};
 use etch_rpc::{Peer, PlainBody};
 use etch_state::auth::ROOT;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::calls::Net;
@@ -39,7 +39,14 @@ const FEED_IS_OFF: &str = "it feeds no replicas (--replica-feed=off)";
 
 /// Answers a replica's `GET` probe, which asks whether this process can currently serve as its
 /// source.
-pub(super) fn page(join: Option<&JoinState>, shared: Option<&Shared>) -> Response<Bytes> {
+pub(super) fn page(
+    join: Option<&JoinState>,
+    shared: Option<&Shared>,
+    headers: &HeaderMap,
+) -> Response<Bytes> {
+    if let Some(join) = join {
+        join.current().searching_replicas.note(headers);
+    }
     let member = shared.map(|shared| &shared.member);
     let obstacle = shared.map_or_else(|| Some("it has no data to give".into()), obstacle);
     let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
@@ -303,6 +310,7 @@ async fn send(
         quota_bytes,
         needs_certificates,
         shares_ca: shares_ca(&net.shared),
+        position: Some(member.position()),
         ..net.shared.source.welcome.clone()
     };
     frames::send(to, [Frame::Welcome(welcome)]).await?;

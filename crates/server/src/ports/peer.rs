@@ -46,7 +46,11 @@ pub async fn respond(
     match head.uri.path() {
         frames::PATH if head.method == Method::POST => return Ok(feed::open(net, peer, body)),
         frames::PATH => {
-            return Ok(whole(feed::page(net.shared.join.as_deref(), Some(&net.shared))));
+            return Ok(whole(feed::page(
+                net.shared.join.as_deref(),
+                Some(&net.shared),
+                &head.headers,
+            )));
         }
         path if !net.member.mode.is_member() && (path.starts_with("/raft") || path == HASH) => {
             return Ok(whole(error(StatusCode::SERVICE_UNAVAILABLE, "a replica is no member")));

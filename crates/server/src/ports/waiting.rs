@@ -168,7 +168,7 @@ impl Refuser {
             return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
         }
         if path == frames::PATH {
-            return Some(super::feed::page(Some(join), None));
+            return Some(super::feed::page(Some(join), None, &head.headers));
         }
         if path == HASH {
             // Members that start together wait for each other's hashes.

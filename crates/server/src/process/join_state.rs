@@ -22,7 +22,7 @@ use etch_membership::{
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
-use crate::process::replica_state::Lag;
+use crate::process::replica_state::{Lag, SearchingReplicas};
 
 /// The member list in `--auto-join-file` is read at most this often.
 const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -151,6 +151,10 @@ pub struct Current {
     pub source_shares_ca: bool,
     /// The copies of the database that have failed since the replica last caught up.
     pub failed_copies: Option<FailedCopies>,
+    /// The snapshot files in which the replica keeps discarded databases.
+    pub kept_files: Vec<String>,
+    /// The replicas that have asked this process whether it can be their source.
+    pub searching_replicas: SearchingReplicas,
     /// Whether this replica has discarded data that must not be served. Its downstream replicas
     /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,
@@ -192,6 +196,7 @@ impl Current {
         let tested = self.tested.as_ref().filter(|tested| Some(&tested.admins) == admins.as_ref());
         Checks {
             list_error,
+            searching_replicas: self.searching_replicas.list(),
             waiting_ms: self.waiting_since.map_or(0, age),
             repair: tested
                 .map(|t| RepairTest { age_ms: age(t.at), obstacles: t.obstacles.clone() }),
@@ -346,6 +351,7 @@ impl JoinState {
         let mut us =
             Replica { id, name, source, client_urls, version, lag_ms, ..Replica::default() };
         us.failed_copies.clone_from(&self.current().failed_copies);
+        us.kept_files.clone_from(&self.current().kept_files);
         let Some(member) = self.current().member.clone() else { return vec![us] };
         let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
         us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());

@@ -1,13 +1,17 @@
-//! Replication state that is shared between threads: a source's settings and a replica's lag.
+//! Replication state that is shared between threads: a source's settings, the replicas that
+//! are looking for a source, and a replica's lag.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_config::Config;
 use etch_config::urls::Url;
-use etch_member::peers::frames::Welcome;
+use etch_member::peers::frames::{SEARCHER, Welcome};
+use etch_membership::health::Replica;
 use etch_tls::Acceptor;
+use http::HeaderMap;
 use tokio::sync::Semaphore;
 
 /// The maximum number of concurrent database transfers to replicas.
@@ -45,6 +49,7 @@ impl Source {
                 && config.listen_client_urls.iter().any(Url::is_tls)
                 && unguarded_urls(config).all(is_local),
             shares_ca: false,
+            position: None,
         };
         let peers = &config.peer_tls.options;
         let checks_names = !peers.allowed_cns.is_empty() || !peers.allowed_hostnames.is_empty();
@@ -87,6 +92,38 @@ pub fn is_local(url: &Url) -> bool {
     let is_loopback =
         |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     url.is_unix() || url.split_host().is_some_and(|(host, _)| is_loopback(host))
+}
+
+/// The replicas that have recently probed this process, by ID. The plan of a recovery names them.
+#[derive(Default)]
+pub struct SearchingReplicas(BTreeMap<u64, (Instant, Replica)>);
+
+impl SearchingReplicas {
+    /// How long a probe is remembered. A replica's search takes several seconds if sources are down.
+    const AGE_MAX: Duration = Duration::from_secs(15);
+    /// Further replicas, and longer descriptions, are ignored.
+    const COUNT_MAX: usize = 128;
+    const DESCRIPTION_BYTES_MAX: usize = 512;
+
+    /// Remembers the replica that the headers of a probe describe, if any.
+    pub fn note(&mut self, headers: &HeaderMap) {
+        let json = headers.get(SEARCHER).filter(|json| json.len() <= Self::DESCRIPTION_BYTES_MAX);
+        let Some(Ok::<Replica, _>(replica)) =
+            json.map(|json| serde_json::from_slice(json.as_bytes()))
+        else {
+            return;
+        };
+        self.0.retain(|id, (at, _)| *id != replica.id && at.elapsed() < Self::AGE_MAX);
+        if self.0.len() < Self::COUNT_MAX {
+            self.0.insert(replica.id, (Instant::now(), replica));
+        }
+    }
+
+    /// Returns the replicas whose last probe is recent.
+    pub fn list(&self) -> Vec<Replica> {
+        let recent = self.0.values().filter(|(at, _)| at.elapsed() < Self::AGE_MAX);
+        recent.map(|(_, replica)| replica.clone()).collect()
+    }
 }
 
 /// How far a replica is behind: the time that its last linearizable read took, or that the current one has taken.

@@ -106,6 +106,18 @@ fn entries_are_kept_for_the_same_time_after_each_closed_link() {
 }
 
 #[test]
+fn a_source_without_the_entry_still_compares_the_digest() {
+    let mut world = World::open(MemDisk::new());
+    let mut position = world.position();
+    (0..3).for_each(|caller| world.put("key", caller));
+    world.settle();
+    world.turn();
+    assert_eq!(world.resume(1, position), Some(End::Behind));
+    position.digest.keys ^= 1;
+    assert_eq!(world.resume(2, position), Some(End::Differs));
+}
+
+#[test]
 fn a_paused_source_drops_the_proposals_that_waited_for_it() {
     let mut cluster = Cluster::with_replica();
     assert!(cluster.passes_put(0));

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_host::log_warn;
-use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, UPSTREAM, Welcome};
+use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, SEARCHER, UPSTREAM, Welcome};
 use etch_node::replica::End;
 use etch_peer::CallLimits;
 use etch_peer::duplex::{Receiver, Sender};
 use etch_tls::DialFault;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use http::{Request, StatusCode, Uri};
+use http::{HeaderValue, Request, StatusCode, Uri};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::Replica;
@@ -191,6 +192,13 @@ impl Replica {
     async fn probe(&self, source: usize) -> Result<(), NoSource> {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(PATH);
+        let us = self.host.join.replicas().swap_remove(0);
+        let description = json!({ "id": us.id, "name": us.name, "revision": us.revision });
+        if us.revision > 0
+            && let Ok(description) = HeaderValue::try_from(description.to_string())
+        {
+            request.headers_mut().insert(SEARCHER, description);
+        }
         let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
         let answer = self.client.call(&self.urls[source..=source], request, limits).await;
         let answer = answer.map_err(|error| NoSource {

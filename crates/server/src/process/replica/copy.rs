@@ -38,7 +38,14 @@ impl Replica {
         let copying = async {
             let config = self.configure(welcome);
             let (checked, bytes) = (config.clone(), welcome.database_bytes);
-            blocking(move || room::check(&checked, bytes)).await.map_err(End::Failed)?;
+            let directory = Arc::clone(&self.directory);
+            let check_room = move || {
+                room::check(&checked, bytes).map_err(|why| match &directory.kept_files()[..] {
+                    [] => why,
+                    kept => format!("{why}; move {} elsewhere", kept.join(" and ")),
+                })
+            };
+            blocking(check_room).await.map_err(End::Failed)?;
             frames::send(to, [Frame::Node(Message::Copy)]).await?;
             self.download(from, has_begun).await.map_err(|why| match why {
                 End::Behind => TOO_MANY_WRITES.into(),
@@ -102,6 +109,9 @@ impl Replica {
     pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
         self.host.join.current().source = source.to_owned();
         loop {
+            let directory = Arc::clone(&self.directory);
+            let kept_files = blocking(move || directory.kept_files()).await;
+            self.host.join.current().kept_files = kept_files;
             let _ = frames::send(to, [Frame::Report(self.host.join.replicas())]).await;
             sleep(REPORT_INTERVAL).await;
         }

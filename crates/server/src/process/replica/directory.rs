@@ -2,13 +2,14 @@
 //! a member's files, and a member never starts on a replica's files.
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use etch_gotext::os_error_text;
+use sha2::{Digest as _, Sha256};
 
-/// `DATA/replica`, locked. Its data is deleted on drop, unless the process exits first.
+/// `DATA/replica`, locked. The node's files are deleted on drop, unless the process exits first.
 pub(super) struct Directory {
     path: PathBuf,
     _lock: File,
@@ -16,6 +17,9 @@ pub(super) struct Directory {
 
 /// The lock file. It also shows that the directory is a replica's.
 const LOCK: &str = "replica.lock";
+/// The snapshot files that keep discarded databases. The first is never replaced: after a second
+/// attempt at a restore, only the first has the writes from before the disaster.
+const KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
 
 /// Refuses to begin a member where a replica has run: its `--replica-of` may have been lost, and its clients would write
 /// to an empty cluster.
@@ -51,12 +55,39 @@ impl Directory {
         &self.path
     }
 
-    /// Deletes the replica's data. Performs blocking I/O.
+    /// Deletes the node's files, but no kept snapshot file. Performs blocking I/O.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_dir_all(self.path.join("member")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Turns the database of the stopped node into a snapshot file that only the operator deletes,
+    /// and returns its path. Performs blocking I/O.
+    pub fn keep_database(&self) -> io::Result<PathBuf> {
+        let [first, second] = KEPT.map(|name| self.path.join(name));
+        let path = if first.try_exists()? { second } else { first };
+        fs::rename(self.path.join("member/snap/db"), &path)?;
+        // A snapshot file is a database followed by its SHA-256.
+        let mut file = File::options().read(true).append(true).open(&path)?;
+        let mut reader = BufReader::with_capacity(1 << 20, &file);
+        let mut sum = Sha256::new();
+        while let bytes @ [_, ..] = reader.fill_buf()? {
+            sum.update(bytes);
+            let len = bytes.len();
+            reader.consume(len);
+        }
+        file.write_all(&sum.finalize())?;
+        file.sync_all()?;
+        File::open(&self.path)?.sync_all()?;
+        Ok(path)
+    }
+
+    /// Returns the paths of the kept snapshot files. Performs blocking I/O.
+    pub fn kept_files(&self) -> Vec<String> {
+        let paths = KEPT.iter().map(|name| self.path.join(name));
+        paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
     }
 
     /// Creates the file into which the source's database is downloaded.
@@ -76,5 +107,24 @@ impl Drop for Directory {
     fn drop(&mut self) {
         // Ignore errors, since the next start deletes any remaining files.
         let _ = self.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_and_the_last_kept_database_outlive_the_process() {
+        let temp = tempfile::tempdir().unwrap();
+        for content in ["first", "second", "third"] {
+            let directory = Directory::open(temp.path()).unwrap();
+            directory.create_database().unwrap().write_all(content.as_bytes()).unwrap();
+            directory.keep_database().unwrap();
+        }
+        let files = Directory::open(temp.path()).unwrap().kept_files();
+        let kept: Vec<_> = files.iter().map(|path| fs::read(path).unwrap()).collect();
+        let snapshot = |content: &[u8]| [content, &Sha256::digest(content)].concat();
+        assert_eq!(kept, [snapshot(b"first"), snapshot(b"third")]);
     }
 }

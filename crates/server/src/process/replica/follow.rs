@@ -24,12 +24,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the last proposals may take to reach a source that has ended the link.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Why a replica stops serving its data.
+pub(super) enum Discard {
+    /// The replica cannot continue with its data, and a new copy loses nothing.
+    Unusable(String),
+    /// The data is not the cluster's, or the replica may no longer serve it. The data may have
+    /// writes that the cluster has lost, so the replica keeps the database file.
+    Withdrawn(String),
+}
+
+impl Discard {
+    fn withdrawn(why: impl ToString) -> Self {
+        Self::Withdrawn(why.to_string())
+    }
+}
+
 impl Replica {
     /// Follows the cluster until the replica's data must be replaced, and returns the reason.
-    pub(super) async fn serve(&self, member: &Member, first: Connection) -> String {
+    pub(super) async fn serve(&self, member: &Member, first: Connection) -> Discard {
         tokio::select! {
-            why = self.follow_sources(member, first) => why,
-            why = self.failure(member) => why,
+            discard = self.follow_sources(member, first) => discard,
+            why = self.failure(member) => Discard::Unusable(why),
             never = self.measure_lag(member) => match never {},
         }
     }
@@ -63,16 +78,25 @@ impl Replica {
         }
     }
 
-    async fn follow_sources(&self, member: &Member, mut connection: Connection) -> String {
+    async fn follow_sources(&self, member: &Member, mut connection: Connection) -> Discard {
         let (mut backoff, copied) = (Backoff::default(), connection.welcome.clone());
+        let mut is_restored = false;
         loop {
+            // A restored or recovered source may have other settings, or lack the entry that would
+            // show its other history. Then only its position reveals the restore.
+            let outdated = move |why: String| match is_restored {
+                true => Discard::withdrawn(End::OtherHistory),
+                false => Discard::Unusable(why),
+            };
             // Start over if the source's settings no longer fit. With another learner limit, the
             // node would apply membership changes differently from the cluster. With much slower
             // heartbeats, it would keep timing out on a healthy source.
             let now = &connection.welcome;
             if now.max_learners != copied.max_learners || now.heartbeat_ms > copied.election_ms / 2
             {
-                return "its source has another --max-learners, or a much longer --heartbeat-interval".into();
+                let why =
+                    "its source has another --max-learners, or a much longer --heartbeat-interval";
+                return outdated(why.into());
             }
             let join = &self.host.join;
             join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
@@ -82,7 +106,7 @@ impl Replica {
             let why = self.follow(member, connection).await;
             log_warn!(member.log, "left a source", "source" => self.urls[source], "error" => why.to_string());
             if self.sources.borrow_mut().ended(source, &why) {
-                return self.withdraw(why);
+                return Discard::withdrawn(why);
             }
             if began.elapsed() > Backoff::MAX {
                 backoff = Backoff::default();
@@ -91,7 +115,7 @@ impl Replica {
                 backoff.wait().await;
                 match self.find_source().await {
                     Ok(found) => break found,
-                    Err(none) if none.is_replaced => return self.withdraw(End::OtherHistory),
+                    Err(none) if none.is_replaced => return Discard::withdrawn(End::OtherHistory),
                     // Discard the data if the last source or a majority of sources refuse the
                     // replica, which would otherwise keep serving with stale users and permissions.
                     // A refusal by one other source may only be a misconfiguration.
@@ -99,21 +123,20 @@ impl Replica {
                         if none.refusers.contains(&source)
                             || none.refusers.len() > self.urls.len() / 2 =>
                     {
-                        return self.withdraw(none.describe());
+                        return Discard::withdrawn(none.describe());
                     }
                     Err(none) if none.withdrawn.contains(&source) => {
-                        return self.withdraw("its source has discarded the same data");
+                        return Discard::withdrawn("its source has discarded the same data");
                     }
-                    Err(_) if self.sources.borrow().is_behind() => return End::Behind.to_string(),
+                    Err(_) if self.sources.borrow().is_behind() => {
+                        return outdated(End::Behind.to_string());
+                    }
                     Err(none) => self.report(State::Replica, none.describe(), false),
                 }
             };
+            let theirs = connection.welcome.position;
+            is_restored = theirs.is_some_and(|theirs| !theirs.may_follow(member.position()));
         }
-    }
-
-    fn withdraw(&self, why: impl ToString) -> String {
-        self.host.join.current().has_withdrawn = true;
-        why.to_string()
     }
 
     async fn follow(&self, member: &Member, connection: Connection) -> End {

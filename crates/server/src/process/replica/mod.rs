@@ -1,5 +1,5 @@
 //! A server with `--replica-of`. It copies a source's database, serves clients from that copy while
-//! it can follow the cluster, and otherwise throws it away and begins again.
+//! it can follow the cluster, and otherwise begins again with a new copy.
 
 mod connect;
 mod copy;
@@ -11,21 +11,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_host::log_warn;
+use etch_host::{log_error, log_warn};
+use etch_member::Member;
 use etch_member::lifecycle::Fatal;
 use etch_membership::{Report, State};
 use etch_node::replica::Sources;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::connect::Connection;
 use self::directory::Directory;
 pub use self::directory::check_unused;
+use self::follow::Discard;
 use crate::process::host::{Host, Role, blocking};
 use crate::process::join_state::{Requests, random};
 
 /// The pause after refused credentials or a refused copy. Each attempt makes the source write log
 /// lines and hash a password.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
+/// How long the replica waits for the last commit of a database that it keeps.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server process that runs with `--replica-of`.
 pub struct Replica {
@@ -118,21 +122,11 @@ impl Replica {
             Ok(member) => {
                 join.current().has_withdrawn = false;
                 let began = Instant::now();
-                let why = self.serve(&member, connection).await;
+                let discard = self.serve(&member, connection).await;
                 if let Some(fatal @ Fatal::Panicked(_)) = self.host.fatal() {
                     return Err(fatal);
                 }
-                log_warn!(join.log, "discarding the replica's data", "reason" => why);
-                if !member.lifecycle.progress().is_published {
-                    self.count_failed_copy(why.clone());
-                }
-                self.report(State::Joining, why, false);
-                join.lag.begin();
-                // Halt instead of stopping gracefully: running calls cannot finish without a
-                // source, and the data may be wrong.
-                member.lifecycle.halt();
-                drop(member);
-                self.host.stop().await;
+                self.discard(member, discard).await;
                 began.elapsed()
             }
             Err(why) => {
@@ -153,6 +147,42 @@ impl Replica {
             }
         };
         Ok(Duration::from_millis(self.sources.borrow_mut().discarded(served.as_millis() as u64)))
+    }
+
+    /// Stops the node, and keeps its database file if that may have writes which the cluster lacks.
+    async fn discard(&self, member: Arc<Member>, discard: Discard) {
+        let join = &self.host.join;
+        let is_withdrawn = matches!(discard, Discard::Withdrawn(_));
+        let (Discard::Unusable(why) | Discard::Withdrawn(why)) = discard;
+        log_warn!(join.log, "discarding the replica's data", "reason" => why);
+        if !member.lifecycle.progress().is_published {
+            self.count_failed_copy(why.clone());
+        }
+        join.current().has_withdrawn = is_withdrawn;
+        self.report(State::Joining, why, false);
+        join.lag.begin();
+        if is_withdrawn {
+            // Without this commit, the file is still consistent, but lacks the newest writes.
+            let _ = timeout(COMMIT_TIMEOUT, member.commit_everything()).await;
+        }
+        let revision = member.store.revision();
+        // Halt instead of stopping gracefully: running calls cannot finish without a source, and
+        // the data may be wrong.
+        member.lifecycle.halt();
+        drop(member);
+        self.host.stop().await;
+        if !is_withdrawn {
+            return;
+        }
+        let directory = Arc::clone(&self.directory);
+        match blocking(move || directory.keep_database()).await {
+            Ok(path) => {
+                log_warn!(join.log, "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes", "path" => path.display().to_string(), "revision" => revision);
+            }
+            Err(error) => {
+                log_error!(join.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
+            }
+        }
     }
 
     fn count_failed_copy(&self, error: String) {
