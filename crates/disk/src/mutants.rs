@@ -66,6 +66,8 @@ mutants! {
     NegativeLeaseLost "A restart drops leases with negative ids (etcd 12535)"
     TailDroppedEarly "Changes are read from the B+tree before their commit has ended (etcd 17228)"
     ReadBeforeReplay "After a restart a sole voter serves reads before it knows its commit index (raft 105)"
+    CatchUpWithoutTurns "All watchers that are behind read history before a lease renewal is answered"
+    AllStreamsWokenAtOnce "All streams that an event reaches are served before a lease renewal is answered"
     FutureWatchStartsNow "A watch from a future revision gets earlier events (etcd 20221)"
     ProgressBeforeEvents "A progress notification overtakes the events that it covers (etcd 15220)"
     CompactedWatchSkips "A watcher that a compaction overtakes skips ahead and gets no error (etcd 17529)"

@@ -2,7 +2,7 @@
 //! results come back in batches through a mailbox.
 
 mod admit;
-pub mod catch_up;
+mod catch_up;
 pub mod claim;
 pub mod cold;
 pub mod lazy;
@@ -37,7 +37,7 @@ use etch_state::mvcc::{RangeReply, read_status};
 use etch_state::watch::Doorbell;
 use tokio::sync::{Notify, Semaphore};
 
-use self::catch_up::CatchUpQueue;
+use self::catch_up::CatchUps;
 use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
 use self::reads::Searching;
@@ -116,7 +116,7 @@ pub struct Net {
     /// Ranges whose index scan is in progress.
     pub searches: Searches<Searching>,
     /// Watch streams that wait to read history.
-    pub catch_ups: CatchUpQueue,
+    pub catch_ups: CatchUps,
     /// Lease renewals on their way to the leader.
     pub renewals: RenewalBatcher,
     /// Permits for the concurrent renewals that exceed their stream's own share.
@@ -178,7 +178,7 @@ impl Net {
             verified: Verified::default(),
             versions: RefCell::default(),
             searches: Searches::default(),
-            catch_ups: CatchUpQueue::default(),
+            catch_ups: CatchUps::default(),
             renewals: RenewalBatcher::default(),
             extra_renewals: Semaphore::new(EXTRA_RENEWALS_MAX),
             large_answers: LargeAnswers::default(),
@@ -318,6 +318,11 @@ impl Net {
         self.searches.run(|searching| reads::resume_range(self, searching)).await;
     }
 
+    /// The task that gives turns to the watch streams that read history.
+    pub async fn catch_up_task(&self) {
+        self.catch_ups.run(|token| self.wake_stream(token)).await;
+    }
+
     /// The task that forwards lease renewals to the leader.
     pub async fn renewal_task(&self) {
         self.renewals.run(async |ids| leader::renew_batch(&self.member, ids).await).await;
@@ -359,6 +364,7 @@ impl Net {
     /// Unregisters a watch stream.
     pub fn remove_stream(&self, token: u64) {
         self.streams.borrow_mut().remove(&token);
+        self.catch_ups.leave(token);
     }
 
     /// Tells the watch streams that their connections are about to be closed.
@@ -393,14 +399,16 @@ impl Net {
         &self.doorbell
     }
 
-    /// Wakes the watch streams that have something to read.
-    pub fn wake_streams(&self, tokens: &mut Vec<u64>) {
-        self.doorbell.take_ready(tokens);
-        let streams = self.streams.borrow();
-        for token in tokens.drain(..) {
-            if let Some(stream) = streams.get(&token) {
-                stream.notify_one();
-            }
+    /// Wakes the first watch streams that have something to read. Returns whether more streams do.
+    pub fn wake_streams(&self, tokens: &mut Vec<u64>) -> bool {
+        let has_more = self.doorbell.take_ready(tokens);
+        tokens.drain(..).for_each(|token| self.wake_stream(token));
+        has_more
+    }
+
+    fn wake_stream(&self, token: u64) {
+        if let Some(stream) = self.streams.borrow().get(&token) {
+            stream.notify_one();
         }
     }
 }

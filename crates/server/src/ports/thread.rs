@@ -93,7 +93,7 @@ impl NetThread {
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.renewal_task().await });
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.catch_ups.run().await });
+        tasks.spawn_local(async move { own.catch_up_task().await });
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
             tasks.spawn_local(open_files_task(Rc::clone(&net)));
@@ -189,7 +189,10 @@ async fn mailbox_task(net: Rc<Net>, mailbox: Arc<Mailbox>) {
     loop {
         mailbox.receive(&mut outcomes).await;
         net.deliver(&mut outcomes);
-        net.wake_streams(&mut tokens);
+        if net.wake_streams(&mut tokens) {
+            tokio::task::yield_now().await;
+            mailbox.ring();
+        }
     }
 }
 

@@ -21,7 +21,6 @@ use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
-use crate::calls::catch_up::Ticket;
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, claim, internal};
@@ -114,7 +113,6 @@ async fn run(
     let mut has_seen_stop = false;
     // The last poll stopped at a page that is not cached.
     let mut is_cold = false;
-    let mut ticket = None;
     loop {
         state.tick(net.member.clock.now_ms());
         if net.is_stopping() && !mem::replace(&mut has_seen_stop, true) {
@@ -124,7 +122,10 @@ async fn run(
         if is_cold {
             (state, out, polled) = poll_cold(net, state).await?;
         } else {
-            polled = poll_cached(net, &mut state, &mut ticket, &mut out);
+            polled = net.catch_ups.poll(registration.token, |may_catch_up| {
+                let source = CachedOnly(&net.member.store);
+                state.poll_with(&source, POLL_BYTES_MAX, may_catch_up, &mut out)
+            });
         }
         is_cold = polled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
         let more =
@@ -134,8 +135,8 @@ async fn run(
             authorization.release_canceled(&out);
             send(net, call, &state, &mut out, sender).await?;
         }
-        if state.is_behind() && ticket.is_none() {
-            ticket = Some(net.catch_ups.join(&registration.notify));
+        if state.is_behind() {
+            net.catch_ups.join(registration.token);
         }
         let reads = open && state.backlog() < BACKLOG_MAX;
         if more {
@@ -158,21 +159,6 @@ async fn run(
             () = sleep(timeout_ms) => {}
         }
     }
-}
-
-/// Polls on the network thread. History is read only if the ticket's turn has come, which uses up the ticket.
-fn poll_cached(
-    net: &Net,
-    state: &mut StreamState,
-    ticket: &mut Option<Ticket<'_>>,
-    out: &mut Vec<OutMessage>,
-) -> io::Result<bool> {
-    let turn = ticket.take_if(|ticket| ticket.try_turn()).map(|ticket| (ticket, Instant::now()));
-    let more = state.poll_with(&CachedOnly(&net.member.store), POLL_BYTES_MAX, turn.is_some(), out);
-    if let Some((ticket, began)) = turn {
-        ticket.finish(began.elapsed());
-    }
-    more
 }
 
 /// Polls on a blocking thread, which may wait for the disk. Returns the state, the messages and the poll's result.

@@ -38,6 +38,7 @@ mod source;
 mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
+mod turns;
 
 use std::io;
 
@@ -52,6 +53,7 @@ pub use message::{EventBatch, OutMessage};
 pub use queue::Doorbell;
 pub use source::CachedOnly;
 pub use stream::{StreamConfig, StreamState};
+pub use turns::CatchUpQueue;
 
 /// Wakes a sleeping thread that has new events. The node's thread calls it, so it must not block.
 /// It can be called while the thread is awake.

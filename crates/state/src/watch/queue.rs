@@ -1,8 +1,11 @@
 //! Passes events from the node's thread to the network threads: a bounded queue per stream, and a
 //! doorbell that wakes each network thread.
 
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use etch_disk::mutant;
 
 use super::Wake;
 use crate::mvcc::Event;
@@ -14,6 +17,10 @@ pub(super) const CHUNKS: usize = 128;
 
 /// The most entries for which an empty buffer of events keeps room. Each stream has several buffers.
 pub(super) const KEPT_CAPACITY: usize = 256;
+
+/// The most streams that a network thread wakes at a time. A lease renewal waits for these streams,
+/// and not for all streams that an event reaches.
+const STREAMS_PER_WAKE: usize = 128;
 
 /// Empties a buffer, and frees its memory if a burst has made it large.
 pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
@@ -43,25 +50,32 @@ pub(super) struct Delivery {
 /// However many streams an apply batch reaches, the thread is woken once.
 pub struct Doorbell {
     wake: Arc<dyn Wake>,
-    ready: Mutex<Vec<u64>>,
+    ready: Mutex<VecDeque<u64>>,
 }
 
 impl Doorbell {
     /// A bell that wakes this thread.
     pub fn new(wake: Arc<dyn Wake>) -> Arc<Self> {
-        Arc::new(Self { wake, ready: Mutex::new(Vec::new()) })
+        Arc::new(Self { wake, ready: Mutex::default() })
     }
 
-    /// Appends the tokens of the ready streams to `into`. A stream is listed once until it is polled, and may have been
-    /// dropped since.
-    pub fn take_ready(&self, into: &mut Vec<u64>) {
-        into.append(&mut lock(&self.ready));
+    /// Appends the tokens of the first ready streams to `into`. A stream is listed once until it is
+    /// polled, and may have been dropped since.
+    ///
+    /// Returns whether more streams are ready. The doorbell does not ring for those streams, so the
+    /// caller must call again after it has given the thread's other work a turn.
+    pub fn take_ready(&self, into: &mut Vec<u64>) -> bool {
+        let mut ready = lock(&self.ready);
+        let mut count = ready.len().min(STREAMS_PER_WAKE);
+        mutant!(AllStreamsWokenAtOnce, count = ready.len());
+        into.extend(ready.drain(..count));
+        !ready.is_empty()
     }
 
     /// Marks a stream as ready. True if it is the first, so that the caller must call [`Self::ring`].
     pub(super) fn note(&self, token: u64) -> bool {
         let mut ready = lock(&self.ready);
-        ready.push(token);
+        ready.push_back(token);
         ready.len() == 1
     }
 

@@ -60,6 +60,9 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::ReadIndexNotRetried, "etch-node", "i9566"),
     // Needs a renewal just when a leader resumes after a pause of seconds.
     (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
+    // These need thousands of watchers.
+    (Mutant::CatchUpWithoutTurns, "etch-sim", "a_renewal_waits_for_bounded_work"),
+    (Mutant::AllStreamsWokenAtOnce, "etch-sim", "a_renewal_waits_for_bounded_work"),
     // These tests crash at every step.
     (Mutant::UnsyncedDefragStep, "etch-sim", "i14685"),
     (Mutant::LeftoverFileKept, "etch-sim", "i11613"),

@@ -7,6 +7,7 @@ use etch_node::requests::{LeaseStep, renewal_reply};
 use etch_state::Reply;
 
 use super::member::{Caller, Command};
+use super::net_thread::Task;
 use super::network::Endpoint;
 use super::requests::refused;
 use super::{Event, World};
@@ -29,9 +30,14 @@ pub enum Told {
 }
 
 impl World {
-    /// Runs the next step of a lease request, on the client's member or on the leader to which it
-    /// was forwarded.
+    /// Queues the next step of a lease request on the network thread of the client's member, or of
+    /// the leader to which the request was forwarded.
     pub(super) fn ask_lease(&mut self, member: usize, operation: usize, is_confirmed: bool) {
+        self.queue_task(member, Task::Lease { operation, is_confirmed });
+    }
+
+    /// Runs the next step of a lease request.
+    pub(super) fn lease_step(&mut self, member: usize, operation: usize, is_confirmed: bool) {
         if !self.open.contains_key(&operation) {
             return;
         }

@@ -31,6 +31,7 @@ use super::corruption::Checks;
 use super::etcd::Etcd;
 use super::flip::Flip;
 use super::link::Link;
+use super::net_thread::NetThread;
 use super::network::Endpoint;
 use super::record::Handed;
 use super::snapshots::{Receiving, Sending};
@@ -189,6 +190,7 @@ pub struct Process {
     pub header: HeaderTemplate,
     pub doorbell: Arc<Doorbell>,
     pub rung: Arc<Rung>,
+    pub net_thread: NetThread,
     pub renewals: Arc<Renewals>,
     /// Permissions as the thread that serves requests has seen them last.
     pub permissions: RefCell<CachedView>,
@@ -434,6 +436,7 @@ impl World {
             header: HeaderTemplate::new(identity.cluster, identity.member),
             doorbell: Doorbell::new(Arc::clone(&rung) as Arc<dyn Wake>),
             rung,
+            net_thread: NetThread::default(),
             renewals: Arc::default(),
             permissions: RefCell::default(),
             lease_ids: AtomicU64::new(1),

@@ -1,6 +1,6 @@
 //! The simulation ("world"): a virtual clock, an event queue, and the event loop. Submodules
 //! implement members (`member`, `threads`, `peers`), requests (`requests`, `leases`), watches
-//! (`streams`), faults (`nemesis`, `flip`), the final checks (`healing`, `files`), the committed
+//! (`streams`), the thread that serves both (`net_thread`), faults (`nemesis`, `flip`), the final checks (`healing`, `files`), the committed
 //! log (`record`, `eras`), `--auto-join` (`auto_join`) and read replicas (`replicas`).
 
 mod auto_join;
@@ -19,6 +19,7 @@ mod leases;
 mod link;
 mod member;
 mod nemesis;
+mod net_thread;
 mod network;
 mod operator;
 mod peers;
@@ -52,6 +53,7 @@ use eras::Era;
 use leases::Told;
 use member::{Command, Member};
 use nemesis::Fault;
+use net_thread::Task;
 use network::Network;
 use operator::Job;
 pub use replicas::cost::{Cost, replica_cost};
@@ -129,8 +131,12 @@ enum Event {
     Upstream { stream: usize, message: Box<pb::WatchRequest> },
     /// A stream's task takes the requests that have come.
     Requests { stream: usize },
-    /// A stream's task runs.
+    /// A stream's task is woken.
     Poll { stream: usize },
+    /// The network thread hears the doorbell of the watch streams.
+    Doorbell { member: usize, epoch: u64 },
+    /// The network thread ends a task.
+    NetThread { member: usize, epoch: u64 },
     /// A message on a stream arrives at the client.
     Downstream { stream: usize, message: Box<pb::WatchResponse> },
     /// A stalled watch client resumes reading.
@@ -449,7 +455,13 @@ impl World {
             Event::Watcher { watcher } => self.watcher_acts(watcher),
             Event::Upstream { stream, message } => self.upstream(stream, *message),
             Event::Requests { stream } => self.take_requests(stream),
-            Event::Poll { stream } => self.poll(stream),
+            Event::Poll { stream } => self.poll_due(stream),
+            Event::Doorbell { member, epoch } => {
+                self.on_thread(member, epoch, event, |w, m| w.queue_task(m, Task::WakeStreams));
+            }
+            Event::NetThread { member, epoch } => {
+                self.on_thread(member, epoch, event, Self::run_tasks);
+            }
             Event::Downstream { stream, message } => self.downstream(stream, *message),
             Event::Read { stream } => self.read_arrived(stream),
             Event::Window { stream } => self.window(stream),

@@ -13,6 +13,7 @@ use etch_state::watch::{OutMessage, StreamState};
 use prost::Message as _;
 
 use super::member::Process;
+use super::net_thread::{CountedHistory, Task};
 use super::network::Endpoint;
 use super::{Event, World, users};
 use crate::history::Watch;
@@ -42,6 +43,8 @@ pub struct Stream {
     /// The task waits for the client to read.
     blocked: bool,
     poll_planned: Option<u64>,
+    /// The stream's task is in the run queue of the member's network thread.
+    is_queued: bool,
     /// When the last message of either direction arrives: a connection keeps order.
     up: u64,
     down: u64,
@@ -77,6 +80,15 @@ impl World {
                 self.after(200 * MS, Event::Watcher { watcher });
             }
         }
+    }
+
+    /// Adds a client that opens one watch on a member now, and does nothing else.
+    #[cfg(test)]
+    pub(super) fn add_passive_watcher(&mut self, member: usize, request: WatchCreateRequest) {
+        let number = self.next_client_number();
+        let rng = Rng::new(self.options.seed, 0);
+        self.watchers.push(Watcher { rng, member, number, stream: None, resume: vec![request] });
+        self.open_stream(self.watchers.len() - 1);
     }
 
     /// Runs a watch client's next random action, such as creating or canceling a watch.
@@ -139,6 +151,7 @@ impl World {
             unread: 0,
             blocked: false,
             poll_planned: None,
+            is_queued: false,
             up: self.now,
             down: self.now,
             asked_for: VecDeque::new(),
@@ -269,21 +282,18 @@ impl World {
         }
     }
 
-    /// Schedules a poll of each watch stream that has new events.
+    /// Wakes the member's network thread if a watch stream has new events.
     pub(super) fn ring_streams(&mut self, member: usize) {
         let Some(process) = &self.members[member].process else { return };
-        if !process.rung.take() {
-            return;
-        }
-        let mut ready = Vec::new();
-        process.doorbell.take_ready(&mut ready);
-        for token in ready {
-            self.plan_poll(token as usize, 0);
+        if process.rung.take() {
+            let epoch = self.members[member].epoch;
+            let delay = self.rng.delay(self.params.delays.wake);
+            self.after(delay, Event::Doorbell { member, epoch });
         }
     }
 
-    /// The stream's task on the member runs.
-    pub(super) fn poll(&mut self, stream: usize) {
+    /// Wakes the stream's task, if the time of its planned poll has come.
+    pub(super) fn poll_due(&mut self, stream: usize) {
         let s = &mut self.streams[stream];
         let m = &self.members[s.member];
         if s.poll_planned.is_none_or(|at| at > self.now) {
@@ -294,27 +304,60 @@ impl World {
             return self.at(m.paused_until, Event::Poll { stream });
         }
         s.poll_planned = None;
-        let (Some(server), Some(process)) = (&mut s.server, &m.process) else { return };
+        self.wake_stream(stream);
+    }
+
+    /// Adds the stream's task to the run queue of its member's network thread.
+    pub(super) fn wake_stream(&mut self, stream: usize) {
+        let s = &mut self.streams[stream];
+        if s.server.is_some() && !std::mem::replace(&mut s.is_queued, true) {
+            let member = s.member;
+            self.queue_task(member, Task::Stream(stream));
+        }
+    }
+
+    /// Runs the stream's task. Returns its work: the rows of history read, and the events sent.
+    pub(super) fn poll(&mut self, stream: usize) -> u64 {
+        let s = &mut self.streams[stream];
+        let member = s.member;
+        let now_ms = self.members[member].now_ms(self.now);
+        s.is_queued = false;
+        let Some(process) = &mut self.members[member].process else { return 0 };
+        let catch_ups = &mut process.net_thread.catch_ups;
+        let Some(server) = &mut s.server else {
+            catch_ups.leave(stream as u64);
+            return 0;
+        };
         s.blocked = s.unread >= self.params.stream_window;
         if s.blocked {
-            return;
+            return 0;
         }
-        let now_ms = m.now_ms(self.now);
         server.tick(now_ms);
         let mut out = Vec::new();
-        let store = process.node.state().store().as_ref();
-        let more = match server.poll(store, self.params.stream_budget, &mut out) {
-            Ok(more) => more,
-            Err(error) => {
-                let member = s.member;
-                if self.knows_damage(member) {
-                    return self.cut_streams(member);
-                }
-                return self.violation(format!("member {member}: a stream ends with `{error}`"));
-            }
-        };
+        let source = CountedHistory::new(process.node.state().store());
+        let has_turn = catch_ups.take_turn(stream as u64);
+        let polled = server.poll_with(&source, self.params.stream_budget, has_turn, &mut out);
+        let events: usize = out.iter().map(OutMessage::event_count).sum();
+        let work = source.rows() + events as u64;
+        if has_turn {
+            catch_ups.charge(work);
+        }
+        if server.is_behind() {
+            catch_ups.join(stream as u64);
+        }
         let next_tick = server.next_tick().map(|at| at.saturating_sub(now_ms) * MS);
         let sent: Vec<_> = out.iter().map(|message| encode(process, message)).collect();
+        let more = match polled {
+            Ok(more) => more,
+            Err(error) => {
+                if self.knows_damage(member) {
+                    self.cut_streams(member);
+                } else {
+                    self.violation(format!("member {member}: a stream ends with `{error}`"));
+                }
+                return work;
+            }
+        };
         for message in sent {
             match WatchResponse::decode(message) {
                 Ok(message) => self.send_down(stream, Box::new(message)),
@@ -326,6 +369,7 @@ impl World {
         } else if let Some(after) = next_tick {
             self.plan_poll(stream, after.max(MS));
         }
+        work
     }
 
     fn send_down(&mut self, stream: usize, message: Box<WatchResponse>) {
