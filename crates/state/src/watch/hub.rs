@@ -207,9 +207,7 @@ impl Inner {
             }
             let event = Arc::clone(event);
             staged.deliveries.push(Delivery { subscription: to.subscription, event });
-            if staged.deliveries.len() > slot.queue.bound.events {
-                staged.overflow();
-            }
+            staged.limit(slot.queue.bound);
         };
         if let Some(list) = self.keys.get(&event.key) {
             list.iter().for_each(&mut stage);

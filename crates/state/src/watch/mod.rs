@@ -15,9 +15,10 @@
 //! - A watcher is *synced* if everything that it has yet to see comes through the queue. Otherwise it reads
 //!   history up to the first revision that the queue still has for it, and then returns to the queue. There
 //!   is neither a gap nor an overlap, because both sides are defined by revisions.
-//! - A queue that overflows keeps its contents and drops the new batch. Each subscription with an event in that
-//!   batch gets a gap at its first dropped revision, and no further events. When the stream has sent the queue's
-//!   contents, the watchers of these subscriptions read history from their gaps. Other watchers stay synced.
+//! - A queue that overflows keeps its contents. Of the new batch it drops the events of the busy subscriptions,
+//!   and all events once its reserve is full too. Each subscription with a dropped event gets a gap at its first
+//!   dropped revision, and no further events. When the stream has sent the queue's contents, the watchers of
+//!   these subscriptions read history from their gaps. Other watchers stay synced.
 //! - A progress response names a revision whose events were all in the queue before that was found empty, and is
 //!   sent after everything that was taken from the queue. It is never below an earlier response to its watchers.
 //! - A response with events names a revision up to which its watcher has all events, once the fragments are joined.

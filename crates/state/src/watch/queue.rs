@@ -89,6 +89,23 @@ impl Doorbell {
 pub(super) struct QueueBound {
     pub events: usize,
     pub bytes: usize,
+    /// See [`CHUNKS`].
+    pub chunks: usize,
+}
+
+impl QueueBound {
+    /// Returns the bound for the events of quiet subscriptions, which may exceed this bound by a
+    /// quarter.
+    fn with_reserve(self) -> Self {
+        let extend = |bound: usize| bound.saturating_add(bound / 4);
+        Self { events: extend(self.events), bytes: extend(self.bytes), chunks: extend(self.chunks) }
+    }
+
+    /// Returns whether a subscription with this many queued events and bytes is *quiet*. Other
+    /// subscriptions are *busy*.
+    fn is_quiet(self, events: usize, bytes: usize) -> bool {
+        events <= self.events.min(self.chunks) / 4 && bytes <= self.bytes / 16
+    }
 }
 
 #[derive(Default)]
@@ -101,6 +118,16 @@ struct Inner {
     gaps: Vec<Gap>,
     /// The network thread was notified, and has not polled yet.
     signalled: bool,
+}
+
+impl Inner {
+    /// Returns whether the events of `batch`, which have `bytes` in all, fit within `bound`.
+    fn has_room(&self, batch: &Staged, bytes: usize, bound: QueueBound) -> bool {
+        self.entries.len() + batch.deliveries.len() <= bound.events
+            && self.bytes + bytes <= bound.bytes
+            // The chunks of this batch do not count yet: the store still has them.
+            && self.chunks < bound.chunks
+    }
 }
 
 /// The queue of one stream.
@@ -124,19 +151,18 @@ impl Queue {
         Self { inner: Mutex::new(Inner::default()), bound, doorbell, token }
     }
 
-    /// Appends the events of a batch and its gaps. If the events do not fit, they become gaps too.
+    /// Appends the events of a batch and its gaps. If the events do not fit, those of the busy
+    /// subscriptions become gaps too. If the rest does not fit into the reserve, all events do.
     pub(super) fn append(&self, batch: &mut Staged) -> Appended {
-        let deliveries = &mut batch.deliveries;
-        let bytes: usize = deliveries.iter().map(|delivery| delivery.event.weight()).sum();
         let mut inner = lock(&self.inner);
-        // After a busy subscription has filled the queue, a reserve remains for the quiet subscriptions.
-        let limit = |bound: usize| {
-            if inner.gaps.is_empty() { bound } else { bound.saturating_add(bound / 4) }
-        };
-        let fits = inner.entries.len() + deliveries.len() <= limit(self.bound.events)
-            && inner.bytes + bytes <= limit(self.bound.bytes)
-            // The chunks of this batch do not count yet: the store still has them.
-            && inner.chunks < limit(CHUNKS);
+        let mut bytes = batch.bytes();
+        let mut fits = inner.has_room(batch, bytes, self.bound);
+        if !fits {
+            batch.drop_busy(&inner.entries, self.bound);
+            bytes = batch.bytes();
+            fits = inner.has_room(batch, bytes, self.bound.with_reserve());
+        }
+        let deliveries = &mut batch.deliveries;
         let mut events = 0;
         if fits {
             events = deliveries.len();
@@ -184,8 +210,42 @@ impl Staged {
         self.deliveries.is_empty() && self.gaps.is_empty()
     }
 
-    /// Drops the events. Each of their subscriptions gets a gap at its first dropped revision.
-    pub(super) fn overflow(&mut self) {
+    fn bytes(&self) -> usize {
+        self.deliveries.iter().map(|delivery| delivery.event.weight()).sum()
+    }
+
+    /// Drops events if the batch alone has more events than the queue holds.
+    pub(super) fn limit(&mut self, bound: QueueBound) {
+        if self.deliveries.len() > bound.events {
+            self.drop_busy(&[], bound);
+        }
+        if self.deliveries.len() > bound.events {
+            self.overflow();
+        }
+    }
+
+    /// Drops the events of the subscriptions that are busy, counting this batch and `queued`. Each
+    /// of these subscriptions gets a gap at its first dropped revision.
+    #[cold]
+    fn drop_busy(&mut self, queued: &[Delivery], bound: QueueBound) {
+        let mut usage = vec![(0, 0); self.is_live.len()];
+        for delivery in queued.iter().chain(&self.deliveries) {
+            let (events, bytes) = &mut usage[delivery.subscription as usize];
+            *events += 1;
+            *bytes += delivery.event.weight();
+        }
+        for delivery in mem::take(&mut self.deliveries) {
+            let (events, bytes) = usage[delivery.subscription as usize];
+            if bound.is_quiet(events, bytes) {
+                self.deliveries.push(delivery);
+            } else {
+                self.add_gap(delivery.subscription, delivery.event.revision.main);
+            }
+        }
+    }
+
+    /// Drops all events. Each of their subscriptions gets a gap at its first dropped revision.
+    fn overflow(&mut self) {
         for delivery in mem::take(&mut self.deliveries) {
             self.add_gap(delivery.subscription, delivery.event.revision.main);
         }

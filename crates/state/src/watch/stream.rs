@@ -13,7 +13,7 @@ use etch_api::{Error, KeyRange, Status};
 use etch_disk::mutant;
 
 use super::hub::Hub;
-use super::queue::{Delivery, Doorbell, Gap, Queue, QueueBound};
+use super::queue::{CHUNKS, Delivery, Doorbell, Gap, Queue, QueueBound};
 use super::{HistorySource, OutMessage};
 use crate::mvcc::{Budget, Event, EventKind};
 
@@ -169,7 +169,7 @@ impl StreamState {
         now_ms: u64,
         config: StreamConfig,
     ) -> Self {
-        let bound = QueueBound { events: config.queue_events, bytes: config.queue_bytes };
+        let bound = QueueBound { events: config.queue_events, bytes: config.queue_bytes, chunks: CHUNKS };
         let queue = Arc::new(Queue::new(bound, Arc::clone(doorbell), token));
         Self {
             slot: hub.add_stream(Arc::clone(&queue)),

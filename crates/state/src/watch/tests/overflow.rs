@@ -33,6 +33,29 @@ fn quiet_watchers_outlive_the_overflow_and_compaction_of_a_busy_watcher() {
 }
 
 #[test]
+fn a_quiet_watcher_keeps_an_event_of_the_batch_that_overflows() {
+    // The batch alone is too large, it overflows the queue, or the queue is full before it.
+    for (queued, in_batch) in [(0, 20), (6, 4), (8, 0)] {
+        let mut b = Bench::new(StreamConfig { queue_events: 8, ..StreamConfig::default() });
+        b.create(watch("k", "l"));
+        b.create(watch("quiet", ""));
+        (0..queued).for_each(|_| b.put("k"));
+        let keys: Vec<String> = (0..in_batch).map(|n| format!("k{n}")).collect();
+        let mut changes = vec![("quiet", true)];
+        changes.extend(keys.iter().map(|key| (key.as_str(), true)));
+        let events = b.world.transact(&changes);
+        let revision = b.world.revision();
+        b.hub.notify(&events, revision);
+        b.put("other");
+        b.world.compact(b.world.revision());
+        let responses = b.poll();
+        let quiet = responses.iter().filter(|response| response.watch_id == 1);
+        let seen: Vec<_> = quiet.map(|response| (response.canceled, revisions(response))).collect();
+        assert_eq!(seen, [(false, vec![revision])], "{queued} queued, {in_batch} in the batch");
+    }
+}
+
+#[test]
 fn the_overflow_of_a_canceled_watcher_does_not_affect_its_successor() {
     let mut b = Bench::new(StreamConfig { queue_events: 1, ..StreamConfig::default() });
     b.create(watch("k", "l"));
