@@ -20,9 +20,10 @@ import (
 )
 
 const (
-	clientsPerContender = 10
-	contendersPerLock   = 4
-	lockHoldTime        = time.Second
+	clientsPerContender   = 10
+	contendersPerLock     = 4
+	clientsPerSilentWatch = 10
+	lockHoldTime          = time.Second
 	// renewalPollInterval is how often clientv3 looks for leases that are due for renewal.
 	renewalPollInterval = 500 * time.Millisecond
 )

@@ -32,9 +32,11 @@ type fleetCluster struct {
 	*cluster
 	program   string // the program under test
 	ca        *authority
+	identity  identity // of all servers
 	clientTLS *tls.Config
-	ownFlags  [][]string // for each member, the flags that override those of cluster.configure
-	links     []*Server  // the relay at each peer URL; empty if the members connect directly
+	fronts    []fleetFront // empty if the clients connect to the members
+	ownFlags  [][]string   // for each member, the flags that override those of cluster.configure
+	links     []*Server    // the relay at each peer URL; empty if the members connect directly
 	// admins has a client for each member. They authenticate by certificate, so a burst of logins cannot lock them out.
 	admins []*clientv3.Client
 }
@@ -44,21 +46,14 @@ func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleet
 	if setup.firstProgram != "" {
 		program = setup.firstProgram
 	}
-	id := c.ca.sign(t, "member", nil)
+	c.identity = c.ca.sign(t, "member", nil)
 	c.cluster = newSecureCluster(t, []string{program, program, program}, func(int) []string { return nil })
 	c.access.TLS = c.ca.tlsConfig(t, c.ca.sign(t, "root", nil))
 	// This certificate names no user, so clients have to log in.
 	c.clientTLS = c.ca.tlsConfig(t, c.ca.sign(t, "client", nil))
 	c.clientTLS.CurvePreferences = []tls.CurveID{tls.X25519}
 	for i, s := range c.members {
-		flags := slices.Concat(c.ca.mutual(id), papers{id.cert, id.key, c.ca.file}.flags(), plan.flags, []string{
-			"--listen-client-urls=https://" + s.own(), "--advertise-client-urls=https://" + s.own(),
-			// etcd uses a slower HTTP/2 server on a TLS port that also serves HTTP.
-			fmt.Sprint("--listen-client-http-urls=https://127.0.0.1:", freePort(t)),
-			// clientv3 logs in for every stream. At the default cost, the test would mostly measure bcrypt.
-			"--bcrypt-cost=4",
-			fmt.Sprint("--max-txn-ops=", bulkBatch),
-		})
+		flags := append(c.commonFlags(t, s), plan.flags...)
 		if plan.distance > 0 || setup.linkRate > 0 {
 			target := fmt.Sprint("127.0.0.1:", freePort(t))
 			flags = append(flags, "--listen-peer-urls=https://"+target)
@@ -74,7 +69,21 @@ func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleet
 	}
 	c.transferTo(t, fleetLeader)
 	c.addUsers(t)
+	c.startFronts(t, plan)
 	return c
+}
+
+// commonFlags returns the flags that members and replicas have in common.
+func (c *fleetCluster) commonFlags(t testing.TB, s *Server) []string {
+	return slices.Concat(c.ca.mutual(c.identity), papers{c.identity.cert, c.identity.key, c.ca.file}.flags(), []string{
+		"--peer-cert-allowed-cn=member",
+		"--listen-client-urls=https://" + s.own(), "--advertise-client-urls=https://" + s.own(),
+		// etcd uses a slower HTTP/2 server on a TLS port that also serves HTTP.
+		fmt.Sprint("--listen-client-http-urls=https://127.0.0.1:", freePort(t)),
+		// clientv3 logs in for every stream. At the default cost, the test would mostly measure bcrypt.
+		"--bcrypt-cost=4",
+		fmt.Sprint("--max-txn-ops=", bulkBatch),
+	})
 }
 
 func (c *fleetCluster) admin() *clientv3.Client { return c.admins[fleetLeader] }

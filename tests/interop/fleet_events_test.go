@@ -21,6 +21,8 @@ const (
 	fleetFaultLength = 4 * time.Second
 	// fleetRestartGap is the time between the return of one member and the stop of the next.
 	fleetRestartGap = time.Second
+	// frontRestart names the only event that needs gateways, proxies or replicas.
+	frontRestart = "front-restart"
 )
 
 // bulkNeed says whether the bulk keys are written before an event.
@@ -50,6 +52,7 @@ var fleetEvents = []fleetEvent{
 		name: "move", title: "rolling move from etcd", isPlanned: true, bulk: freshBulk,
 		setup: fleetSetup{firstProgram: "etcd"}, run: (*fleet).restartMembers,
 	},
+	{name: frontRestart, title: "rolling restart of the fronts", isPlanned: true, run: (*fleet).restartFronts},
 	{name: "transfer", title: "leader transfer", isPlanned: true, run: (*fleet).transferLeader},
 	{name: "replace", title: "replacing a member", isPlanned: true, bulk: anyBulk, run: (*fleet).replaceFollower},
 	{name: "backup", title: "backup", isPlanned: true, bulk: anyBulk, run: (*fleet).backUp},
@@ -77,16 +80,29 @@ func selectFleetEvents(t testing.TB, list string) []fleetEvent {
 
 func (f *fleet) restartMembers(t testing.TB) {
 	for i := range f.cluster.members {
-		if i > 0 {
-			time.Sleep(fleetRestartGap)
-		}
-		// On a slow machine, clients may still be logging in after the previous stop, and a failed login cancels a watch.
-		if f.plan.isShort {
-			eventually(t, "all watches have resumed", func() bool {
-				return !slices.ContainsFunc(f.watches, func(w *fleetWatch) bool { return !w.isConnected() })
-			})
-		}
+		f.beforeRestart(t, i)
 		f.cluster.exchange(t, i, f.cluster.program)
+	}
+}
+
+func (f *fleet) restartFronts(t testing.TB) {
+	for i, front := range f.cluster.fronts {
+		f.beforeRestart(t, i)
+		front.Stop(t, syscall.SIGTERM)
+		front.start(t)
+	}
+}
+
+// beforeRestart waits before the restart of the process with this position in a rolling restart.
+func (f *fleet) beforeRestart(t testing.TB, position int) {
+	if position > 0 {
+		time.Sleep(fleetRestartGap)
+	}
+	// On a slow machine, clients may still be logging in after the previous stop, and a failed login cancels a watch.
+	if f.plan.isShort {
+		eventually(t, "all watches have resumed", func() bool {
+			return !slices.ContainsFunc(f.watches, func(w *fleetWatch) bool { return !w.isConnected() })
+		})
 	}
 }
 

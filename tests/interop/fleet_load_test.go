@@ -58,7 +58,7 @@ type fleet struct {
 func startFleet(t testing.TB, plan fleetPlan, c *fleetCluster) *fleet {
 	start := time.Now()
 	f := &fleet{
-		plan: plan, cluster: c, endpoints: plan.endpoints(t, c), ctx: t.Context(),
+		plan: plan, cluster: c, endpoints: c.clientEndpoints(), ctx: t.Context(),
 		watches: make([]*fleetWatch, plan.clients), sessions: make([]*fleetSession, plan.clients),
 	}
 	t.Cleanup(f.running.Wait)
@@ -113,7 +113,7 @@ func (f *fleet) connect(t testing.TB, i int, options ...grpc.DialOption) (client
 }
 
 func (f *fleet) addClient(t testing.TB, i int) error {
-	watch := &fleetWatch{fleet: f, prefix: fmt.Sprintf("%s%05d/", watchedPrefix, i), isSilent: i%10 == 9}
+	watch := &fleetWatch{fleet: f, prefix: fmt.Sprintf("%s%05d/", watchedPrefix, i), isSilent: (i+1)%clientsPerSilentWatch == 0}
 	session := &fleetSession{fleet: f}
 	options := []grpc.DialOption{grpc.WithChainStreamInterceptor(observeStreams(session, watch))}
 	if !f.plan.roundRobin {

@@ -176,6 +176,8 @@ type fleetRow struct {
 	program    string
 	isFinished bool
 	load       generatorLoad
+	// unavoidableCancellations is the number of canceled watches that do not miss the goal.
+	unavoidableCancellations int
 	fleetResult
 }
 
@@ -183,10 +185,7 @@ type fleetRow struct {
 func (r fleetRow) missesGoal() bool {
 	counts := r.counts
 	counts[failedRequests] = 0
-	if r.event.setup.firstProgram != "" {
-		// etcd causes some of these. For example, it does not tell silent watchers their revision before it stops.
-		counts[canceledWatches] = 0
-	}
+	counts[canceledWatches] -= r.unavoidableCancellations
 	return r.event.isPlanned && (r.isUnrecovered || slices.Max(counts[:]) > 0)
 }
 
@@ -229,9 +228,14 @@ func fleetTable(plan fleetPlan, rows []fleetRow) string {
 	if plan.roundRobin {
 		connections = "a connection to each endpoint"
 	}
+	route := "The clients connect to " + fleetRouteTitles[plan.route]
+	if plan.route != directRoute {
+		route += fmt.Sprintf(", %d ms from the members", plan.frontDistance.Milliseconds())
+	}
 	lines := []string{
 		fmt.Sprintf("%d clients with %s, a TTL of %.0f s, %d bulk keys, %d ms between members, %d cores.",
 			plan.clients, connections, plan.ttl.Seconds(), plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
+		route + ".",
 		"Times are the longest pauses in ms. The load generator may have caused a pause that is in parentheses.",
 		"",
 		markdownRow(fleetColumns),

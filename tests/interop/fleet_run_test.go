@@ -8,6 +8,7 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"math"
 	"os"
 	"runtime"
 	"runtime/debug"
@@ -19,34 +20,36 @@ import (
 )
 
 var (
-	fleetClientsFlag    = flag.Int("fleet-clients", 0, "the number of clients of TestFleet (default 2000; 80 in the short form)")
-	fleetEventsFlag     = flag.String("fleet-events", "", "the events of TestFleet, separated by commas: names, planned, unplanned")
-	fleetProgramsFlag   = flag.String("fleet-programs", "", "the programs of TestFleet (default etch,etcd; etch in the short form)")
-	fleetDistanceFlag   = flag.Duration("fleet-distance", 0, "the round-trip time between the members of TestFleet")
-	fleetRoundRobinFlag = flag.Bool("fleet-round-robin", false, "each client of TestFleet connects to all endpoints instead of one")
+	fleetClientsFlag       = flag.Int("fleet-clients", 0, "the number of clients of TestFleet (default 2000; 80 in the short form)")
+	fleetEventsFlag        = flag.String("fleet-events", "", "the events of TestFleet, separated by commas: names, planned, unplanned")
+	fleetProgramsFlag      = flag.String("fleet-programs", "", "the programs of TestFleet (default etch,etcd; etch in the short form)")
+	fleetDistanceFlag      = flag.Duration("fleet-distance", 0, "the round-trip time between the members of TestFleet")
+	fleetRoutesFlag        = flag.String("fleet-routes", "", "what the clients of TestFleet connect to: direct, gateway, proxy, replicas (default direct; all in the short form)")
+	fleetFrontDistanceFlag = flag.Duration("fleet-front-distance", 0, "the round-trip time from the gateways, proxies or replicas of TestFleet to the members")
+	fleetRoundRobinFlag    = flag.Bool("fleet-round-robin", false, "each client of TestFleet connects to all endpoints instead of one")
 )
 
 // fleetPlan holds the parameters of a run.
 type fleetPlan struct {
-	clients    int
-	roundRobin bool
-	distance   time.Duration // the round-trip time between members
-	ttl        time.Duration // of sessions
-	pace       time.Duration // between the puts of a writer, and between its gets
-	recovery   time.Duration // how long clients may take to recover from an event
-	bulkKeys   int
-	flags      []string // further flags of the members
+	clients       int
+	roundRobin    bool
+	distance      time.Duration // the round-trip time between members
+	route         fleetRoute
+	frontDistance time.Duration // the round-trip time between the fronts and the members
+	ttl           time.Duration // of sessions
+	pace          time.Duration // between the puts of a writer, and between its gets
+	recovery      time.Duration // how long clients may take to recover from an event
+	bulkKeys      int
+	flags         []string // further flags of the members
 	// isShort makes only the last event wait for the next renewal of every lease, which takes a third of the TTL.
 	// It also makes a rolling restart wait for the watchers after each member.
 	isShort bool
-	// endpoints returns the addresses that clients connect to. It is called once for each cluster, and may start proxies.
-	endpoints func(testing.TB, *fleetCluster) []string
 }
 
 func fullFleetPlan() fleetPlan {
 	return fleetPlan{
 		clients: 2000, ttl: 10 * time.Second, pace: 100 * time.Millisecond, recovery: 30 * time.Second, bulkKeys: 50_000,
-		endpoints: func(_ testing.TB, c *fleetCluster) []string { return c.endpoints() },
+		route: directRoute,
 	}
 }
 
@@ -59,18 +62,52 @@ func shortFleetPlan() fleetPlan {
 }
 
 func TestFleet(t *testing.T) {
-	plan, programNames, eventNames := fullFleetPlan(), "etch,etcd", "planned,unplanned"
+	plan := fullFleetPlan()
+	routes := string(directRoute)
 	if testing.Short() || os.Getenv("ETCH_MEASURE") == "" {
 		t.Parallel()
-		plan, programNames, eventNames = shortFleetPlan(), "etch", "restart,transfer,replace,backup,delete,defrag"
+		plan = shortFleetPlan()
+		routes = "direct,gateway,proxy,replicas"
 	} else {
 		// A garbage collection scans the stacks of all clients, and delays them.
 		defer debug.SetGCPercent(debug.SetGCPercent(300))
 	}
 	plan.clients = cmp.Or(*fleetClientsFlag, plan.clients)
-	plan.distance, plan.roundRobin = *fleetDistanceFlag, *fleetRoundRobinFlag
+	plan.distance = *fleetDistanceFlag
+	plan.frontDistance = *fleetFrontDistanceFlag
+	plan.roundRobin = *fleetRoundRobinFlag
 	plan.check(t)
-	events := selectFleetEvents(t, cmp.Or(*fleetEventsFlag, eventNames))
+	for route := range strings.SplitSeq(cmp.Or(*fleetRoutesFlag, routes), ",") {
+		plan := plan
+		plan.route = fleetRoute(route)
+		if fleetRouteTitles[plan.route] == "" {
+			t.Fatalf("-fleet-routes: unknown route %q", route)
+		}
+		t.Run(route, func(t *testing.T) {
+			if plan.isShort {
+				t.Parallel()
+			}
+			plan.compare(t)
+		})
+	}
+}
+
+// compare runs the selected events on the selected programs, and prints the table.
+func (p fleetPlan) compare(t *testing.T) {
+	programNames, eventNames := "etch,etcd", "planned,unplanned"
+	if p.isShort {
+		programNames, eventNames = "etch", "restart,transfer,replace,backup,delete,defrag"
+	}
+	if p.isShort && p.route != directRoute {
+		eventNames = "restart," + frontRestart
+	}
+	if p.route == replicasRoute {
+		programNames = "etch"
+	}
+	events := slices.DeleteFunc(selectFleetEvents(t, cmp.Or(*fleetEventsFlag, eventNames)), func(event fleetEvent) bool {
+		// A member that runs etcd feeds no replica.
+		return event.name == frontRestart && p.route == directRoute || event.setup.firstProgram != "" && p.route == replicasRoute
+	})
 	selected := strings.Split(cmp.Or(*fleetProgramsFlag, programNames), ",")
 	for _, program := range selected {
 		if programs[program] == "" {
@@ -80,14 +117,27 @@ func TestFleet(t *testing.T) {
 
 	var rows []fleetRow
 	for _, program := range selected {
-		rows = append(rows, plan.run(t, program, events)...)
+		rows = append(rows, p.run(t, program, events)...)
 	}
-	fmt.Print(fleetTable(plan, rows))
+	fmt.Print(fleetTable(p, rows))
 	for _, row := range rows {
 		if row.program == "etch" && row.missesGoal() {
 			t.Errorf("clients noticed a planned event: %v\n%s", row, row.describeCauses())
 		}
 	}
+}
+
+// unavoidableCancellations returns how many watches an event may cancel although etch is not at fault.
+func (p fleetPlan) unavoidableCancellations(event fleetEvent) int {
+	switch {
+	case event.setup.firstProgram != "":
+		// etcd does not tell silent watchers their revision before it stops, and it fails the logins in progress.
+		return math.MaxInt
+	case event.name == frontRestart && p.route == gatewayRoute:
+		// A gateway only copies bytes, so it cannot tell silent watchers their revision.
+		return p.clients / clientsPerSilentWatch
+	}
+	return 0
 }
 
 // check refuses a fleet that has no lock, or that exceeds the limit of open files.
@@ -112,7 +162,7 @@ func (p fleetPlan) run(t *testing.T, program string, events []fleetEvent) (rows 
 	runOnOneCluster := func(name string, events ...fleetEvent) {
 		first := len(rows)
 		for _, event := range events {
-			rows = append(rows, fleetRow{event: event, program: program})
+			rows = append(rows, fleetRow{event: event, program: program, unavoidableCancellations: p.unavoidableCancellations(event)})
 		}
 		t.Run(program+"/"+name, func(t *testing.T) {
 			c := startFleetCluster(t, p, program, events[0].setup)

@@ -169,7 +169,8 @@ impl StreamState {
         now_ms: u64,
         config: StreamConfig,
     ) -> Self {
-        let bound = QueueBound { events: config.queue_events, bytes: config.queue_bytes, chunks: CHUNKS };
+        let bound =
+            QueueBound { events: config.queue_events, bytes: config.queue_bytes, chunks: CHUNKS };
         let queue = Arc::new(Queue::new(bound, Arc::clone(doorbell), token));
         Self {
             slot: hub.add_stream(Arc::clone(&queue)),

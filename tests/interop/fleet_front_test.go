@@ -1,0 +1,99 @@
+package interop
+
+// The processes that the fleet test can put between its clients and the members: gateways, gRPC proxies or read replicas.
+
+import (
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// fleetRoute says what the clients connect to.
+type fleetRoute string
+
+const (
+	directRoute   fleetRoute = "direct"
+	gatewayRoute  fleetRoute = "gateway"
+	proxyRoute    fleetRoute = "proxy"
+	replicasRoute fleetRoute = "replicas"
+)
+
+var fleetRouteTitles = map[fleetRoute]string{
+	directRoute: "the members", gatewayRoute: "three gateways", proxyRoute: "three gRPC proxies", replicasRoute: "three read replicas",
+}
+
+// fleetFront is a gateway, a gRPC proxy or a replica.
+type fleetFront struct {
+	*Server
+	readyLine string
+}
+
+func (f fleetFront) start(t testing.TB) {
+	f.Launch(t)
+	logs(t, f.Log, f.readyLine)
+}
+
+// startFronts starts as many fronts as there are members, unless the route is direct. Each front knows all members.
+func (c *fleetCluster) startFronts(t testing.TB, plan fleetPlan) {
+	if plan.route == directRoute {
+		return
+	}
+	upstreams := c.upstreams(t, plan)
+	for i := range c.members {
+		front := fleetFront{Server: newServer(t, c.program)}
+		listen := "--listen-addr=" + front.own()
+		switch plan.route {
+		case gatewayRoute:
+			front.readyLine = "ready to proxy client requests"
+			// With the default of a minute, etcd's gateway would have no endpoint left after a rolling restart.
+			front.Own = []string{"gateway", "start", listen, "--endpoints=" + strings.Join(upstreams, ","), "--retry-delay=1s"}
+		case proxyRoute:
+			nameless := c.ca.sign(t, fmt.Sprint("proxy", i), func(cert *x509.Certificate) { cert.Subject.CommonName = "" })
+			front.readyLine = proxyReady
+			front.Own = []string{
+				"grpc-proxy", "start", listen, "--advertise-client-url=" + front.own(), "--endpoints=" + httpsList(upstreams),
+				"--cert-file=" + c.identity.cert, "--key-file=" + c.identity.key, "--trusted-ca-file=" + c.ca.file,
+				"--cert=" + nameless.cert, "--key=" + nameless.key, "--cacert=" + c.ca.file,
+			}
+		case replicasRoute:
+			front.readyLine = readyLine
+			front.Own = slices.Concat(c.commonFlags(t, front.Server), []string{
+				fmt.Sprint("--name=r", i), "--data-dir=" + front.Dir, "--replica-of=" + httpsList(upstreams),
+			})
+		}
+		front.start(t)
+		c.fronts = append(c.fronts, front)
+	}
+}
+
+// upstreams returns the address at which the fronts reach each member. With a distance, that is the address of a relay.
+func (c *fleetCluster) upstreams(t testing.TB, plan fleetPlan) (addresses []string) {
+	for i, s := range c.members {
+		address := s.own()
+		if plan.route == replicasRoute {
+			address = strings.TrimPrefix(c.peers[i], "https://")
+		}
+		if plan.frontDistance > 0 {
+			link := fleetLink{Listen: fmt.Sprint("127.0.0.1:", freePort(t)), Target: address, Delay: plan.frontDistance / 2}
+			link.start(t)
+			address = link.Listen
+		}
+		addresses = append(addresses, address)
+	}
+	return addresses
+}
+
+func httpsList(addresses []string) string { return "https://" + strings.Join(addresses, ",https://") }
+
+// clientEndpoints returns the addresses that the fleet connects to.
+func (c *fleetCluster) clientEndpoints() (endpoints []string) {
+	if len(c.fronts) == 0 {
+		return c.endpoints()
+	}
+	for _, front := range c.fronts {
+		endpoints = append(endpoints, front.own())
+	}
+	return endpoints
+}
