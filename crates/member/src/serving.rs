@@ -47,7 +47,7 @@ pub enum Stage {
     Published = 1,
     /// A published member has begun to stop.
     Stopping,
-    /// The member was removed, and its grace period is over.
+    /// The member was removed from the cluster.
     Removed,
 }
 

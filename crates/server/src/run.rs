@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etch_config::{Config, Mode};
 use etch_host::logging::Logger;
@@ -31,7 +31,8 @@ use crate::process::join_state::{JoinState, MemberPorts};
 use crate::shared::Shared;
 use crate::{gauges, judgment, limits_thread, memory};
 
-/// A member that was removed goes on for this time, as in etcd: the client that removed it still needs its answer.
+/// How long a removed member keeps its connections to the other members, as in etcd. The others may
+/// still have to learn from it that the removal is committed.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// How often a stop checks whether all clients are gone.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -291,19 +292,17 @@ impl Supervisor {
         if is_serving {
             member.reach(Stage::Stopping);
         }
+        let mut keep_peers_until = Instant::now();
         match end {
             Some(End::Removed) => {
-                let is_replaced = member.mode != Mode::Manual;
-                if is_replaced {
-                    member.reach(Stage::Removed);
-                }
-                if is_serving {
-                    drop(lifecycle.wait(REMOVAL_GRACE, |progress| progress.is_halted));
-                }
+                // The clients leave at once, since no further call could complete.
                 member.reach(Stage::Removed);
+                if is_serving {
+                    keep_peers_until += REMOVAL_GRACE;
+                }
                 const REMOVED: &str = "the member has been permanently removed from the cluster";
                 log_warn!(log, "server error", "error" => REMOVED);
-                if !is_replaced {
+                if member.mode == Mode::Manual {
                     log_warn!(log, "data-dir used by this member must be removed");
                 }
                 on_event(Event::Stopping);
@@ -314,7 +313,7 @@ impl Supervisor {
             }
             None => {}
         }
-        self.drain();
+        self.drain(keep_peers_until);
         if !lifecycle.progress().is_halted {
             log_info!(log, "closed etcd server");
         }
@@ -322,7 +321,7 @@ impl Supervisor {
     }
 
     /// Finishes the running calls, then stops the member. After a halt each step returns at once.
-    fn drain(self) {
+    fn drain(self, keep_peers_until: Instant) {
         let Self { shared, running, stop, network, .. } = self;
         shared.usage.budgets.stop();
         stop.send_replace(true);
@@ -342,6 +341,8 @@ impl Supervisor {
         {
             archiver.finish();
         }
+        let grace = keep_peers_until.saturating_duration_since(Instant::now());
+        drop(shared.member.lifecycle.wait(grace, |progress| progress.is_halted));
         shared.member.peers.transport.stop();
         network.into_iter().for_each(Finished::wait);
         running.stop();
