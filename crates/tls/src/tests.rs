@@ -476,11 +476,8 @@ async fn a_certificate_of_our_own_is_made_once() {
     let again = self_signed(&dir, &hosts, 2).expect("found");
     assert_eq!(again, SelfSigned { made_until: None, ..made.clone() });
 
-    let options = Options {
-        cert_file: made.cert_file.display().to_string(),
-        key_file: made.key_file.display().to_string(),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    made.apply_to(&mut options);
     let acceptor = Acceptor::new(options, silent()).expect("good files");
     let mut roots = RootCertStore::empty();
     let own = CertificateDer::from_pem_file(&made.cert_file).expect("a certificate");

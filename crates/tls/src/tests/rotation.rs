@@ -216,6 +216,30 @@ async fn a_member_takes_the_members_of_the_authorities_in_its_file() {
     assert_eq!(connector.by_authority(), []);
 }
 
+#[tokio::test]
+async fn the_renewal_of_a_shared_certificate_removes_no_authority() {
+    let files = Files::new();
+    let renew = || files.sign("shared", "shared", &["localhost"], |_| {});
+    renew();
+    let tls = Options {
+        cert_file: files.path("shared.pem"),
+        key_file: files.path("shared-key.pem"),
+        trusted_ca_file: files.path("shared.pem"),
+        ..Options::default()
+    };
+    let acceptor = Acceptor::new(tls.clone(), silent()).expect("good files");
+    let options = PeerClientOptions { tls, ..PeerClientOptions::default() };
+    let connector = Connector::new(options, silent()).expect("good files");
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let limiter = HandshakeLimiter::new(Bounds::default());
+    let accept = acceptor.accept(far, remote(), &limiter, SanCheck::Skip);
+    let (accepted, dialed) = tokio::join!(accept, connector.connect("localhost", near));
+    let _open = (accepted.expect("accepted"), dialed.expect("dialed"));
+    renew();
+    assert_eq!(acceptor.by_authority(), []);
+    assert_eq!(connector.by_authority(), []);
+}
+
 #[test]
 fn the_last_good_value_is_kept_and_each_reason_told_once() {
     let last = LastGood::default();
