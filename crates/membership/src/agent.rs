@@ -131,7 +131,8 @@ impl<M: Machine> Agent<'_, M> {
         self.publish(Report { state, reason, is_ready, ..Report::default() });
     }
 
-    fn publish(&mut self, report: Report) {
+    /// Like [`Self::report`], with all fields of the report.
+    pub fn publish(&mut self, report: Report) {
         let is_shown = matches!(report.state, State::Starting | State::Held | State::Removed);
         let stored = self.stored.clone().filter(|_| is_shown);
         let report = Report { is_recovering: self.is_recovering, stored, ..report };

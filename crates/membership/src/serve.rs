@@ -2,7 +2,9 @@
 //! and detects a removal that the member has missed.
 
 use crate::agent::{Agent, POLL_MIN_MS, Wait};
-use crate::{Command, Ended, Machine, MemberStatus, Start, State, Survey, majority};
+use crate::{
+    Command, Ended, Machine, MemberStatus, ReasonKind, Report, Start, State, Survey, majority,
+};
 
 /// How long a learner must keep up with the leader before it asks for promotion. The leader's own
 /// check is not enough, because it allows a tenth of the whole log to be missing.
@@ -88,12 +90,19 @@ impl<M: Machine> Agent<'_, M> {
             self.unlisted.set(&[], now);
             let reason = match state {
                 _ if lasted >= CUT_OFF_TIMEOUT_MS => self.check_cut_off(&us).await?,
-                State::Voter => "has no leader".into(),
+                State::Voter => ReasonKind::NoLeader.prefix().into(),
                 _ => "catches up with the leader".into(),
             };
             // Report a voter as ready: the member's other readiness checks decide whether it can
             // serve.
-            self.report(state, Some(reason), state == State::Voter && !self.is_founding);
+            let is_voter = state == State::Voter;
+            self.publish(Report {
+                state,
+                reason: Some(reason),
+                reason_kind: if is_voter { ReasonKind::NoLeader } else { ReasonKind::Other },
+                is_ready: is_voter && !self.is_founding,
+                ..Report::default()
+            });
         } else if let Some(why) = us.withheld() {
             self.report(state, Some(why.into()), false);
         } else if is_observer {

@@ -26,6 +26,8 @@ pub enum ReasonKind {
     Restoring,
     /// A recovery that was accepted has failed.
     RecoveryFailed,
+    /// The member is a voter, and had no leader in the last round of the membership loop.
+    NoLeader,
     /// Any other reason, or none.
     #[default]
     #[serde(other)]
@@ -42,6 +44,7 @@ impl ReasonKind {
             }
             Self::Restoring => "restores from the archive",
             Self::RecoveryFailed => "recovery has failed",
+            Self::NoLeader => "has no leader",
             Self::Other => "",
         }
     }

@@ -2,7 +2,7 @@
 //! data, and could repair itself.
 
 use super::{Checks, Judgment, Level, View};
-use crate::{Answer, Integrity, Mode, State, Status};
+use crate::{Answer, Integrity, Mode, ReasonKind, State, Status};
 
 /// The maximum age of a healthy member's last linearizable read. Members read every 5 s, so one or
 /// two slow reads stay within the limit.
@@ -53,6 +53,9 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
     if let Some(status) = status {
         let is_settled = status.mode == Mode::Manual || is_in_service(status);
         match &status.reason {
+            Some(_) if has_just_found_leader(status) => {
+                return Some((Level::Unknown, "has only just found the leader".into()));
+            }
             Some(reason) => return problem(reason.clone()),
             None if is_settled && status.member.is_some() => {}
             None => return problem(format!("is not in service ({})", status.state.name())),
@@ -78,6 +81,15 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
         Some(0..=READ_AGE_MAX_MS) => None,
         Some(age) => problem(format!("has completed no linearizable read for {} s", age / 1000)),
     }
+}
+
+/// Returns `true` if the reason says that the member has no leader, although the member names one.
+/// The reason is from the last round of the membership loop, and can be a second old.
+fn has_just_found_leader(status: &Status) -> bool {
+    // Older releases send this reason without its kind.
+    let lacked_leader = status.reason_kind == Some(ReasonKind::NoLeader)
+        || status.reason.as_deref() == Some(ReasonKind::NoLeader.prefix());
+    lacked_leader && status.member.as_ref().is_some_and(|member| member.leader != 0)
 }
 
 fn is_in_service(status: &Status) -> bool {

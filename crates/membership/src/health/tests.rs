@@ -94,6 +94,24 @@ fn expect(is_healthy: bool, part: &str, survey: Survey) {
 }
 
 #[test]
+fn an_outdated_lack_of_a_leader_is_not_a_problem() {
+    use crate::ReasonKind::{NoLeader, Other};
+    for (reason, kind, leader, is_undecided) in [
+        ("has no leader", Other, 1, true),
+        ("no quorum: the voters a, b are down", NoLeader, 1, true),
+        ("has no leader", NoLeader, 0, false),
+        ("the lists differ", Other, 1, false),
+    ] {
+        let survey = with_c(|c| {
+            c.reason = Some(reason.into());
+            c.reason_kind = Some(kind);
+            member(c).leader = leader;
+        });
+        assert_eq!(judge(&survey, &Evidence::default()).is_undecided(), is_undecided, "{reason}");
+    }
+}
+
+#[test]
 fn members_that_are_not_one_cluster_are_unhealthy() {
     assert_eq!(said(&survey(healthy())), (true, String::new()));
     expect(false, "cluster IDs differ: 8 on c", with_c(|c| member(c).cluster = 8));
