@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -388,7 +389,9 @@ func TestArchiveRestoreIsSmall(t *testing.T) {
 	if size := ok[os.FileInfo](t)(os.Stat(path)).Size(); size > 1<<20 || len(keysInSnapshot(t, path)["key"]) != 100_000 {
 		t.Errorf("the file has %d bytes", size)
 	}
-	hasParts(t, "its status", utl(programs["etcdutl"], ".", "snapshot", "status", path), "1000000051")
+	if status := utl(programs["etcdutl"], ".", "snapshot", "status", path); !regexp.MustCompile(`, \d{13,}, `).MatchString(status) {
+		t.Errorf("its status shows no raised revision: %s", status)
+	}
 }
 
 // TestArchiveAfterASnapshotRestore: a cluster from an ordinary snapshot follows the newest timeline, each time.

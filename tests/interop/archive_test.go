@@ -216,7 +216,7 @@ func archiveByObserver(t *testing.T, a archive) {
 
 	client := newClient(t, startRestored(t, a.restore(t, fmt.Sprint("rev:", leased))))
 	ttl := ok[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(timeout(), lease.ID, clientv3.WithAttachedKeys()))
-	if ttl.GrantedTTL != 3600 || len(ttl.Keys) != 1 || ttl.Revision != highest+1e9 {
+	if ttl.GrantedTTL != 3600 || len(ttl.Keys) != 1 || ttl.Revision < highest+1e9 {
 		t.Errorf("the lease: %v; the archive ends at revision %d", ttl, highest)
 	}
 	ok[*clientv3.AuthUserGetResponse](t)(client.UserGet(timeout(), "alice"))

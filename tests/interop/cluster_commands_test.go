@@ -58,7 +58,8 @@ func TestClusterCommands(t *testing.T) {
 	c.found(t, "--snapshot="+snapshot, "--enable-auth")
 	clusterPrints(t, c, 0, "exists already. Nothing was changed.", "init", peer)
 	clusterPrints(t, c, 0, "exists already", "init", peer, "--enable-auth")
-	clusterPrints(t, c, 1, "it was not restored", "init", peer, "--snapshot="+snapshot)
+	clusterPrints(t, c, 0, "An earlier command restored it from the snapshot", "init", peer, "--snapshot="+snapshot)
+	clusterPrints(t, c, 1, "it was not restored from the archive at rev:2", "init", peer, "--from-archive=rev:2")
 	clusterPrints(t, c, 1, `unknown command "stauts"`, "stauts", peer)
 	clusterPrints(t, c, 1, "so the quorum is not lost", "recover", peer)
 
@@ -70,15 +71,16 @@ func TestClusterCommands(t *testing.T) {
 		return nil
 	})
 	c.access.Username, c.access.Password = "root", "secret"
-	hasTheKey := func(revision int64, except ...int) {
+	hasTheKey := func(revision int64, except ...int) int64 {
 		t.Helper()
 		root := c.clientExcept(t, except...)
 		got := retried(t, "a read", func() (*clientv3.GetResponse, error) { return root.Get(timeout(), "saved") })
 		if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "by etcd" || got.Header.Revision < revision {
 			t.Errorf("the key of the snapshot: %v", got)
 		}
+		return got.Header.Revision
 	}
-	hasTheKey(1e9)
+	restored := hasTheKey(1e9)
 
 	c.members[0].Stop(t, syscall.SIGKILL)
 	clusterPrints(t, c, 1, "There is no leader: 1 of 2 voters answer with their data.", "status", peer)
@@ -89,7 +91,7 @@ func TestClusterCommands(t *testing.T) {
 	clusterPrints(t, c, 1, "give root's password with --user root", "recover", peer, confirm)
 	clusterPrints(t, c, 1, "authentication failed", "recover", peer, confirm, "--user=root:mistyped")
 	clusterPrints(t, c, 0, "Recovered the cluster on m1.", "recover", peer, confirm, "--user=root:secret")
-	hasTheKey(2e9, 0)
+	hasTheKey(restored+1, 0)
 }
 
 func TestClusterStatusBesideEtcd(t *testing.T) {

@@ -25,8 +25,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let target = tool.locate(&matches.args[0])?;
     let dir = output.parent().unwrap_or(&output);
     let (_temporary, at) = workspace_in(dir.into())?;
-    let restored =
-        tool.archive.restore(&target, !matches.is_on("keep-revision"), &at, &mut tool.meter());
+    let raise_at_ms = (!matches.is_on("keep-revision")).then(now_ms);
+    let restored = tool.archive.restore(&target, raise_at_ms, &at, &mut tool.meter());
     let Restored { mark, raised } = restored.map_err(|error| tool.failed(error))?;
     File::open(&at.path).and_then(|file| file.sync_all()).map_err(failed)?;
     check_new()?;

@@ -10,6 +10,7 @@ use etch_disk::backend::Snapshot;
 use etch_disk::fs::Disk;
 use etch_node::{Identity, Position};
 use etch_state::StateConfig;
+use etch_state::raise::LastRaise;
 
 use crate::clock::{JUMP_MIN_MS, Reading};
 use crate::maintainer::RELIST_MS;
@@ -29,8 +30,8 @@ const BACKLOG_MS: u64 = 2000;
 pub struct Settings {
     /// The IDs of the member and its cluster.
     pub identity: Identity,
-    /// Whether this process has created the cluster from a snapshot file.
-    pub is_from_snapshot: bool,
+    /// The URL of the archive, as it is configured.
+    pub url: String,
     /// The file system for the WAL and the temporary files. Writes to it do not need to be synced.
     pub disk: Arc<dyn Disk>,
     /// The directory of the WAL.
@@ -67,6 +68,8 @@ pub trait Member {
     fn random(&self) -> u64;
     /// Returns the position of the member's last applied entry.
     fn position(&self) -> Position;
+    /// Returns the last restore or recovery that the member's data has been through.
+    fn last_raise(&self) -> LastRaise;
     /// Waits until the member has applied every entry committed so far. Returns false if that
     /// cannot be confirmed.
     fn linearize(&self) -> bool;

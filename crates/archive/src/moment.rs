@@ -154,6 +154,8 @@ pub struct Target {
     pub(crate) doubt: Option<String>,
     /// Identifies the parent timeline for a cluster that is restored from this target.
     pub(crate) origin: Origin,
+    /// The ID of the timeline that was selected.
+    selected: u64,
     /// The highest revision of any timeline.
     pub(crate) highest: i64,
 }
@@ -161,7 +163,7 @@ pub struct Target {
 impl Target {
     /// Returns whether the moment lies in an ancestor of the selected timeline.
     pub fn is_in_ancestor(&self) -> bool {
-        self.timeline.id != self.origin.timeline
+        self.timeline.id != self.selected
     }
 }
 
@@ -182,19 +184,20 @@ impl Archive {
         Ok(bases.iter().find(is_continued).or(bases.last()).copied())
     }
 
-    /// The ranges of the timeline with this number and of its ancestors, newest first, and the highest revision of all
-    /// timelines.
+    /// The ranges of the timeline with this number and of its ancestors, newest first; the highest revision of all
+    /// timelines; and the origin of a cluster that is restored from them.
     fn lineage(
         &self,
         timelines: &Timelines,
         moment: Moment,
         number: Option<u32>,
-    ) -> Result<(Vec<Range>, i64), Error> {
+    ) -> Result<(Vec<Range>, i64, Origin), Error> {
         let ranges: Vec<Range> =
             timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
         let highest = ranges.iter().map(|range| range.last().revision).max().unwrap_or(0);
         let (baseless, ranges): (Vec<Range>, Vec<Range>) =
             ranges.into_iter().partition(|range| range.bases.is_empty());
+        let newest = head(timelines, &ranges, None).ok().map(|range| &range.timeline);
         let (head, end) = head(timelines, &ranges, number).map(|r| (&r.timeline, r.last()))?;
         let has_later_writes = |range: &&Range| {
             let Timeline { number, start, reason, .. } = range.timeline;
@@ -214,14 +217,18 @@ impl Archive {
         }
         let range_of =
             |timeline: &Timeline| ranges.iter().find(|range| range.timeline == *timeline).cloned();
-        Ok((timelines.lineage(head).filter_map(range_of).collect(), highest))
+        // The restore of an ancestor gives up the ancestor's successors. The restored cluster follows
+        // the newest of them, so that the archive still has a single history.
+        let successor = newest.filter(|newest| timelines.lineage(newest).any(|t| t == head));
+        let origin = Origin { timeline: successor.unwrap_or(head).id, last: timelines.last };
+        Ok((timelines.lineage(head).filter_map(range_of).collect(), highest, origin))
     }
 
     /// Locates a moment in timeline `number` or in one of its ancestors. If `number` is `None`,
     /// exactly one timeline must be without a successor, and that timeline is used.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
         let timelines = self.timelines()?;
-        let (lineage, highest) = self.lineage(&timelines, moment, number)?;
+        let (lineage, highest, origin) = self.lineage(&timelines, moment, number)?;
         let reaches = |range: &Range| !moment.is_before(range.bases[0].mark());
         let at = lineage.iter().position(reaches);
         if let Some(range @ Range { end: Err(error @ Error::Key(_)), .. }) =
@@ -251,7 +258,8 @@ impl Archive {
             findings: Findings::of(&self.trials(&range.timeline)?),
             until,
             doubt,
-            origin: Origin { timeline: lineage[0].timeline.id, last: timelines.last },
+            origin,
+            selected: lineage[0].timeline.id,
             highest,
         })
     }

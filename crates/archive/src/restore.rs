@@ -5,8 +5,8 @@ use std::io;
 use bytes::Bytes;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use etch_disk::fs::Open;
-use etch_node::REVISION_RAISE;
 use etch_state::offline;
+use etch_state::raise::{Cause, raise_revision};
 use sha2::{Digest as _, Sha256};
 
 use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
@@ -50,14 +50,23 @@ impl Origin {
 }
 
 impl Archive {
+    /// Returns the highest revision of any timeline, or 0 if the archive is empty.
+    pub fn highest_revision(&self) -> Result<i64, Error> {
+        let mut highest = 0;
+        for timeline in self.timelines()?.iter() {
+            highest = highest.max(self.range(timeline)?.last().revision);
+        }
+        Ok(highest)
+    }
+
     /// Writes the snapshot of a target to the workspace's file, which is not synced. After an error there is no file.
     ///
-    /// Alarms are cleared. If `raises` is true, the revision is raised above every revision in the
-    /// archive, and the history is compacted.
+    /// Alarms are cleared. If `raise_at_ms` has the current time, the revision is raised above
+    /// every revision in the archive and above earlier restores, and the history is compacted.
     pub fn restore(
         &self,
         target: &Target,
-        raises: bool,
+        raise_at_ms: Option<u64>,
         to: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Restored, Error> {
@@ -66,8 +75,9 @@ impl Archive {
         let (database, mut batch) = (replay.database(), Batch::new());
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
         target.origin.write(&mut batch);
-        let amount = target.highest.saturating_sub(mark.revision).max(0) as u64 + REVISION_RAISE;
-        let raised = raises.then(|| offline::raise_revision(&database, amount, &mut batch));
+        let raised = raise_at_ms.map(|unix_ms| {
+            raise_revision(&database, Cause::Restore(None), target.highest, unix_ms, &mut batch)
+        });
         let raised = raised.transpose().map_err(&local)?;
         drop(database);
         let (temporary, size) = replay.finish(&mut batch, watcher)?;

@@ -144,6 +144,7 @@ mutants! {
     FoundsBesideSilent "A listed member that does not answer counts as empty, so a second cluster is founded"
     OldIdTakenOver "A wiped member starts with the id of its old self"
     RecoversFromLaggard "A lost quorum is recovered from the survivor with the shortest log"
+    RaiseIgnoresEarlierRestores "A restore or recovery adds a fixed billion, so a second one goes back to revisions that clients have seen"
     SilentVoterRemoved "A member that joins takes each silent voter for its old self, and removes it"
     ForeignDirectoryUsed "A process runs whichever member its data directory names"
     SoleVoterStartsUnchecked "A sole voter with a longer list serves without asking the listed members"

@@ -37,12 +37,6 @@ impl MemberStatus {
     pub(crate) fn is_sole_voter(&self) -> bool {
         self.is_voter() && self.voters().count() == 1
     }
-
-    /// Estimates from the revision how often the cluster was recovered or restored. Each recovery
-    /// or restore raises the revision by a billion, so a billion ordinary writes also count as one.
-    pub(crate) fn era(&self) -> u64 {
-        self.revision.unsigned_abs() / etch_state::offline::REVISION_RAISE
-    }
 }
 
 /// Compares the stored member's `row` in the member table with this process's name and peer URL.
@@ -241,9 +235,11 @@ impl Check<'_> {
                 || status.list.has_url(&self.own.url)
                     && (!them.is_sole_voter() || them.cluster == us.cluster);
             let prevails = match them.cluster == us.cluster {
+                // A sole voter and a leader that does not know it are two histories of one cluster.
+                // The sole voter continues only if the operator has chosen it in a later recovery.
                 true => {
                     let lacks_us = them.members.iter().all(|row| row.id != us.id);
-                    us.is_sole_voter() && lacks_us && them.era() >= us.era()
+                    us.is_sole_voter() && lacks_us && !us.was_recovered_after(them)
                 }
                 false => listed(them.cluster) > listed(us.cluster),
             };
@@ -268,7 +264,10 @@ impl Check<'_> {
             let Some((cluster, rows)) = table else { continue };
             let differs = match them {
                 _ if cluster != us.cluster => self.survey.list.has_url(url),
-                Some(them) if them.era() != us.era() => them.era() > us.era(),
+                // The cluster was recovered without this data, so this data is given up.
+                Some(them) if them.was_recovered_after(us) => true,
+                // The peer's data predates this member's recovery, and the peer will replace it.
+                Some(them) if us.was_recovered_after(them) => false,
                 // Two sole voters: each has recovered the cluster on its own.
                 Some(them) if them.is_sole_voter() => true,
                 Some(them)
@@ -292,7 +291,9 @@ impl Check<'_> {
     /// that the other members are off.
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
         let (entries, silent) = (self.survey.list.entries(), self.untold());
-        let was_recovered = stored.member.era() > 0 && !stored.removed.is_empty();
+        // The count also includes restores by older releases and by `etcdutl`. Unlike a recovery, a
+        // restore leaves no removed members.
+        let was_recovered = stored.member.was_recovered() && !stored.removed.is_empty();
         let has_majority = entries.len() - silent.len() >= majority(entries.len());
         if silent.is_empty() || *ours == Claim::Own && (has_majority || was_recovered) {
             return Ok(());

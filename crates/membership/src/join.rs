@@ -102,8 +102,7 @@ impl<M: Machine> Agent<'_, M> {
         let Some(us) = self.stored.as_ref().filter(|_| self.had_quorum) else { return false };
         // After an ordinary removal, the member would have applied the removal and no longer be a
         // voter in its own table.
-        us.is_voter()
-            && survey.running().any(|(.., m)| m.cluster == us.cluster && m.era() > us.era())
+        us.is_voter() && survey.running().any(|(.., them)| them.was_recovered_after(us))
     }
 
     /// Removes any old member that has this process's peer URL. Returns the voters to send calls

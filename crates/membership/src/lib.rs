@@ -27,6 +27,7 @@ mod leave;
 mod list;
 mod machine;
 mod recover;
+mod recoveries;
 mod serve;
 mod status;
 mod survey;

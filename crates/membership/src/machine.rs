@@ -77,6 +77,7 @@ impl From<StoredMember> for Stored {
             last_index: found.last.1,
             applied: found.applied,
             revision: found.revision,
+            recoveries: Some(found.last_raise.recoveries),
             members: found.members.into_values().collect(),
             integrity: Some(Integrity { is_outvoted: found.was_outvoted, ..Integrity::default() }),
             ..MemberStatus::default()

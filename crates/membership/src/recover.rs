@@ -132,17 +132,19 @@ fn check_trusted(
 }
 
 /// Returns the members that have data. Removed members count too, unless their data predates an
-/// earlier recovery or restore.
-fn survivors(survey: &Survey) -> Vec<(&str, &Status, &MemberStatus)> {
+/// earlier recovery: the operator has given that data up, although its log may be the longest.
+fn survivors<'s>(survey: &'s Survey) -> Vec<(&'s str, &'s Status, &'s MemberStatus)> {
     let removed = survey.answers.iter().filter_map(|(url, answer)| {
         let status = answer.status().filter(|s| s.state == State::Removed && s.member.is_none())?;
         Some((url.as_str(), status, status.stored.as_ref()?))
     });
     let removed = removed.filter(|(.., m)| survey.running().all(|(.., r)| r.cluster == m.cluster));
-    let mut all: Vec<_> = survey.running().chain(removed).collect();
-    let era = all.iter().map(|(.., member)| member.era()).max();
-    all.retain(|(_, s, m)| m.last_index > 0 && (s.member.is_some() || Some(m.era()) == era));
-    all
+    let all: Vec<_> = survey.running().chain(removed).collect();
+    let is_given_up = |data| all.iter().any(|(.., other)| other.was_recovered_after(data));
+    let counts = |(_, status, member): &(&str, &Status, &'s MemberStatus)| {
+        member.last_index > 0 && (status.member.is_some() || !is_given_up(member))
+    };
+    all.iter().copied().filter(counts).collect()
 }
 
 fn check_comparable(survey: &Survey) -> Result<(), String> {

@@ -239,6 +239,13 @@ pub struct MemberStatus {
     pub applied: u64,
     /// The revision of the store.
     pub revision: i64,
+    /// How often the cluster was recovered from a lost quorum, according to this member's database.
+    /// Older releases do not send it.
+    pub recoveries: Option<u64>,
+    /// The restore with which `cluster init` has created the cluster, as [`InitQuery::source`]
+    /// describes it. Older releases neither record nor send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<String>,
     /// The size of the database file in bytes.
     pub db_size: u64,
     /// The cluster's alarms: a member's id, and `NOSPACE` or `CORRUPT`.
@@ -335,6 +342,23 @@ impl InitQuery {
             }
         }
         Ok(parsed)
+    }
+
+    /// Describes the data that the new cluster starts with, or returns `None` for an empty cluster.
+    /// `snapshot_digest` is the SHA-256 at the end of the snapshot file, if there is such a file.
+    ///
+    /// The cluster stores the text, and a repeated command compares it. So the text must not change.
+    pub fn source(&self, snapshot_digest: Option<[u8; 32]>) -> Option<String> {
+        match (&self.moment, self.timeline) {
+            (Some(moment), None) => Some(format!("the archive at {moment}")),
+            (Some(moment), Some(number)) => {
+                Some(format!("the archive at {moment} of timeline {number}"))
+            }
+            (None, _) => snapshot_digest.map(|digest| {
+                let hex = digest.map(|byte| format!("{byte:02x}")).concat();
+                format!("the snapshot with the checksum {hex}")
+            }),
+        }
     }
 
     /// Returns [`INIT_PATH`] with this query appended.

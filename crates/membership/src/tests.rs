@@ -199,3 +199,78 @@ fn recovery_does_not_choose_between_different_data() {
     assert!(plan(false, differs("b", 10, false)).unwrap_err().contains("different data"));
     assert!(plan(true, silent()).unwrap_err().contains("other data than a"));
 }
+
+/// The data of a member: its revision, and its recoveries if the release sends them.
+type Data = (i64, Option<u64>);
+
+const BILLION: i64 = 1_000_000_000;
+
+fn having(status: Status, (revision, recoveries): Data) -> Status {
+    with(status, |member| {
+        member.revision = revision;
+        member.recoveries = recoveries;
+    })
+}
+
+/// Checks whether `a` may start as a sole voter that has removed `b` and `c`.
+fn start_alone(data: Data, b: Answer) -> Result<(), String> {
+    let mut member = having(voter("a", 2, 9), data).member.unwrap();
+    member.members.truncate(1);
+    let stored = crate::Stored { member, removed: [id("b"), id("c")].into() };
+    let own = crate::Settings { name: "a".into(), url: url("a"), is_observer: false };
+    let survey = survey([etch(empty("a")), b, silent()]);
+    let check = crate::identity::Check { own: &own, instance: id("a"), survey: &survey };
+    check.start(&stored).map(drop).map_err(|objection| objection.why)
+}
+
+#[test]
+fn only_a_recovered_sole_voter_starts_beside_silent_peers() {
+    assert_eq!(start_alone((9, Some(1)), silent()), Ok(()));
+    let why = start_alone((5 * BILLION, Some(0)), silent()).unwrap_err();
+    assert!(why.contains("waits to hear"), "{why}");
+}
+
+#[test]
+fn a_sole_voter_yields_to_a_later_recovery_but_not_to_a_billion_writes() {
+    for (ours, theirs, may_start) in [
+        ((BILLION - 1, Some(0)), (BILLION + 1, Some(0)), true),
+        ((5, Some(1)), (6, Some(2)), false),
+        ((5, Some(0)), (BILLION + 5, None), false),
+        ((BILLION + 5, Some(1)), (5, None), true),
+    ] {
+        let started = start_alone(ours, etch(having(voter("b", 2, 5), theirs)));
+        assert_eq!(started.is_ok(), may_start, "{ours:?} {theirs:?}: {started:?}");
+    }
+}
+
+#[test]
+fn a_sole_voter_continues_beside_another_leader_only_after_a_later_recovery() {
+    let leader = with(voter("b", 2, 5), |member| {
+        member.leader = id("b");
+        member.members.remove(0);
+    });
+    for (ours, theirs, may_start) in [
+        ((BILLION + 1, Some(0)), (BILLION - 1, Some(0)), false),
+        ((9, Some(1)), (5, Some(0)), true),
+        // Each side was recovered once, independently of the other.
+        ((9 * BILLION, Some(1)), (5 * BILLION, Some(1)), false),
+        ((BILLION + 5, Some(1)), (5, None), true),
+    ] {
+        let started = start_alone(ours, etch(having(leader.clone(), theirs)));
+        assert_eq!(started.is_ok(), may_start, "{ours:?} {theirs:?}: {started:?}");
+    }
+}
+
+#[test]
+fn recovery_ignores_removed_data_only_if_it_predates_a_recovery() {
+    let chosen = |running: Data, removed: Data| {
+        let stored = having(voter("b", 2, 20), removed).member;
+        let b = Status { state: State::Removed, stored, ..empty("b") };
+        let a = having(voter("a", 2, 10), running);
+        plan_recovery(&survey([etch(a), etch(b), silent()])).unwrap().id
+    };
+    // The revision of stored data does not include the entries that are only in its log.
+    assert_eq!(chosen((BILLION + 1, Some(0)), (BILLION - 1, Some(0))), id("b"));
+    assert_eq!(chosen((9, Some(1)), (5, Some(0))), id("a"));
+    assert_eq!(chosen((BILLION + 5, None), (5, None)), id("a"));
+}

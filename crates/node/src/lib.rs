@@ -54,8 +54,8 @@ pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
 pub use recover::{
-    DIVERGED, Forced, Identity, MemberParts, REPLACE, REVISION_RAISE, RecoverError, Recovered,
-    Recovery, data_nearby,
+    DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
+    SnapshotFile, data_nearby,
 };
 pub use status::{Progress, RaftStatus};
 pub use view::{Position, View};

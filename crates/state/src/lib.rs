@@ -21,6 +21,7 @@ pub mod mvcc;
 pub mod offline;
 mod old_request;
 pub mod quota;
+pub mod raise;
 mod shared;
 mod state;
 pub mod txn;

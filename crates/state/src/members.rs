@@ -19,6 +19,7 @@ use sha1::{Digest, Sha1};
 pub use self::admission::Admission;
 pub use self::stored::StoredMember;
 use crate::configuration::Difference;
+use crate::raise::LastRaise;
 use crate::state::damaged;
 use crate::version::Version;
 
@@ -179,6 +180,7 @@ pub struct Members {
     downgrade: Downgrade,
     /// The maximum number of learners. Not replicated: it must be set alike on all members.
     max_learners: usize,
+    last_raise: LastRaise,
 }
 
 impl FromIterator<Member> for Members {
@@ -224,6 +226,17 @@ impl Members {
     #[must_use]
     pub fn with_max_learners(self, max_learners: usize) -> Self {
         Self { max_learners, ..self }
+    }
+
+    /// Sets the record of the last restore or recovery, which is empty after loading.
+    #[must_use]
+    pub(crate) fn with_last_raise(self, last_raise: LastRaise) -> Self {
+        Self { last_raise, ..self }
+    }
+
+    /// The last restore or recovery that this cluster's data has been through.
+    pub fn last_raise(&self) -> &LastRaise {
+        &self.last_raise
     }
 
     /// The members by id.

@@ -20,10 +20,6 @@ use crate::state::{
 };
 use crate::version::Version;
 
-/// What is added to the revision of a cluster that continues from older data, so that no revision that a client has seen
-/// is used again.
-pub const REVISION_RAISE: u64 = 1_000_000_000;
-
 /// Changes the data to that of a new cluster with these members and none removed. The log begins
 /// with their addition, up to `index` in `term`.
 pub fn new_cluster(
@@ -61,13 +57,6 @@ pub fn bump_revision(
     batch.put(Bucket::Key, &Revision::new(bumped, 0).encode()[..], Bytes::new());
     mvcc::schedule_compaction(batch, bumped);
     Ok((latest, bumped))
-}
-
-/// Like [`bump_revision`], but counts from the store's revision, which is above that of the newest row if a compaction has
-/// removed the last changes. Returns the new revision.
-pub fn raise_revision(snapshot: &Snapshot, amount: u64, batch: &mut Batch) -> io::Result<i64> {
-    let hidden = revision(snapshot)?.abs_diff(latest_revision(snapshot)?);
-    Ok(bump_revision(snapshot, amount.saturating_add(hidden), batch)?.1)
 }
 
 /// The revision that a store has when it opens the file.

@@ -26,6 +26,7 @@ use crate::members::Members;
 use crate::mvcc::index::PREFETCHED;
 use crate::mvcc::{self, Event, Rows, Step, Store, Writer};
 use crate::quota::Quota;
+use crate::raise::LastRaise;
 use crate::shared::{Flags, SharedState, Tables};
 use crate::version::{ETCD, Version, too_new};
 use crate::watch::Hub;
@@ -117,7 +118,7 @@ impl Content {
         Ok(Self {
             index: number(snapshot, CONSISTENT_INDEX)?,
             term: number(snapshot, TERM)?,
-            members,
+            members: members.with_last_raise(LastRaise::read(snapshot, keys.revision())?),
             alarms: Alarms::load(snapshot)?,
             auth: View::load(snapshot)?,
             lessor: load_leases(snapshot, config, &keys.take_attachments())?,

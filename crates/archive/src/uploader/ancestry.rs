@@ -1,11 +1,10 @@
 //! Chooses the parent of a new timeline.
 
+use etch_state::raise::LastRaise;
+
 use super::timeline::{Knowledge, Obstacle};
 use crate::restore::Origin;
 use crate::{Reason, Settings, Timeline};
-
-/// A revision that is this much higher than the archive's was raised by a restore or a recovery.
-pub(super) const RAISED: i64 = 500_000_000;
 
 impl Knowledge {
     /// Returns the parent for a new timeline, whether that parent certainly belongs to this
@@ -13,6 +12,7 @@ impl Knowledge {
     pub fn ancestry(
         &self,
         revision: i64,
+        last_raise: &LastRaise,
         settings: &Settings,
         obstacle: Option<Obstacle>,
         origin: Option<Origin>,
@@ -27,18 +27,20 @@ impl Knowledge {
         if let Some(Obstacle { timeline, end }) = obstacle {
             let reason = match end {
                 None => Some(Reason::Unreadable),
-                Some(end) if revision >= end.revision + RAISED => Some(Reason::Restore),
+                Some(end) if last_raise.revision > end.revision => Some(Reason::Restore),
                 Some(end) => (revision >= end.revision).then_some(Reason::Gap),
             };
             candidates.extend(reason.map(|reason| (timeline.number, was_ours(&timeline), reason)));
         }
         // A recovery keeps the cluster's ID, and may have lost entries that the archive has.
-        let recovered = different.iter().filter(|(_, last)| revision >= last + RAISED);
+        let recovered = different.iter().filter(|(_, last)| last_raise.revision > *last);
         let recovered = recovered.filter_map(|(id, _)| by_id(*id));
         candidates.extend(recovered.map(|timeline| (timeline.number, false, Reason::Restore)));
-        // Only the process that created the cluster knows that the restore is recent. The data
-        // files cannot tell: a rolled-back disk or another cluster may have been restored long ago.
-        let is_new = settings.is_from_snapshot
+        // A restore from a snapshot file is new to this archive if the cluster had this archive at
+        // the restore, and has no timeline yet. Otherwise this may be a rolled-back disk, or another
+        // cluster that was restored long ago.
+        let restore = last_raise.restore_of(settings.identity.cluster);
+        let is_new = restore.is_some_and(|it| it.archive_url.as_ref() == Some(&settings.url))
             && continued.is_none()
             && timelines.all.iter().all(|timeline| timeline.cluster != settings.identity.cluster);
         // The original cluster may still be running. A later snapshot of a restored cluster still

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use etch_disk::mutant;
 
 use super::Uploader;
-use super::ancestry::RAISED;
 use crate::format::{Fingerprint, VERSION};
 use crate::restore::Origin;
 use crate::{End, Error, Mark, Member, Note, Reason, Timeline, Timelines};
@@ -296,7 +295,7 @@ impl Uploader {
         let Some(waiting) = self.shared.waiting_since_ms() else { return true };
         let timeout = GAP_TIMEOUT_MS + self.settings.interval_ms;
         !member.is_alone()
-            && member.position().revision < end.revision + RAISED
+            && member.last_raise().revision <= end.revision
             && now < waiting.max(*stalled) + timeout
             && now < waiting.max(*blocked) + timeout + CATCH_UP_TIMEOUT_MS
     }
@@ -327,8 +326,13 @@ impl Uploader {
             }
             break;
         }
-        let (parent, owns_parent, reason) =
-            self.known.ancestry(start.revision, &self.settings, obstacle, origin);
+        let (parent, owns_parent, reason) = self.known.ancestry(
+            start.revision,
+            &member.last_raise(),
+            &self.settings,
+            obstacle,
+            origin,
+        );
         let parent_end = self.parent_end(parent.filter(|_| reason == Reason::Restore), start)?;
         let timeline = Timeline {
             format: VERSION,

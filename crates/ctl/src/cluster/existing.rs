@@ -6,7 +6,7 @@ use std::time::Duration;
 use etch_cli::Failure;
 use etch_client::EtcdError;
 use etch_membership::health::View;
-use etch_membership::{Evidence, InitQuery, Survey};
+use etch_membership::{Evidence, InitQuery, MemberStatus, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -14,15 +14,16 @@ use crate::wait::{Attempt, Wait};
 
 /// Time for an election or a change of members to end.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a restore adds to the revision.
-const RESTORED_REVISION: i64 = 1_000_000_000;
-const NOT_RESTORED: &str = "it was not restored. To replace its data, stop all members, move their data directories away, \
-    start them, and repeat this command";
+/// What older releases add to the revision in a restore.
+const OLD_RESTORE_RAISE: i64 = 1_000_000_000;
+const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their data directories away, start them, and \
+    repeat this command";
 
 /// The cluster that `cluster init` was asked to create.
 pub struct Wanted<'a> {
     pub query: &'a InitQuery,
-    pub has_snapshot: bool,
+    /// The data to restore, as [`InitQuery::source`] describes it.
+    pub source: Option<&'a str>,
     /// Whether this command may have created the cluster itself: all members were empty, and the
     /// init request got no response.
     pub may_have_founded: bool,
@@ -52,13 +53,8 @@ fn compare(
     if !splits.is_empty() {
         return Err((splits.join("\n"), true));
     }
-    let is_restored =
-        wanted.may_have_founded && survey.running().any(|(.., m)| m.revision > RESTORED_REVISION);
-    if (wanted.has_snapshot || query.moment.is_some()) && !is_restored {
-        let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
-        if !wants_latest || !continues_archive(survey) {
-            return Err((NOT_RESTORED.into(), wants_latest));
-        }
+    if let Some(source) = wanted.source {
+        check_restored(survey, wanted, source)?;
     }
     match query.enables_auth.then(has_auth) {
         None | Some(Some(true)) => Ok(()),
@@ -67,6 +63,36 @@ fn compare(
              password, and run `etchctl auth enable`".into(), false)),
         Some(None) => Err(("no member tells whether its authentication is on".into(), true)),
     }
+}
+
+/// Returns the restore that has created the cluster, if the members have recorded one.
+pub fn restored_from(survey: &Survey) -> Option<&str> {
+    survey.running().find_map(|(.., member)| member.restored_from.as_deref())
+}
+
+/// Checks that the cluster was restored from `source`, or already has that data.
+fn check_restored(
+    survey: &Survey,
+    wanted: &Wanted<'_>,
+    source: &str,
+) -> Result<(), (String, bool)> {
+    let recorded = restored_from(survey);
+    let query = wanted.query;
+    // Older releases do not record a restore. It shows only in their revision.
+    let looks_restored =
+        |member: &MemberStatus| member.recoveries.is_none() && member.revision > OLD_RESTORE_RAISE;
+    let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
+    if recorded == Some(source)
+        || wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member))
+        || wants_latest && continues_archive(survey)
+    {
+        return Ok(());
+    }
+    let why = match recorded {
+        Some(other) => format!("it was not restored from {source}, but from {other}"),
+        None => "it was not restored".into(),
+    };
+    Err((format!("{why}. {HOW_TO_REPLACE}"), wants_latest))
 }
 
 /// Returns `true` if the archive holds only this cluster's history, so that the cluster already has
@@ -114,10 +140,18 @@ mod tests {
     fn holds(query: &str, c: Status, has_auth: Option<bool>) -> bool {
         let query = &InitQuery::parse(query).expect("a query");
         let survey = survey([voter("a", 1, 7), voter("b", 1, 7), c].map(etch));
-        compare(&survey, &Wanted { query, has_snapshot: false, may_have_founded: false }, || {
-            has_auth
-        })
-        .is_ok()
+        let source = query.source(None);
+        let wanted = Wanted { query, source: source.as_deref(), may_have_founded: false };
+        compare(&survey, &wanted, || has_auth).is_ok()
+    }
+
+    #[test]
+    fn a_restore_that_has_worked_is_recognized() {
+        let mut c = voter("c", 1, 7);
+        c.member.as_mut().expect("it runs").restored_from = Some("the archive at rev:7".into());
+        assert!(holds("from-archive=rev:7", c.clone(), None));
+        assert!(!holds("from-archive=rev:8", c.clone(), None));
+        assert!(!holds("from-archive=rev:7&timeline=2", c, None));
     }
 
     #[test]

@@ -44,6 +44,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
     query.enables_auth |= peers.parts.matches.is_on("enable-auth");
     let (query, path) = (&query, query.path());
+    let source = query.source(snapshot.as_ref().map(|snapshot| snapshot.digest));
     let wait = Wait::always(matches);
     let mut unanswered = 0;
     let (survey, existing) = wait.retry(|| {
@@ -70,16 +71,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     // Restart `--wait-timeout`, because a restore from the archive may have used it up.
     let wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     if let Some(cluster) = existing {
-        let wanted =
-            Wanted { query, has_snapshot: snapshot.is_some(), may_have_founded: unanswered > 0 };
+        let wanted = Wanted { query, source: source.as_deref(), may_have_founded: unanswered > 0 };
         existing::check(&peers, wait, cluster, &wanted)?;
     }
     let listed = survey.list.entries();
     match existing {
         Some(cluster) if unanswered == 0 => {
-            return print_line(&format!(
-                "Cluster {cluster:x} exists already. Nothing was changed."
-            ));
+            let survey = votes::wait_for_existing(&peers, wait, cluster)?;
+            return print_existing(&survey, cluster, source.as_deref());
         }
         // The unanswered init request has probably created this cluster.
         Some(cluster) => {
@@ -162,6 +161,16 @@ fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     }
 }
 
+/// Prints that the cluster is as requested, and which earlier restore has made it so.
+fn print_existing(survey: &Survey, cluster: u64, source: Option<&str>) -> Result<(), Failure> {
+    print_line(&format!("Cluster {cluster:x} exists already. Nothing was changed."))?;
+    let Some(source) = source.filter(|_| existing::restored_from(survey) == source) else {
+        return Ok(());
+    };
+    print_line(&format!("An earlier command restored it from {source}. Later writes are kept."))?;
+    archive::print_restored(survey)
+}
+
 /// Prints the ID of the new cluster. Waits until the first member is running, because only then
 /// does it report the ID.
 fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Failure> {
@@ -182,6 +191,8 @@ fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Fail
 struct Snapshot {
     file: Arc<File>,
     size: u64,
+    /// The last bytes of the file, which are its SHA-256. The founder verifies the file.
+    digest: [u8; 32],
 }
 
 impl Snapshot {
@@ -201,7 +212,12 @@ impl Snapshot {
             let why = format!("--snapshot: {} is empty, or not a regular file", path.display());
             return Err(Failure::new(exit::ERROR, why));
         }
-        Ok(Some(Self { file: Arc::new(File::open(path).map_err(failed)?), size: metadata.len() }))
+        let file = File::open(path).map_err(failed)?;
+        let mut digest = [0; 32];
+        if let Some(offset) = metadata.len().checked_sub(digest.len() as u64) {
+            file.read_exact_at(&mut digest, offset).map_err(failed)?;
+        }
+        Ok(Some(Self { file: Arc::new(file), size: metadata.len(), digest }))
     }
 }
 

@@ -76,9 +76,9 @@ const INIT: &str = "Founds the cluster of members that run with --auto-join, and
 It first waits until every listed member answers that it is empty. The first name of the list is the founder.
 A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
 
-If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster, with
-authentication on for --enable-auth. A restore fails then, except --from-archive at the latest moment of an archive that
-this cluster continues.";
+If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster with a
+leader, all listed members are voters, and authentication is on for --enable-auth. A restore then succeeds only if the
+cluster was restored from the same snapshot or moment, or continues the archive whose latest moment is requested.";
 
 const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2380
   etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db

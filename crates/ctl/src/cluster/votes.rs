@@ -36,6 +36,36 @@ pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Resul
     })
 }
 
+/// Waits until a cluster that already existed has a leader and all listed members as its voters.
+/// Returns the survey that showed this.
+pub fn wait_for_existing(peers: &Peers, wait: Wait, cluster: u64) -> Result<Survey, Failure> {
+    wait.retry(|| {
+        let survey = peers.survey()?;
+        let reasons = missing_votes(&survey);
+        if reasons.is_empty() {
+            return Ok(survey);
+        }
+        let text = format!("cluster {cluster:x} exists already, but not all members vote");
+        Err(Attempt::new(Failure::new(exit::ERROR, text).because(reasons.join("\n")), true))
+    })
+}
+
+/// Returns why listed members are not voters. A voter that is down still counts as long as the
+/// others have a leader, so that a deployment can repeat `cluster init` during maintenance.
+fn missing_votes(survey: &Survey) -> Vec<String> {
+    let led = survey.running().map(|(.., member)| member).filter(|member| member.leader != 0);
+    let table = led.max_by_key(|member| member.applied);
+    let check = |Entry { name, url }: &Entry| {
+        let is_down = matches!(survey.answers.get(url), Some(Answer::Silent(_)));
+        let mut voters = table.iter().flat_map(|table| table.voters());
+        if is_down && voters.any(|row| row.peer_urls.contains(url)) {
+            return None;
+        }
+        check_vote(survey, table, url).err().map(|why| format!("{name}: {why}"))
+    };
+    survey.list.entries().iter().filter_map(check).collect()
+}
+
 /// Checks that the member at `url` is a voter in `founder`'s member table. The member's own status
 /// is not enough: after a recovery, the other survivors consider themselves voters until they learn
 /// of their removal.
@@ -63,8 +93,22 @@ fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Res
 mod tests {
     use etch_membership::Status;
 
-    use super::super::fixtures::{empty, etch, survey, url, voter};
+    use super::super::fixtures::{empty, etch, silent, survey, url, voter};
     use super::*;
+
+    #[test]
+    fn an_existing_cluster_needs_a_leader_and_the_listed_voters() {
+        let missing = |leader, c| {
+            missing_votes(&survey([etch(voter("a", leader, 7)), etch(voter("b", leader, 7)), c]))
+        };
+        assert_eq!(missing(1, etch(voter("c", 1, 7))), [""; 0]);
+        assert_eq!(missing(1, silent()), [""; 0]);
+        assert_eq!(missing(1, etch(empty("c"))), ["c: empty"]);
+        assert_eq!(missing(0, silent()).len(), 3);
+        let mut founder = voter("a", 1, 7);
+        founder.member.as_mut().expect("it runs").members.truncate(1);
+        assert_eq!(missing_votes(&survey([etch(founder), silent(), silent()])).len(), 2);
+    }
 
     #[test]
     fn a_survivor_that_has_not_learned_of_its_removal_has_no_vote() {

@@ -21,6 +21,8 @@ pub fn member_status(member: &Member) -> MemberStatus {
         alarms.extend(raised.iter().map(|alarm| (alarm.member_id, kind.as_str_name().to_owned())));
     }
     let members = member.members().iter().cloned().collect();
+    let last_raise = member.members().last_raise().clone();
+    let restore = last_raise.restore_of(member.identity.cluster);
     let mut integrity = member.integrity().clone();
     // Recompute the objection to a promotion, since a snapshot may have arrived after the last
     // comparison.
@@ -35,6 +37,8 @@ pub fn member_status(member: &Member) -> MemberStatus {
         last_index,
         applied: member.view.applied(),
         revision: member.store.revision(),
+        recoveries: Some(last_raise.recoveries),
+        restored_from: restore.map(|restore| restore.source.clone()),
         db_size: member.sizes().0,
         alarms,
         members,

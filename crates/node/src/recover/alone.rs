@@ -19,10 +19,11 @@ use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Wal};
 use etch_state::configuration::Difference;
 use etch_state::members::{Member, Members};
+use etch_state::raise::{Cause, raise_revision};
 use etch_state::{State, offline};
 
 use super::error::at;
-use super::{REVISION_RAISE, RecoverError, Recovered, Recovery};
+use super::{RecoverError, Recovered, Recovery};
 use crate::SaveSnapshot;
 use crate::convert::entry_to_wal;
 use crate::driver::encode;
@@ -40,7 +41,7 @@ impl Recovery {
     /// Makes this member the only one of its cluster, with the same ids. It applies the whole log,
     /// including entries that are not known to be committed, and returns the raised revision. It
     /// needs room for a copy of the database. The member may have been removed: its data can be the
-    /// last that is left.
+    /// last that is left. The new revision depends on the current time `unix_ms`.
     ///
     /// # Errors
     /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory
@@ -49,6 +50,7 @@ impl Recovery {
         &self,
         disk: &Arc<dyn Disk>,
         last: (u64, u64),
+        unix_ms: u64,
     ) -> Result<i64, RecoverError> {
         if let Some(why) = self.marked(disk.as_ref()) {
             return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
@@ -63,7 +65,7 @@ impl Recovery {
             )));
         }
         let building = self.snap_dir.join(BUILDING);
-        let built = self.build_alone(disk, &recovered, &building);
+        let built = self.build_alone(disk, &recovered, &building, unix_ms);
         let revision = built.inspect_err(|_| drop(disk.remove(&building)))?;
         disk.rename(&building, &self.snap_dir.join(RECOVERED)).map_err(at(&building))?;
         drop(recovered);
@@ -77,6 +79,7 @@ impl Recovery {
         disk: &Arc<dyn Disk>,
         Recovered { identity, member, backend, corrected, .. }: &Recovered,
         path: &Path,
+        unix_ms: u64,
     ) -> Result<i64, RecoverError> {
         let (us, log, hard_state) = (identity.member, &member.log, member.log.first_hard_state());
         let unapplied = log.until(log.last()).filter(|entry| entry.index > member.state.index());
@@ -104,7 +107,7 @@ impl Recovery {
         let others: Vec<_> =
             known.filter(|id| *id != us).map(|id| (id, Difference::Removed)).collect();
         table.correct(&others, &mut batch);
-        let revision = offline::raise_revision(&copy.snapshot(), REVISION_RAISE, &mut batch);
+        let revision = raise_revision(&copy.snapshot(), Cause::Recovery, 0, unix_ms, &mut batch);
         let revision = revision.map_err(at(path))?;
         copy.commit(&mut batch).map_err(at(path))?;
         Ok(revision)

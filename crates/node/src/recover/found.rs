@@ -9,16 +9,32 @@ use etch_disk::backend::{Backend as _, Bolt};
 use etch_disk::fs::{Disk, Open, sync_dir_above};
 use etch_disk::wal;
 use etch_state::members::{Member, cluster_id};
+use etch_state::raise::{Cause, Restore, raise_revision};
 use etch_state::{State, offline};
 
 use super::directory::remove_durably;
 use super::error::at;
-use super::{Identity, REVISION_RAISE, RecoverError, Recovery};
+use super::{Identity, RecoverError, Recovery};
 use crate::restore::{NewDirectory, digest, parent, sync_parents};
 
 /// The name of the `member` directory while a new cluster is being created. A restore uses another
 /// name, because an unfinished restore must prevent startup.
 const FOUNDING: &str = "member.founding";
+
+/// The snapshot file from which a new cluster is restored.
+#[derive(Clone, Debug, Default)]
+pub struct SnapshotFile {
+    /// The path of the file.
+    pub path: PathBuf,
+    /// The current time, from which the new revision is derived.
+    pub unix_ms: u64,
+    /// The highest revision in the archive, or 0 if that is unknown. The new revision is higher.
+    pub highest_archived: i64,
+    /// See [`Restore::source`].
+    pub source: String,
+    /// See [`Restore::archive_url`].
+    pub archive_url: Option<String>,
+}
 
 impl Recovery {
     /// Creates the directory of a cluster whose only member is `us`. After a crash it is complete or
@@ -33,7 +49,7 @@ impl Recovery {
         &self,
         disk: &Arc<dyn Disk>,
         us: Member,
-        snapshot: Option<&Path>,
+        snapshot: Option<&SnapshotFile>,
         root_hash: Option<&[u8]>,
     ) -> Result<Identity, RecoverError> {
         if !self.is_empty(disk.as_ref()) {
@@ -56,7 +72,7 @@ impl Recovery {
         &self,
         disk: &Arc<dyn Disk>,
         new: &NewDirectory<'_>,
-        snapshot: Option<&Path>,
+        snapshot: Option<&SnapshotFile>,
         root_hash: Option<&[u8]>,
     ) -> Result<(), RecoverError> {
         disk.create_dir_all(&new.snap_dir()).map_err(at(new.work))?;
@@ -64,9 +80,9 @@ impl Recovery {
         // shows that the WAL does not belong to a complete member yet.
         sync_parents(disk.as_ref(), new.work).map_err(at(new.work))?;
         if let Some(snapshot) = snapshot {
-            copy_snapshot(disk.as_ref(), snapshot, &new.database())?;
+            copy_snapshot(disk.as_ref(), &snapshot.path, &new.database())?;
         }
-        let rewritten = self.rewrite(disk, new, snapshot.is_some(), root_hash);
+        let rewritten = self.rewrite(disk, new, snapshot, root_hash);
         rewritten.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData
             | io::ErrorKind::InvalidInput
@@ -82,14 +98,19 @@ impl Recovery {
         &self,
         disk: &Arc<dyn Disk>,
         new: &NewDirectory<'_>,
-        is_restored: bool,
+        snapshot: Option<&SnapshotFile>,
         root_hash: Option<&[u8]>,
     ) -> io::Result<()> {
         let backend = Bolt::open(Arc::clone(disk), &new.database(), self.backend.clone())?;
         let database = backend.snapshot();
         let mut batch = new.rewrite(&database)?;
-        if is_restored {
-            offline::raise_revision(&database, REVISION_RAISE, &mut batch)?;
+        if let Some(file) = snapshot {
+            let cause = Cause::Restore(Some(Restore {
+                cluster: cluster_id(new.members),
+                source: file.source.clone(),
+                archive_url: file.archive_url.clone(),
+            }));
+            raise_revision(&database, cause, file.highest_archived, file.unix_ms, &mut batch)?;
         }
         if let Some(hash) = root_hash {
             offline::enable_root(&database, hash, &mut batch)?;

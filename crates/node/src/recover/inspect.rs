@@ -10,6 +10,7 @@ use etch_disk::fs::Disk;
 use etch_disk::wal::{self, RecordKind};
 use etch_state::members::{Member, Members, StoredMember};
 use etch_state::offline;
+use etch_state::raise::LastRaise;
 use prost::Message as _;
 
 use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
@@ -70,10 +71,12 @@ impl Recovery {
         let knows_roles = table.version().is_none_or(|version| version >= MEMBERS_FROM_TABLE);
         let row =
             |row: &Member| Member { is_learner: row.is_learner && knows_roles, ..row.clone() };
+        let revision = offline::revision(&database)?;
         Ok(StoredMember {
             last: (offline::term(&database)?, applied),
             applied,
-            revision: offline::revision(&database)?,
+            revision,
+            last_raise: LastRaise::read(&database, revision)?,
             members: table.iter().map(|member| (member.id, row(member))).collect(),
             removed: table.removed().collect(),
             ..StoredMember::default()

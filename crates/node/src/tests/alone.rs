@@ -77,6 +77,7 @@ fn assert_recovered(disk: MemDisk) {
     assert_eq!(state.members().voters_and_learners(), (vec![us], vec![]));
     assert!([1, 2].iter().all(|number| state.members().is_removed(other(*number).id)));
     assert_eq!(state.store().compact_revision(), 1_000_000_003);
+    assert_eq!(state.members().last_raise().recoveries, 1);
     assert_eq!(stored_keys(&world), ["committed", "uncommitted"]);
     world.put("new", 1);
     world.settle();
@@ -89,7 +90,7 @@ fn a_voter_or_a_learner_continues_alone_with_its_whole_log() {
     for is_learner in [false, true] {
         let (disk, last) = survivor(is_learner, vec![put("uncommitted")]);
         assert_eq!(
-            small().recover_alone(&shared(&disk), last).expect("it is whole"),
+            small().recover_alone(&shared(&disk), last, 0).expect("it is whole"),
             1_000_000_003
         );
         // A member that joins must get the database: no entry raises the revision.
@@ -105,7 +106,7 @@ fn uncommitted_changes_of_the_membership_do_not_prevent_it() {
     let add = change(ConfChangeType::ConfChangeAddNode, &other(3));
     for change in [add, change(remove, &us), change(remove, &other(1))] {
         let (disk, last) = survivor(false, vec![change, put("uncommitted")]);
-        small().recover_alone(&shared(&disk), last).expect("it is whole");
+        small().recover_alone(&shared(&disk), last, 0).expect("it is whole");
         assert_recovered(disk);
     }
 }
@@ -113,7 +114,7 @@ fn uncommitted_changes_of_the_membership_do_not_prevent_it() {
 #[test]
 fn a_crash_while_recovering_leaves_the_old_member_or_the_recovered_one() {
     let (before, last) = survivor(false, vec![put("uncommitted")]);
-    let recover = |disk: &Arc<dyn Disk>| small().recover_alone(disk, last);
+    let recover = |disk: &Arc<dyn Disk>| small().recover_alone(disk, last, 0);
     let mut seen = [false; 2];
     interrupt(&before, recover, |disk, is_done| {
         let world = World::start(disk.crash(Crash::KeepAll), &small());
@@ -137,17 +138,18 @@ fn a_crash_while_recovering_leaves_the_old_member_or_the_recovered_one() {
 #[test]
 fn a_second_recovery_raises_the_revision_again() {
     let (disk, last) = survivor(false, vec![put("uncommitted")]);
-    small().recover_alone(&shared(&disk), last).expect("it is whole");
+    small().recover_alone(&shared(&disk), last, 0).expect("it is whole");
     let world = lead(disk, &small());
     let (disk, last) = (world.disk.crash(Crash::LoseAll), world.node.view().last_entry());
-    assert_eq!(small().recover_alone(&shared(&disk), last).expect("it is whole"), 2_000_000_003);
+    assert_eq!(small().recover_alone(&shared(&disk), last, 0).expect("it is whole"), 2_000_000_003);
+    assert_eq!(small().inspect(&disk).expect("it is whole").last_raise.recoveries, 2);
     assert_eq!(lead(disk, &small()).revision(), 2_000_000_003);
 }
 
 #[test]
 fn a_member_that_is_not_as_it_was_chosen_is_refused() {
     let (disk, last) = survivor(false, vec![put("uncommitted")]);
-    let refusal = |disk: &MemDisk, last| match small().recover_alone(&shared(disk), last) {
+    let refusal = |disk: &MemDisk, last| match small().recover_alone(&shared(disk), last, 0) {
         Err(RecoverError::Refused(why)) => why,
         other => panic!("{other:?}"),
     };

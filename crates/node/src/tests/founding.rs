@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::steps::{interrupt, layouts, lead, read, shared, small, with_keys, write};
 use super::*;
-use crate::RecoverError;
+use crate::{RecoverError, SnapshotFile};
 
 const DB: &str = "/data/member/snap/db";
 const SNAPSHOT: &str = "/backup.db";
@@ -36,8 +36,13 @@ fn database(change: impl FnOnce(&backend::Snapshot, &mut Batch)) -> Vec<u8> {
     read(&disk, DB)
 }
 
+/// The clock is not set, so a restore adds a billion.
+fn snapshot_file() -> SnapshotFile {
+    SnapshotFile { path: SNAPSHOT.into(), ..SnapshotFile::default() }
+}
+
 fn restore(disk: &MemDisk, root_hash: Option<&[u8]>) -> Result<crate::Identity, RecoverError> {
-    small().found(&shared(disk), founder(), Some(Path::new(SNAPSHOT)), root_hash)
+    small().found(&shared(disk), founder(), Some(&snapshot_file()), root_hash)
 }
 
 #[test]
@@ -61,7 +66,7 @@ fn a_crash_while_founding_leaves_an_empty_directory_or_the_whole_cluster() {
         let before = with_snapshot(&database);
         drop(Recovery { joins: Some(7), ..recovery.clone() }.open(&shared(&before)));
         let found = |disk: &Arc<dyn Disk>| {
-            recovery.found(disk, founder(), Some(Path::new(SNAPSHOT)), Some(b"hash"))
+            recovery.found(disk, founder(), Some(&snapshot_file()), Some(b"hash"))
         };
         interrupt(&before, found, |disk, is_done| {
             if recovery.is_empty(&disk) {
@@ -102,6 +107,61 @@ fn the_revision_is_raised_from_that_of_the_store_not_of_its_newest_row() {
     }));
     restore(&disk, None).expect("the snapshot is whole");
     assert_eq!(lead(disk, &small()).revision(), 6_000_000_004);
+}
+
+#[test]
+fn a_restore_is_above_the_archive_and_records_its_source() {
+    let disk = with_snapshot(&database(|_, _| ()));
+    let file = SnapshotFile { highest_archived: 50, source: "monday".into(), ..snapshot_file() };
+    let identity =
+        small().found(&shared(&disk), founder(), Some(&file), None).expect("it is whole");
+    let last = small().inspect(&disk).expect("it is whole").last_raise;
+    assert_eq!((last.revision, last.recoveries), (1_000_000_050, 0));
+    assert_eq!(last.restore_of(identity.cluster).expect("it was restored").source, "monday");
+    assert_eq!(last.restore_of(identity.cluster + 1), None);
+}
+
+/// Returns the recoveries of a member after it has written 30 keys and compacted its history.
+/// Before that, `bumps` were added to the revision 4 without a record, as older releases do.
+fn recoveries_after(bumps: &[u64]) -> u64 {
+    let disk = with_keys(&small(), 3);
+    for bump in bumps {
+        let file = Bolt::open(shared(&disk), Path::new(DB), small().backend).expect("it is whole");
+        let mut batch = Batch::new();
+        offline::bump_revision(&file.snapshot(), *bump, &mut batch).expect("it is whole");
+        file.commit(&mut batch).expect("the disk has room");
+    }
+    let mut world = lead(disk, &small());
+    for n in 0..30 {
+        world.put("key", n);
+        world.settle();
+    }
+    let compaction = etch_api::pb::etcdserverpb::CompactionRequest {
+        revision: world.revision(),
+        physical: true,
+    };
+    world.propose(&Header::default(), RequestKind::Compaction, &compaction.encode_to_vec());
+    world.settle();
+    world.put("key", 30);
+    world.settle();
+    let disk = world.disk.crash(Crash::KeepAll);
+    let stored = small().inspect(&disk).expect("it is whole");
+    assert!(stored.revision > 1_000_000_000, "{}", stored.revision);
+    assert_eq!(*lead(disk, &small()).node.state().members().last_raise(), stored.last_raise);
+    stored.last_raise.recoveries
+}
+
+#[test]
+fn writes_across_a_billion_are_no_recovery() {
+    assert_eq!(recoveries_after(&[999_999_990]), 0);
+}
+
+#[test]
+fn recoveries_by_older_releases_are_counted() {
+    assert_eq!(recoveries_after(&[1_000_000_000]), 1);
+    assert_eq!(recoveries_after(&[1_000_000_000, 1_000_000_000]), 2);
+    // The writes after the recovery cross the second billion.
+    assert_eq!(recoveries_after(&[1_999_999_990]), 1);
 }
 
 #[test]

@@ -198,7 +198,7 @@ fn settings(config: &Config, server: &Shared) -> Result<Settings, String> {
     let files = start::recovery(config, MemoryShares::UNLIMITED)?;
     Ok(Settings {
         identity: server.member.identity,
-        is_from_snapshot: server.join.as_ref().is_some_and(|join| join.current().is_from_snapshot),
+        url: config.archive.store.url.clone(),
         disk: Arc::new(RealDisk::without_flush()),
         wal_dir: files.wal_dir,
         work_dir: files.snap_dir,

@@ -14,6 +14,7 @@ use etch_member::Member;
 use etch_member::clock::{Clock, unix_ms};
 use etch_member::files::has_room;
 use etch_node::Position;
+use etch_state::raise::LastRaise;
 use tokio::runtime::{Builder, Runtime};
 
 use super::Context;
@@ -72,6 +73,10 @@ impl etch_archive::Member for Source<'_> {
 
     fn position(&self) -> Position {
         self.member().map(|member| member.view.position()).unwrap_or_default()
+    }
+
+    fn last_raise(&self) -> LastRaise {
+        self.member().map(|member| member.members().last_raise().clone()).unwrap_or_default()
     }
 
     fn linearize(&self) -> bool {

@@ -35,6 +35,14 @@ pub fn archived_moment(
 }
 
 pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
+    look_up(join, move |archive| last(archive, cluster)).await
+}
+
+/// Runs `query` on the archive, and gives up after [`TIMEOUT`].
+pub async fn look_up<T: Send + 'static>(
+    join: &JoinState,
+    query: impl FnOnce(&Archive) -> Result<T, Error> + Send + 'static,
+) -> Result<T, String> {
     let (flags, cancel) = (join.config.archive.store.clone(), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     let read = async {
@@ -43,11 +51,8 @@ pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
         let (sender, end) = oneshot::channel();
         let work = move || {
             let archive = Access::new(&flags).and_then(|access| access.open(&cancel));
-            let _ =
-                sender
-                    .send(archive.and_then(|archive| {
-                        last(&archive, cluster).map_err(|why| why.to_string())
-                    }));
+            let _ = sender
+                .send(archive.and_then(|archive| query(&archive).map_err(|why| why.to_string())));
             drop(reader);
         };
         // The thread is never joined: it may hang in a network file system, which must not keep a

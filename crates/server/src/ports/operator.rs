@@ -3,7 +3,7 @@
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +135,7 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
                 .into())
         })?),
     };
-    let moment = query.moment;
+    let moment = query.moment.clone();
     #[cfg(feature = "archive")]
     let moment = moment
         .map(|text| etch_archive::Moment::parse(&text, etch_member::clock::unix_ms()))
@@ -161,8 +161,19 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
             snapshot.map_or(Data::Empty { is_confirmed: query.is_empty }, Data::Snapshot)
         }
     };
-    let founded = join.ask(Request::Init(Init { data, root_password })).await;
+    let source = query.source(match &data {
+        Data::Snapshot(Upload(path)) => File::open(&**path).ok().as_ref().and_then(snapshot_digest),
+        _ => None,
+    });
+    let founded = join.ask(Request::Init(Init { data, source, root_password })).await;
     founded.map_err(|why| (StatusCode::CONFLICT, why))
+}
+
+/// Reads the SHA-256 at the end of a snapshot file. The restore verifies it later.
+fn snapshot_digest(file: &File) -> Option<[u8; 32]> {
+    let mut digest = [0; 32];
+    let offset = file.metadata().ok()?.len().checked_sub(digest.len() as u64)?;
+    file.read_exact_at(&mut digest, offset).ok().map(|()| digest)
 }
 
 /// Writes the body to the upload's file. Returns `None` and creates no file if the body is empty.

@@ -55,6 +55,8 @@ pub const NEEDS_PASSWORD: &str = "authentication is on: give root's password wit
 pub struct Init {
     /// The data that the cluster starts with.
     pub data: Data,
+    /// The description of `data` that a restored cluster records. See `InitQuery::source`.
+    pub source: Option<String>,
     /// Root's password, if authentication is to be on.
     pub root_password: Option<String>,
 }
@@ -138,9 +140,6 @@ pub struct Current {
     pub failed_recovery: Option<String>,
     /// The point in time that was restored from the archive. See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
-    /// Whether this process has founded its cluster from a snapshot file.
-    #[cfg(feature = "archive")]
-    pub is_from_snapshot: bool,
     /// The result of the last dry run of self-repair.
     pub tested: Option<Tested>,
     /// The IDs of this replica and of its upstream sources, used to detect replication cycles.

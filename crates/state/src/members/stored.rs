@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 
 use super::Member;
+use crate::raise::LastRaise;
 
 /// The member in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +20,8 @@ pub struct StoredMember {
     pub applied: u64,
     /// The revision of the member's database.
     pub revision: i64,
+    /// The last restore or recovery that the member's database has been through.
+    pub last_raise: LastRaise,
     /// The membership table, including changes that are only in the log. If its role is uncertain,
     /// a member counts as a voter.
     pub members: BTreeMap<u64, Member>,

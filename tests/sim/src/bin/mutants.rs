@@ -104,6 +104,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
     (Mutant::RecoversFromLaggard, "etch-membership", "recovery_prefers_the_newer_term"),
+    (Mutant::RaiseIgnoresEarlierRestores, "etch-sim", "watches_survive_repeated"),
     (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
     (Mutant::ForeignDirectoryUsed, "etch-sim", "auto_join_keeps"),
     (Mutant::SoleVoterStartsUnchecked, "etch-sim", "auto_join_keeps"),

@@ -9,9 +9,10 @@ use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
+use etch_member::clock::unix_ms;
 use etch_member::start;
 use etch_membership::{Row, Stored};
-use etch_node::Recovery;
+use etch_node::{Recovery, SnapshotFile};
 
 use crate::auth::password::Passwords;
 use crate::process::host::blocking;
@@ -22,13 +23,16 @@ use crate::run::memory_shares;
 pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     recovery: Recovery,
+    /// The URL of the archive that the member writes to.
+    archive_url: Option<String>,
     log: Logger,
 }
 
 impl Directory {
     pub(super) fn new(config: &Config, log: &Logger) -> Result<Arc<Self>, String> {
         let recovery = start::recovery(config, memory_shares(config))?;
-        Ok(Arc::new(Self { disk: start::disk(config), recovery, log: log.clone() }))
+        let archive_url = config.archive.is_on().then(|| config.archive.store.url.clone());
+        Ok(Arc::new(Self { disk: start::disk(config), recovery, archive_url, log: log.clone() }))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -59,6 +63,11 @@ impl Directory {
         }
     }
 
+    /// Returns `true` if authentication is known to be disabled in the stopped member's database.
+    pub(super) async fn is_auth_off(self: Arc<Self>) -> bool {
+        matches!(blocking(move || self.recovery.root_hash(&*self.disk)).await, Ok(None))
+    }
+
     /// Marks the data directory as damaged, so that the next start does not use it. Even if marking
     /// fails, this process does not use the data again.
     pub(super) fn mark_damaged(&self, why: &str) {
@@ -78,11 +87,12 @@ impl Directory {
     }
 
     /// Initializes the data directory for a new cluster whose only member has this name and peer
-    /// URL.
+    /// URL. A restored cluster gets a revision above `highest_archived`.
     pub(super) async fn found(
         self: Arc<Self>,
         (name, url): (&str, &str),
         init: Init,
+        highest_archived: i64,
         passwords: &Passwords,
     ) -> Result<(), String> {
         let mut root_hash = None;
@@ -96,13 +106,8 @@ impl Directory {
         let token = format!("{:x}{:x}", random(), random());
         let us = Row::new(name, &[url.to_owned()], &token, None);
         blocking(move || {
-            let snapshot = match &init.data {
-                Data::Empty { .. } => None,
-                Data::Snapshot(file) => Some(file.0.as_path()),
-#[cfg(feature = "archive")]
-Data::Archive(.., file) => Some(file.0.as_path()),
-            };
-            let founded = self.recovery.found(&self.disk, us, snapshot, root_hash.as_deref());
+            let snapshot = self.snapshot_file(&init.data, init.source, highest_archived);
+            let founded = self.recovery.found(&self.disk, us, snapshot.as_ref(), root_hash.as_deref());
             let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);
             log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());
             Ok(())
@@ -110,9 +115,32 @@ Data::Archive(.., file) => Some(file.0.as_path()),
         .await
     }
 
+    /// Describes the file that has the `data` of a new cluster. An empty cluster has no file.
+    fn snapshot_file(
+        &self,
+        data: &Data,
+        source: Option<String>,
+        highest_archived: i64,
+    ) -> Option<SnapshotFile> {
+        let (upload, archive_url) = match data {
+            Data::Empty { .. } => return None,
+            Data::Snapshot(upload) => (upload, self.archive_url.clone()),
+            // This file names the timeline that the new cluster follows.
+            #[cfg(feature = "archive")]
+            Data::Archive(.., upload) => (upload, None),
+        };
+        Some(SnapshotFile {
+            path: upload.0.to_path_buf(),
+            unix_ms: unix_ms(),
+            highest_archived,
+            source: source.unwrap_or_default(),
+            archive_url,
+        })
+    }
+
     pub(super) async fn recover(self: Arc<Self>, last: (u64, u64)) -> Result<(), String> {
         blocking(move || {
-            let revision = self.recovery.recover_alone(&self.disk, last).map_err(|e| e.to_string())?;
+            let revision = self.recovery.recover_alone(&self.disk, last, unix_ms()).map_err(|e| e.to_string())?;
             log_warn!(self.log, "recovered the cluster with this member alone", "last-index" => last.1, "revision" => revision);
             Ok(())
         })

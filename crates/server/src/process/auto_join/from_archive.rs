@@ -10,9 +10,10 @@ use etch_archive_store::{Access, Cancel};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
 use etch_host::{log_info, log_warn};
+use etch_member::clock::unix_ms;
 use etch_membership::{ArchivedMoment, CommandError, ReasonKind, Report};
 
-use crate::ports::archive_end::{CancelOnDrop, archived_moment};
+use crate::ports::archive_end::{CancelOnDrop, archived_moment, look_up};
 use crate::process::host::blocking;
 use crate::process::join_state::{Data, JoinState, Upload};
 
@@ -23,7 +24,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// requested. Refuses an unconfirmed empty start if the archive contains data.
 pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, CommandError> {
     join.current().restored = None;
-    join.current().is_from_snapshot = matches!(data, Data::Snapshot(_));
     let (join, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {
@@ -60,6 +60,25 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, Comman
     }
     let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
     Ok(Some(Data::Archive(Moment::Latest, None, file)))
+}
+
+/// Returns the archive's highest revision before the restore of a snapshot file, and 0 for other
+/// data. An archive that cannot be read does not prevent the restore, which then relies on the clock.
+pub(super) async fn highest_revision(join: &JoinState, data: &Data) -> i64 {
+    if !matches!(data, Data::Snapshot(_)) || !join.config.archive.has_url() {
+        return 0;
+    }
+    look_up(join, Archive::highest_revision).await.unwrap_or_else(|why| {
+        log_warn!(join.log, "cannot read the highest revision of the archive; raising the revision by the clock", "error" => why);
+        0
+    })
+}
+
+/// Adds a warning to the output of `cluster init --from-archive`.
+pub(super) fn warn(join: &JoinState, warning: &str) {
+    if let Some(restored) = &mut join.current().restored {
+        restored.warnings.push(warning.into());
+    }
 }
 
 fn refusal(error: Error) -> CommandError {
@@ -117,7 +136,7 @@ fn restore(
         if cancel.is_canceled() { Err(Error::Interrupted) } else { Ok(()) }
     };
     let to = Workspace { disk: Arc::new(disk), path: path.to_path_buf() };
-    let mark = archive.restore(&target, true, &to, &mut watcher)?.mark;
+    let mark = archive.restore(&target, Some(unix_ms()), &to, &mut watcher)?.mark;
     log_info!(join.log, "restored from the archive", "timeline" => target.timeline.number, "revision" => mark.revision, "time" => format_time(mark.time_ms));
     warnings.extend(quota_warning(join, path));
     let moment = ArchivedMoment { warnings, ..archived_moment(target.timeline.number, mark) };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_host::log_error;
+use etch_host::{log_error, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
 use etch_member::clock::Clock;
@@ -90,6 +90,18 @@ impl Role for Process {
 }
 
 impl Process {
+    /// Warns if the restored data has authentication off, although the members have a password.
+    async fn warn_if_open(&self) {
+        const WARNING: &str = "authentication is off in the restored data, so any client has full \
+            access; run `etchctl auth enable`, or restore again with --enable-auth";
+        let has_password = matches!(self.join.config.join_password(), Ok(Some(_)));
+        if has_password && Arc::clone(&self.directory).is_auth_off().await {
+            log_warn!(self.join.log, WARNING);
+            #[cfg(feature = "archive")]
+            super::from_archive::warn(&self.join, WARNING);
+        }
+    }
+
     fn current(&self) -> Option<Arc<Member>> {
         self.join.current().member.clone()
     }
@@ -215,8 +227,18 @@ impl Machine for Process {
         #[cfg(feature = "archive")]
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
+        #[cfg(feature = "archive")]
+        let highest_archived = super::from_archive::highest_revision(&self.join, &init.data).await;
+        #[cfg(not(feature = "archive"))]
+        let highest_archived = 0;
+        let is_restored = init.source.is_some();
         let Settings { name, url, .. } = &self.settings;
-        Ok(Arc::clone(&self.directory).found((name, url), init, &self.passwords).await?)
+        let directory = Arc::clone(&self.directory);
+        directory.found((name, url), init, highest_archived, &self.passwords).await?;
+        if is_restored {
+            self.warn_if_open().await;
+        }
+        Ok(())
     }
 
     async fn set_aside(&self) -> Result<(), String> {

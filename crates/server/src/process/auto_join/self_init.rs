@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_host::log_warn;
-use etch_membership::{CommandError, State};
+use etch_membership::{CommandError, InitQuery, State};
 
 use crate::process::join_state::{Data, Init, JoinState, Request};
 
@@ -35,5 +35,7 @@ async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
     let data = Data::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]
     let data = super::from_archive::latest(join).await?.unwrap_or(data);
-    join.ask(Request::Init(Init { data, root_password })).await
+    let moment = (!matches!(data, Data::Empty { .. })).then(|| "latest".to_owned());
+    let source = InitQuery { moment, ..InitQuery::default() }.source(None);
+    join.ask(Request::Init(Init { data, source, root_password })).await
 }

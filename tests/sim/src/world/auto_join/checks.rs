@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etch_api::KeyRange;
 use etch_membership::health::Evidence;
 use etch_membership::{Answer, Row, Survey, judge};
-use etch_node::{REVISION_RAISE, Recovered};
+use etch_node::Recovered;
 
 use super::{Health, NAMES, OBSERVER, World};
 use crate::history::Base;
@@ -33,9 +33,9 @@ pub struct Truth {
     owners: BTreeSet<(u64, u64)>,
     /// The era (incarnation of the cluster) that each member ID belongs to.
     pub eras: BTreeMap<u64, usize>,
-    /// The first member of each cluster incarnation, and the number of revision bumps by recoveries
-    /// until then.
-    beginnings: BTreeSet<(u64, u64)>,
+    /// The first member of each cluster incarnation, and the revision to which a restore or a
+    /// recovery has raised it.
+    beginnings: BTreeSet<(u64, i64)>,
 }
 
 impl Truth {
@@ -70,13 +70,12 @@ impl World {
         let members: Vec<Row> = state.members().iter().cloned().collect();
         let (revision, lessor) = (state.store().revision(), state.lessor());
         let is_alone = matches!(&members[..], [only] if only.id == id);
-        let raises = |revision: i64| revision as u64 / REVISION_RAISE;
+        let raised_to = state.members().last_raise().revision;
         // A member that has joined is alone too, if repairs have removed all others.
         let continues = truth.eras.get(&id).is_some_and(|era| {
-            self.eras[*era].base.as_ref().map_or(0, |base| raises(base.revision))
-                == raises(revision)
+            self.eras[*era].base.as_ref().map_or(0, |base| base.revision) == raised_to
         });
-        if is_alone && !continues && truth.beginnings.insert((id, raises(revision))) {
+        if is_alone && !continues && truth.beginnings.insert((id, raised_to)) {
             if cluster != truth.cluster {
                 truth.keys.clear();
             }

@@ -8,7 +8,7 @@ use etch_membership::{
     Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
     Roster, Row, Settings, Start, Stored,
 };
-use etch_node::{RecoverError, Recovery};
+use etch_node::{RecoverError, Recovery, SnapshotFile};
 
 use super::archive::{self, Backup};
 use super::tasks::Sim;
@@ -183,8 +183,10 @@ impl Machine for Simulated {
             let token =
                 w.auto.backup.as_mut().and_then(Backup::token).unwrap_or_else(|| w.rng.number());
             let us = Row::new(name, std::slice::from_ref(url), &token.to_string(), None);
-            let snapshot = w.restore_latest(self.host);
-            w.directory().found(&w.disk(self.host), us, snapshot.as_deref(), None)?;
+            let path = w.restore_latest(self.host).or_else(|| w.upload_snapshot(self.host));
+            let unix_ms = w.unix_ms();
+            let snapshot = path.map(|path| SnapshotFile { path, unix_ms, ..Default::default() });
+            w.directory().found(&w.disk(self.host), us, snapshot.as_ref(), None)?;
             w.auto.first_disk = Some(w.members[self.host].disk.crash(Crash::KeepAll));
             w.read_directory(self.host);
             Ok(())
@@ -207,7 +209,7 @@ impl Machine for Simulated {
         let new_member = Row::new(name, std::slice::from_ref(url), "", None);
         let recover = |w: &mut World| {
             Recovery { new_member, ..w.directory() }
-                .recover_alone(&w.disk(self.host), last)
+                .recover_alone(&w.disk(self.host), last, w.unix_ms())
                 .map(drop)
         };
         self.on_disk("clusters recovered", recover).await.map_err(|error| error.to_string())

@@ -9,7 +9,9 @@ mod faults;
 mod machine;
 mod mistakes;
 mod operator;
+mod restores;
 mod tasks;
+mod watcher;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +41,9 @@ const OPERATOR: usize = usize::MAX;
 /// How long agents and the operator wait for a call.
 const REQUEST_TIMEOUT_MS: u64 = 7000;
 
+/// The wall clock at the beginning of a run.
+const EPOCH_MS: u64 = 1_800_000_000_000;
+
 /// Runs one seed.
 pub fn run(options: &Options) -> Outcomes {
     let mut backup = options.has_archive.then(|| Backup::new(options.seed));
@@ -62,6 +67,7 @@ fn run_world(options: &Options, backup: &mut Option<Backup>) -> Outcomes {
     let sim = Sim::new(World::new(options.clone()));
     sim.world().auto.backup = backup.take();
     sim.spawn(calls::write_keys(sim.clone()));
+    sim.spawn(watcher::run(sim.clone()));
     sim.world().spawn(async |sim| {
         loop {
             sim.delay(300).await;
@@ -102,6 +108,8 @@ pub struct AutoJoin {
     moves: [u16; NAMES.len()],
     /// The founder's disk before another member joined.
     first_disk: Option<MemDisk>,
+    /// The snapshot files that the operator has saved.
+    snapshots: Vec<Vec<u8>>,
     truth: Truth,
     backup: Option<Backup>,
 }
@@ -169,6 +177,7 @@ impl Process {
             last_index,
             applied: view.applied(),
             revision: state.store().revision(),
+            recoveries: Some(state.members().last_raise().recoveries),
             members: state.members().iter().cloned().collect(),
             integrity: Some(Integrity {
                 is_on: true,
@@ -236,6 +245,11 @@ impl World {
 
     fn now_ms(&self) -> u64 {
         self.now / MS
+    }
+
+    /// The correct wall clock.
+    fn unix_ms(&self) -> u64 {
+        self.auto.backup.as_ref().map_or(EPOCH_MS, |backup| backup.epoch_ms) + self.now_ms()
     }
 
     /// The delay in milliseconds of a request or an answer that is sent now; none if it is lost.

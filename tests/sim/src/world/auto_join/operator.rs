@@ -32,7 +32,9 @@ pub async fn run(sim: Sim) {
             if check_writes(&sim, client).await && is_calm && sim.with(is_intact) {
                 return;
             }
-            if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
+            if sim.with(|w| w.practises_restores() && !w.healed && w.is_whole()) {
+                sim.world().practise_disaster();
+            } else if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
                 let size = if sim.world().auto.truth.listed.0 == 3 { 5 } else { 3 };
                 change_list(&sim, size).await;
             } else if sim.with(|w| !w.healed && w.is_whole() && w.rng.chance(500)) {

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use etch_archive::{Maintainer, Member, Moment, Note, Settings, Shared, Uploader, Workspace};
 use etch_disk::backend::{Backend as _, Bolt, Options, Snapshot};
 use etch_disk::fs::{Disk, MemDisk};
-use etch_node::Position;
+use etch_node::{Position, SnapshotFile};
 use etch_state::members::Member as Row;
 use etch_state::offline;
+use etch_state::raise::LastRaise;
 
 use super::WORK_DIR;
 use super::checks::unwatched;
@@ -44,16 +45,20 @@ impl World {
             (self.backup().archive(), Arc::new(MemDisk::new()));
         let target = archive.locate(Moment::Latest, None).ok()?;
         let to = Workspace { disk: Arc::clone(&disk), path: "/restored".into() };
-        archive.restore(&target, true, &to, &mut unwatched).expect("the archive was just checked");
+        let unix_ms = self.unix_ms();
+        archive
+            .restore(&target, Some(unix_ms), &to, &mut unwatched)
+            .expect("the archive was just checked");
         let (files, us) =
             (self.directory(), Row::new("copy", &["http://copy:2380".into()], "", None));
-        let identity = files.found(&disk, us, Some(&to.path), None).expect("the disk is empty");
+        let snapshot = SnapshotFile { path: to.path, unix_ms, ..SnapshotFile::default() };
+        let identity = files.found(&disk, us, Some(&snapshot), None).expect("the disk is empty");
         disk.create_dir_all(WORK_DIR.as_ref()).expect("memory can be written");
         let backend = Bolt::open(Arc::clone(&disk), &files.snap_dir.join("db"), Options::default());
         let copy = Restored {
             database: backend.expect("it was just founded").snapshot(),
             now_ms: Cell::new(0),
-            epoch_ms: self.now_ms() + self.backup().epoch_ms,
+            epoch_ms: unix_ms,
         };
         let (settings, shared) =
             (Settings { identity, disk, ..self.archive_settings(0)?.1 }, Arc::<Shared>::default());
@@ -100,6 +105,10 @@ impl Member for Restored {
     fn position(&self) -> Position {
         let revision = offline::revision(&self.database).expect("it is intact");
         Position { index: 1, term: 1, revision }
+    }
+
+    fn last_raise(&self) -> LastRaise {
+        LastRaise::read(&self.database, self.position().revision).expect("it is intact")
     }
 
     fn linearize(&self) -> bool {

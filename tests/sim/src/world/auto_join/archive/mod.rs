@@ -23,6 +23,7 @@ use etch_archive::{
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_disk::fs::Disk;
 use etch_node::{Identity, Position};
+use etch_state::raise::LastRaise;
 use prost::Message as _;
 
 use self::checks::Seen;
@@ -31,7 +32,7 @@ use self::mishaps::Mishaps;
 use self::store::{Bucket, Faulty};
 use self::wrong::Wrong;
 use super::tasks::Sim;
-use super::{REQUEST_TIMEOUT_MS, World};
+use super::{EPOCH_MS, REQUEST_TIMEOUT_MS, World};
 use crate::rng::Rng;
 use crate::world::member::{Caller, Command, Process, WAL_DIR};
 
@@ -48,7 +49,7 @@ pub struct Backup {
     progress: BTreeMap<usize, Arc<Shared>>,
     rng: Rng,
     /// The wall clock at the world's beginning.
-    epoch_ms: u64,
+    pub epoch_ms: u64,
     /// The cluster token for the first cluster of each simulation, so that these clusters have the
     /// same ID.
     token: u64,
@@ -68,7 +69,7 @@ impl Backup {
             wrong: Wrong::default(),
             mishaps: Mishaps::new(seed),
             progress: BTreeMap::new(),
-            epoch_ms: 1_800_000_000_000,
+            epoch_ms: EPOCH_MS,
             token: rng.number(),
             is_founded: false,
             segment_bytes: rng.pick(&[200, 2000, 1 << 20]),
@@ -154,7 +155,7 @@ impl World {
             base_interval_ms: backup.base_interval_ms,
             retention_ms: backup.retention_ms,
             is_retention_given: true,
-            is_from_snapshot: false,
+            url: "memory".into(),
             verify_interval_ms: backup.verify_interval_ms,
             is_single_writer: false,
         };
@@ -168,7 +169,8 @@ impl World {
         let to = Workspace { disk: self.disk(host), path: Path::new(WORK_DIR).join("restored") };
         let _ = to.disk.create_dir_all(WORK_DIR.as_ref());
         let target = archive.locate(Moment::Latest, Some(newest));
-        match target.and_then(|t| archive.restore(&t, true, &to, &mut |_: Step<'_>| Ok(()))) {
+        let now = Some(self.unix_ms());
+        match target.and_then(|t| archive.restore(&t, now, &to, &mut |_: Step<'_>| Ok(()))) {
             Ok(_) => self.stats.count("archive: clusters restored"),
             Err(Error::Local(_)) if self.members[host].doom.is_some() => {}
             // The operator sees the error, and creates the cluster without a restore.
@@ -233,6 +235,10 @@ impl Member for Source {
         let position = self.member(|member| member.node.view().position()).unwrap_or_default();
         let now_ms = self.now_ms();
         self.sim.world().backup().mishaps.delay(self.host, now_ms, position)
+    }
+
+    fn last_raise(&self) -> LastRaise {
+        self.member(|member| member.node.state().members().last_raise().clone()).unwrap_or_default()
     }
 
     fn linearize(&self) -> bool {

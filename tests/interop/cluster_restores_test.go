@@ -1,0 +1,145 @@
+package interop
+
+// Second attempts: repeated restores, repeated `cluster init`, and the difference between a recovery and many writes.
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// savedSnapshot saves a snapshot through this client, and returns its path.
+func savedSnapshot(t testing.TB, client *clientv3.Client) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "saved.db")
+	snapshot := ok[*clientv3.SnapshotResponse](t)(client.SnapshotWithVersion(t.Context())).Snapshot
+	fine(t, os.WriteFile(path, ok[[]byte](t)(io.ReadAll(snapshot)), 0o600))
+	return path
+}
+
+// foundAgain gives up the data of all members, and runs `cluster init` with these flags.
+func (c *cluster) foundAgain(t testing.TB, flags ...string) {
+	t.Helper()
+	for _, s := range c.members {
+		s.Stop(t, syscall.SIGKILL)
+		fine(t, os.RemoveAll(s.Dir))
+	}
+	c.launch(t, c.places()...)
+	c.found(t, flags...)
+}
+
+// TestRestoresNeverReuseRevisions: a watch from before a restore is canceled, whichever snapshot is restored.
+func TestRestoresNeverReuseRevisions(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 1)
+	s := c.members[0]
+	putAll(t, newClient(t, s), "config=monday")
+	monday := savedSnapshot(t, newClient(t, s))
+	seen := putAll(t, newClient(t, s), "other=1", "other=2", "other=3", "config=tuesday")
+	tuesday := savedSnapshot(t, newClient(t, s))
+	for _, snapshot := range []string{tuesday, monday, monday} {
+		c.foundAgain(t, "--snapshot="+snapshot)
+		client := newClient(t, s)
+		revision := putAll(t, client, "config=new")
+		if revision <= seen || revision >= 1<<53 {
+			t.Fatalf("a client has seen revision %d, and the next write has %d", seen, revision)
+		}
+		if w := next(t, client.Watch(t.Context(), "config", clientv3.WithRev(seen+1))); w.CompactRevision == 0 {
+			t.Fatalf("a watch after revision %d gets %v", seen, w)
+		}
+		seen = revision
+	}
+
+	// The cluster remembers its snapshot across a restart, and etcd opens the files.
+	s.Restart(t, syscall.SIGTERM)
+	peer := "--peer-url=" + c.peers[0]
+	clusterPrints(t, c, 0, "An earlier command restored it", "init", peer, "--snapshot="+monday)
+	clusterPrints(t, c, 1, "it was not restored from the snapshot", "init", peer, "--snapshot="+tuesday)
+	s.Stop(t, syscall.SIGTERM)
+	etcd := newServer(t, "etcd")
+	etcd.Dir = s.Dir
+	etcd.Start(t)
+	if revision := putAll(t, newClient(t, etcd), "config=etcd"); revision != seen+1 {
+		t.Errorf("etcd continues after revision %d with %d", seen, revision)
+	}
+}
+
+// TestLatestFollowsACorrectedRestore: the archive keeps one history when the restore of a wrong moment is corrected, and
+// when the store is away during the restore of a snapshot.
+func TestLatestFollowsACorrectedRestore(t *testing.T) {
+	t.Parallel()
+	a, c := archiveInDirectory(t), newAutoCluster(t, 1)
+	s := c.members[0]
+	s.Env = a.variables()
+	c.launch(t, 0)
+	c.found(t)
+	isLatest := func(value string) int64 {
+		t.Helper()
+		revision := putAll(t, newClient(t, s), "key="+value)
+		a.reaches(t, revision)
+		if keys := keysInSnapshot(t, a.restore(t, "latest")); keys["key"] != value {
+			t.Fatalf("`latest` has %v, want %s", keys, value)
+		}
+		return revision
+	}
+	early := fmt.Sprint("--from-archive=rev:", isLatest("early"))
+	snapshot := savedSnapshot(t, newClient(t, s))
+	isLatest("late")
+	c.foundAgain(t, early)
+	clusterPrints(t, c, 0, "An earlier command restored it", "init", "--peer-url="+c.peers[0], early)
+	isLatest("wrong moment")
+	c.foundAgain(t, "--from-archive", "--timeline=1")
+	isLatest("corrected")
+
+	s.Stop(t, syscall.SIGKILL)
+	fine(t, os.Rename(a.dir, a.dir+".away"))
+	fine(t, os.WriteFile(a.dir, nil, 0o600))
+	fine(t, os.RemoveAll(s.Dir))
+	c.launch(t, 0)
+	c.found(t, "--snapshot="+snapshot)
+	s.Stop(t, syscall.SIGTERM)
+	fine(t, os.Remove(a.dir))
+	fine(t, os.Rename(a.dir+".away", a.dir))
+	s.Start(t)
+	isLatest("from a snapshot")
+}
+
+// TestRepeatedInitNeedsTheVoters: a cluster that the other members cannot join is not reported as a success.
+func TestRepeatedInitNeedsTheVoters(t *testing.T) {
+	t.Parallel()
+	c, dir := newAutoCluster(t, 2, "--bcrypt-cost=4"), t.TempDir()
+	for i, password := range []string{"secret", "another"} {
+		c.relaunch(t, i, "--initial-cluster="+c.list(0, 1), "--auto-join-password-file="+file(t, dir, c.name(i), password))
+	}
+	command := []string{"init", "--peer-url=" + c.peers[0], "--enable-auth", "--wait-timeout=2s"}
+	clusterPrints(t, c, 1, "exists already, but not all members vote", command...)
+	clusterPrints(t, c, 1, "refuses the password of root", command...)
+}
+
+// TestABillionWritesAreNoRecovery: only a recovered sole voter may start while its peers are silent.
+func TestABillionWritesAreNoRecovery(t *testing.T) {
+	t.Parallel()
+	source := runCluster(t, []string{"etcd"})
+	until(t, "a put", func() error { return putWithin(source.client(t), patience/3, "key", "") })
+	c := newAutoCluster(t, 2)
+	s := c.members[0]
+	hasParts(t, "the restore", utl(programs["etcdutl"], ".", "snapshot", "restore", savedSnapshot(t, source.client(t)),
+		"--data-dir="+s.Dir, "--name="+c.name(0), "--initial-cluster="+c.list(0), "--initial-advertise-peer-urls="+c.peers[0],
+		"--bump-revision=999999980", "--mark-compacted"), "exit status 0")
+	c.relaunch(t, 0, "--initial-cluster="+c.list(0))
+	c.awaitVoters(t, []int{0})
+	client := c.clientOf(t, s.own())
+	learner := retried(t, "adding a learner", func() (*clientv3.MemberAddResponse, error) {
+		return client.MemberAddAsLearner(timeout(), []string{c.peers[1]})
+	})
+	unhealthy(t, "the removal", func() error { _, err := client.MemberRemove(timeout(), learner.Member.ID); return err })
+	for putAll(t, client, "key=value") <= 1e9 {
+	}
+	c.relaunch(t, 0, "--initial-cluster="+c.list(0, 1))
+	c.awaitHeld(t, 0, "no other cluster on m1")
+}
