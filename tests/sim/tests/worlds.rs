@@ -84,16 +84,14 @@ fn auto_join_keeps_its_invariants() {
 
 #[test]
 fn watches_survive_repeated_restores_and_recoveries() {
-    let mut most_in_one_run = 0;
-    for seed in (5..30).step_by(6) {
-        let report = run(&auto_join(seed));
+    for seed in [5, 11, 17] {
+        let report = run(&Options { load_ms: 20_000, ..auto_join(seed) });
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
         let count = |name| report.stats.counts.get(name).copied().unwrap_or(0);
-        if count("snapshots restored") > 0 && count("clusters recovered") > 0 {
-            most_in_one_run = most_in_one_run.max(count("watches ended by a restore or recovery"));
-        }
+        assert!(count("snapshots restored") >= 3, "seed {seed}");
+        assert!(count("clusters recovered") >= 1, "seed {seed}");
+        assert!(count("watches ended by a restore or recovery") >= 4, "seed {seed}");
     }
-    assert!(most_in_one_run >= 3, "{most_in_one_run}");
 }
 
 #[test]

@@ -29,10 +29,11 @@ pub async fn run(sim: Sim) {
             let is_intact = |w: &mut World| {
                 (0..NAMES.len()).all(|h| w.running(h).is_none() || w.is_database_intact(h))
             };
-            if check_writes(&sim, client).await && is_calm && sim.with(is_intact) {
+            let practises = sim.world().has_disasters_to_practise();
+            if check_writes(&sim, client).await && is_calm && !practises && sim.with(is_intact) {
                 return;
             }
-            if sim.with(|w| w.practises_restores() && !w.healed && w.is_whole()) {
+            if practises && sim.world().is_whole() {
                 sim.world().practise_disaster();
             } else if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
                 let size = if sim.world().auto.truth.listed.0 == 3 { 5 } else { 3 };

@@ -11,11 +11,15 @@ use etch_node::restore::digest;
 use super::{NAMES, OBSERVER, OPERATOR, World};
 
 const SNAPSHOT_PATH: &str = "/snapshot.db";
+/// The number of disasters in one run. The last ones may come after the other faults have ended.
+const DISASTERS: usize = 4;
 
 impl World {
-    /// Whether this world has such an operator. Its seed is not among those that damage databases.
-    pub(super) fn practises_restores(&self) -> bool {
-        !self.options.has_archive && self.options.seed % 6 == 5
+    /// Whether this world has such an operator, and the operator has not finished. The seeds are
+    /// not among those that damage databases.
+    pub(super) fn has_disasters_to_practise(&self) -> bool {
+        let practises = !self.options.has_archive && self.options.seed % 6 == 5;
+        practises && self.auto.snapshots.len() < DISASTERS
     }
 
     /// Saves a snapshot of the healthy cluster. Then wipes all machines, or all but one, so that
@@ -25,7 +29,8 @@ impl World {
             return;
         }
         self.save_snapshot();
-        if self.rng.chance(600) {
+        // The second disaster needs a recovery, and the others need a restore.
+        if self.auto.snapshots.len() != 2 {
             self.note_on(OPERATOR, || "gives up all data".into());
             (0..NAMES.len()).for_each(|host| self.wipe(host));
         } else {
