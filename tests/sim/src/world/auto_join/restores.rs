@@ -70,6 +70,8 @@ impl World {
             return None;
         }
         let chosen = self.rng.below(self.auto.snapshots.len() as u64) as usize;
+        // A crash may have left an incomplete upload, which the server removes too.
+        let _ = self.members[host].disk.remove(SNAPSHOT_PATH.as_ref());
         let file = self.members[host].disk.open(SNAPSHOT_PATH.as_ref(), Open::Create);
         // After an error the file is incomplete, and the founder refuses it.
         if file.and_then(|file| file.write_at(&self.auto.snapshots[chosen], 0)).is_ok() {
