@@ -41,7 +41,7 @@ pub use file_store::FileStore;
 pub use findings::Findings;
 pub use format::{Base, Mark, Reason, Segment, Timeline, Trial};
 pub use maintainer::Maintainer;
-pub use member::{Figures, Member, Note, Operation, Settings, Shared};
+pub use member::{Figures, Member, Note, Operation, Outage, Settings, Shared};
 pub use moment::{Moment, Range, Target, format_time};
 pub use replay::{Change, Replay, Step, Watcher, Workspace};
 pub use restore::Restored;

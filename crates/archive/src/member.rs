@@ -186,6 +186,15 @@ impl Figures {
     }
 }
 
+/// Why a member cannot upload segments, or could not take over from the member that does.
+#[derive(Clone, Debug)]
+pub struct Outage {
+    /// The monotonic time since which every attempt has failed.
+    pub since_ms: u64,
+    /// The error of the last attempt.
+    pub error: Error,
+}
+
 /// The state that the threads of one member share.
 #[derive(Default)]
 pub struct Shared(Mutex<Inner>);
@@ -209,6 +218,7 @@ pub(crate) struct Inner {
     /// The timeline that is known to match this member's log, and the end of that timeline.
     pub current: Option<(Timeline, End)>,
     pub figures: Figures,
+    outage: Option<Outage>,
 }
 
 impl Shared {
@@ -249,6 +259,18 @@ impl Shared {
     /// Returns the current status of the archive.
     pub fn figures(&self) -> Figures {
         self.lock().figures
+    }
+
+    /// Returns why this member cannot archive, or `None` if its last attempt has succeeded.
+    pub fn outage(&self) -> Option<Outage> {
+        self.lock().outage.clone()
+    }
+
+    /// Records the result of the uploader's last step. `None` ends an outage.
+    pub(crate) fn set_error(&self, error: Option<Error>, now_ms: u64) {
+        let outage = &mut self.lock().outage;
+        let since_ms = outage.as_ref().map_or(now_ms, |outage| outage.since_ms);
+        *outage = error.map(|error| Outage { since_ms, error });
     }
 
     /// Records that the log is archived up to `end`, and drops the waiting marks up to there.

@@ -52,6 +52,9 @@ pub struct Uploader {
     /// writes, to avoid page faults.
     buffers: [Vec<u8>; 2],
     is_probed: bool,
+    /// Why the probe could not be written. A standby member writes nothing else, so only this error
+    /// shows that the member lacks the permission to upload.
+    probe_error: Option<Error>,
     known: Knowledge,
     /// When the timelines were last listed; `None` at first and after a failure.
     listed_ms: Option<u64>,
@@ -73,6 +76,7 @@ impl Uploader {
             archive,
             tail: Tail::new(&settings.wal_dir, 0),
             is_probed: settings.is_single_writer,
+            probe_error: None,
             settings,
             shared,
             known: Knowledge::default(),
@@ -91,7 +95,10 @@ impl Uploader {
     /// the next step. `is_last` is for shutdown, and uploads the waiting entries immediately.
     pub fn step(&mut self, member: &dyn Member, is_last: bool) -> u64 {
         self.started_at.get_or_insert(self.shared.mark(member).index);
-        match self.try_step(member, is_last) {
+        let result = self.try_step(member, is_last);
+        let error = result.as_ref().err().or(self.probe_error.as_ref());
+        self.shared.set_error(error.cloned(), member.now_ms());
+        match result {
             Ok(pause_ms) => {
                 self.backoff_ms = 0;
                 pause_ms
@@ -116,7 +123,8 @@ impl Uploader {
         let (now, idle) = (member.now_ms(), self.settings.interval_ms.min(PAUSE_MAX_MS));
         let due = self.due_ms().map(|due| if is_last { now } else { due });
         let is_due = due.is_some_and(|due| due <= now);
-        let relist = if self.is_uploader() {
+        // Each listing repeats a probe that has failed.
+        let relist = if self.is_uploader() || self.probe_error.is_some() {
             RELIST_MS.min(self.settings.base_interval_ms)
         } else {
             STANDBY_RELIST_MS
@@ -186,7 +194,10 @@ impl Uploader {
         let create = || {
             self.archive.store.create(PROBE, Bytes::from_static(b"probe\n")).map_err(Error::store)
         };
-        if !self.is_probed && create()? && create()? {
+        let overwrites = || Ok(!self.is_probed && create()? && create()?);
+        let result: Result<bool, Error> = overwrites();
+        self.probe_error = result.as_ref().err().cloned();
+        if result? {
             return Err(Error::Refused(
                 "the archive's store ignores conditional puts, so two members could overwrite each other's objects; \
                  give the archive to one member only, with --archive-single-writer"

@@ -211,6 +211,7 @@ area! {
         lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload. On one that is behind its cluster, at least the time since it should have caught up.";
         index: Gauge = gauge(), "etch_archive_index", "Index of the last entry that this member knows to be archived.";
         is_uploader: Gauge = gauge(), "etch_archive_is_uploader", "1 if this member uploads the segments.";
+        failing: Gauge = gauge(), "etch_archive_failing_seconds", "For how long this member has been unable to upload segments, or to stand by for the member that does.";
         overdue: Gauge = gauge(), "etch_archive_overdue_seconds", "For how long a base or a trial restore has been due.";
         last_base: Gauge = gauge(), "etch_archive_last_base_timestamp_seconds", "Time of the timeline's newest base.";
         last_verified: Gauge = gauge(), "etch_archive_last_verified_timestamp_seconds", "Time of the timeline's newest trial restore that has passed.";

@@ -155,4 +155,9 @@ pub struct Archive {
     pub has_holes: bool,
     /// For how long the member has tried to delete old objects without success.
     pub prune_failing_ms: u64,
+    /// Whether several members may write to the archive. `false` with `--archive-single-writer`, and
+    /// for older releases, which do not tell.
+    pub is_multi_writer: bool,
+    /// Why the member cannot upload segments, or could not take over from the member that does.
+    pub error: Option<String>,
 }

@@ -2,6 +2,7 @@
 //! `docs/monitoring/alerts.yaml`. Conditions that vary with the load are only warnings.
 
 use super::{Certificate, Judgment, Level, View, Vitals};
+use crate::Mode;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -26,6 +27,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             expiry(&name, certificate, view.evidence.now_ms, out);
         }
     }
+    archiving_members(view, out);
     archive(view, out);
 }
 
@@ -61,6 +63,33 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
         .advise(
             "Renew it, or remove a CA that is no longer used from its file. No restart is needed.",
         );
+}
+
+/// Warns of each member that could not continue the archive. One member that uploads hides the
+/// others' faults from [`archive`], until that member fails or is replaced.
+fn archiving_members(view: &View<'_>, out: &mut Judgment) {
+    let members = || {
+        view.statuses().filter_map(|(url, status)| {
+            Some((url, status.mode, status.checks.as_ref()?.vitals.as_ref()?))
+        })
+    };
+    // An observer may be the only member with an archive, and needs none itself.
+    let is_expected = members().any(|(_, mode, vitals)| {
+        mode != Mode::Observer
+            && vitals.archive.as_ref().is_some_and(|archive| archive.is_multi_writer)
+    });
+    for (url, mode, vitals) in members() {
+        let name = view.name(url);
+        if let Some(error) = vitals.archive.as_ref().and_then(|archive| archive.error.as_ref()) {
+            out.add(Level::Warning, format!("cannot archive: {error}")).about(&name).advise(
+                "If this lasts, check the store, and this member's credentials and archive key.",
+            );
+        } else if vitals.archive.is_none() && is_expected && mode != Mode::Observer {
+            out.add(Level::Warning, "does not write to the archive, but other members do")
+                .about(&name)
+                .advise("Give it their archive settings and key. Otherwise the backup ends when they are down or replaced.");
+        }
+    }
 }
 
 /// Checks the archive. The archive is up to date if any member says so. Members without a leader

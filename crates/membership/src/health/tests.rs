@@ -218,6 +218,35 @@ fn load_and_early_warnings_leave_a_cluster_healthy() {
     expect(true, "does not check", with_c(|c| data(c).is_on = false));
 }
 
+/// Gives the archive to the member a alone.
+fn archived_by_a(mode: Mode, archive: Archive) -> Survey {
+    with_all(|status| {
+        vitals(status).archive = (status.name == "a").then(|| archive.clone());
+        if status.name == "a" {
+            status.mode = mode;
+        }
+    })
+}
+
+#[test]
+fn a_member_without_the_archive_of_the_others_is_named() {
+    const WARNING: &str = "c: does not write to the archive";
+    let shared = Archive { is_multi_writer: true, ..Archive::default() };
+    expect(true, WARNING, archived_by_a(Mode::AutoJoin, shared.clone()));
+    let single_writer = archived_by_a(Mode::AutoJoin, Archive::default());
+    assert_eq!(said(&single_writer), (true, String::new()));
+    assert!(!said(&archived_by_a(Mode::Observer, shared)).1.contains(WARNING));
+}
+
+#[test]
+fn a_member_that_cannot_archive_is_named_although_another_uploads() {
+    let survey = with_all(|status| {
+        let error = (status.name == "c").then(|| "403".to_owned());
+        vitals(status).archive = Some(Archive { error, ..Archive::default() });
+    });
+    expect(true, "c: cannot archive: 403", survey);
+}
+
 #[test]
 fn a_repair_without_progress_shows_its_last_error() {
     let mut all = healthy();

@@ -37,6 +37,8 @@ const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a thread that has failed begins again.
 const RESTART_PAUSE: Duration = Duration::from_secs(30);
+/// The maximum length of the error text in the vitals.
+const ERROR_CHARS_MAX: usize = 500;
 
 /// The handle of the archive threads. Dropping the handle stops the threads.
 pub struct Archiver {
@@ -84,7 +86,10 @@ impl Archiver {
         };
         log_info!(member.log, message, "url" => config.archive.store.url.as_str());
         add_gauges(server, Arc::clone(&progress));
-        let _ = server.vitals.archive.set(Box::new(move |now, read| vitals(&progress, now, read)));
+        let is_multi_writer = !config.archive.store.is_single_writer;
+        let _ = server.vitals.archive.set(Box::new(move |now_ms, read_ms| {
+            vitals(&progress, is_multi_writer, now_ms, read_ms)
+        }));
         let mut archiver = Self { context, threads: Vec::new() };
         archiver.spawn("archive", upload)?;
         archiver.spawn("archive-base", maintain)?;
@@ -220,6 +225,8 @@ fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
         let (figures, now_ms) = (progress.figures(), server.member.clock.now_ms());
         let read_ms = server.monitored().read_ms;
         to.lag.set_size(archive_lag_ms(&progress, now_ms, read_ms) / 1000);
+        let failing_ms = progress.outage().map(|outage| now_ms.saturating_sub(outage.since_ms));
+        to.failing.set_size(failing_ms.unwrap_or(0).div_ceil(1000));
         to.overdue.set_size(figures.overdue_ms(now_ms) / 1000);
         to.prune_failing.set_size(figures.prune_failing_ms(now_ms) / 1000);
         to.holes.set_size(figures.holes as u64);
@@ -234,7 +241,12 @@ fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
     });
 }
 
-fn vitals(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> health::Archive {
+fn vitals(
+    progress: &etch_archive::Shared,
+    is_multi_writer: bool,
+    now_ms: u64,
+    read_ms: u64,
+) -> health::Archive {
     let figures = progress.figures();
     health::Archive {
         lag_ms: archive_lag_ms(progress, now_ms, read_ms),
@@ -246,7 +258,17 @@ fn vitals(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> health:
         last_failure: figures.last_failure_ms,
         is_shared: figures.foreign_timelines > 0,
         is_suspect: figures.suspect_bases > 0,
+        is_multi_writer,
+        error: progress.outage().map(|outage| public_text(&outage.error.to_string())),
     }
+}
+
+/// Shortens an error text for the vitals, which need no login. After the error code, a response of
+/// S3 can quote the request with its session token.
+fn public_text(error: &str) -> String {
+    let up_to_code = error.split_inclusive("</Code>").next().unwrap_or_default();
+    let words: Vec<&str> = up_to_code.split_whitespace().collect();
+    words.join(" ").chars().take(ERROR_CHARS_MAX).collect()
 }
 
 /// The age of the oldest write that may not be archived. A lagging member may not know of that
