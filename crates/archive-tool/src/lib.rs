@@ -165,6 +165,7 @@ atomic: a signal stops it after the running transaction, and it prints how to go
 
 const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
 there. Then it replays to the end, checks that no older object is missing, and stores the result in the archive.
+The result is not stored if the key file does not decrypt an object, since the members may have its key.
 Exit status: 1 if the trial fails, or if some moment within the retention cannot be restored.
 
 A base that differs is suspect: restores pass over it, and later trials begin at the last good one.";

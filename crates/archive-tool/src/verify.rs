@@ -1,6 +1,6 @@
 //! `etch archive verify`: runs a trial restore.
 
-use etch_archive::{Scope, format_time};
+use etch_archive::{Outcome, Scope, format_time};
 use etch_cli::{Failure, Matches, print_line};
 
 use crate::list::remark;
@@ -22,7 +22,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     };
     let plan = archive.plan(&timeline, scope).map_err(failed)?;
     let (bases, (_temporary, at)) = (plan.bases(), tool.workspace()?);
-    let (trial, end) =
+    let Outcome { trial, end, lacks_key } =
         archive.verify(&plan, tool.now_ms, &at, &mut tool.meter()).map_err(failed)?;
     let findings = trial.findings.clone().unwrap_or_default();
     if scope == Scope::Accept {
@@ -30,6 +30,11 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         if findings.is_usable(&trial.base) {
             archive.record(&timeline, &trial).map_err(failed)?;
         }
+    } else if lacks_key {
+        // The members may have the key, and would report the intact archive as damaged.
+        eprintln!(
+            "Warning: the result is not stored, because the key file does not decrypt all objects"
+        );
     } else if let Err(why) = archive.record(&timeline, &trial) {
         // The credentials may allow only reading.
         eprintln!("Warning: the result is not stored: {why}");

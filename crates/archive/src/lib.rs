@@ -47,5 +47,5 @@ pub use replay::{Change, Replay, Step, Watcher, Workspace};
 pub use restore::Restored;
 pub use store::Store;
 pub use timelines::Timelines;
-pub use trial::{Plan, Scope};
+pub use trial::{Outcome, Plan, Scope};
 pub use uploader::Uploader;

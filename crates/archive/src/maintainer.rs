@@ -286,7 +286,7 @@ impl Maintainer {
         };
         let mut watcher =
             |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
-        let (trial, _) = self.archive.verify(&plan, member.unix_ms(), &at, &mut watcher)?;
+        let trial = self.archive.verify(&plan, member.unix_ms(), &at, &mut watcher)?.trial;
         member.note(Note::Trial(&trial));
         self.archive.record(timeline, &trial)?;
         (self.has_written, self.needs_trial, self.next_prune_ms) = (true, false, 0);

@@ -274,14 +274,16 @@ impl Replay<'_> {
             match self.step(until, watcher) {
                 Ok(true) => {}
                 Ok(false) => return self.commit(watcher),
-                Err(Error::Damaged(why) | Error::Key(why)) if !self.has_diverged => {
-                    let Mark { revision, time_ms, .. } = self.mark();
-                    let time = format_time(time_ms);
-                    return Err(Error::Damaged(format!(
-                        "{why}; the last moment before that is rev:{revision}, {time}"
-                    )));
+                Err(mut error) => {
+                    if let Error::Damaged(why) | Error::Key(why) = &mut error
+                        && !self.has_diverged
+                    {
+                        let Mark { revision, time_ms, .. } = self.mark();
+                        let time = format_time(time_ms);
+                        *why += &format!("; the last moment before that is rev:{revision}, {time}");
+                    }
+                    return Err(error);
                 }
-                Err(error) => return Err(error),
             }
         }
     }

@@ -6,6 +6,8 @@
 
 mod audit;
 
+use std::cell::Cell;
+
 use etch_disk::mutant;
 
 use crate::findings::Hole;
@@ -42,6 +44,17 @@ impl Plan {
     pub fn bases(&self) -> &[Base] {
         &self.bases[self.first..]
     }
+}
+
+/// The result of a trial restore.
+pub struct Outcome {
+    /// The verdict and the findings, for [`Archive::record`].
+    pub trial: Trial,
+    /// The last position that the replay has reached, if the trial has passed.
+    pub end: Option<Mark>,
+    /// Whether none of the keys has decrypted some object. The findings count such an object as
+    /// damaged, although it may be intact.
+    pub lacks_key: bool,
 }
 
 impl Archive {
@@ -85,18 +98,18 @@ impl Archive {
         })
     }
 
-    /// Runs a trial restore of the bases in `plan` and of the segments after them. Returns the
-    /// result and, if the trial passed, the last position reached. `Err` means that the trial could
-    /// not reach a verdict.
+    /// Runs a trial restore of the bases in `plan` and of the segments after them. `Err` means that
+    /// the trial could not reach a verdict.
     pub fn verify(
         &self,
         plan: &Plan,
         time_ms: u64,
         at: &Workspace,
         watcher: &mut dyn Watcher,
-    ) -> Result<(Trial, Option<Mark>), Error> {
+    ) -> Result<Outcome, Error> {
         let (timeline, findings) = (&plan.timeline, plan.findings.clone());
-        let mut run = Run { archive: self, plan, at, watcher, findings, failure: None };
+        let reads = &Reads::default();
+        let mut run = Run { archive: self, plan, at, watcher, findings, failure: None, reads };
         let end = run.try_from(plan.first)?;
         if let Some(confirmed) = run.find_confirmed()? {
             let base = plan.bases[confirmed];
@@ -122,8 +135,8 @@ impl Archive {
             }
         }
         let (base, end) = (plan.bases[plan.bases.len() - 1], end.filter(|_| failure.is_none()));
-        Ok((
-            Trial {
+        Ok(Outcome {
+            trial: Trial {
                 timeline: timeline.id,
                 sequence,
                 time_ms,
@@ -132,7 +145,8 @@ impl Archive {
                 findings: Some(findings),
             },
             end,
-        ))
+            lacks_key: reads.lacks_key.get(),
+        })
     }
 
     /// Stores the result of a trial.
@@ -151,6 +165,7 @@ struct Run<'a> {
     findings: Findings,
     /// The first failure.
     failure: Option<String>,
+    reads: &'a Reads,
 }
 
 impl<'a> Run<'a> {
@@ -169,7 +184,8 @@ impl<'a> Run<'a> {
                 replay = self.load_newest(&bases[floor..at])?;
             }
             if let Some(running) = &mut replay
-                && let Err(why) = readable(running.run(Until::Index(base.index), self.watcher))?
+                && let Err(why) =
+                    self.reads.check(running.run(Until::Index(base.index), self.watcher))?
             {
                 self.findings.holes.push(Hole { to: *base, why: why.clone() });
                 // Do not fail again for a hole that the last trial reported: this base was taken to
@@ -196,7 +212,7 @@ impl<'a> Run<'a> {
         replay.is_strict = true;
         let end = self.archive.end(timeline);
         let ran = end.and_then(|end| replay.run(Until::Index(end.mark.index), self.watcher));
-        Ok(readable(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
+        Ok(self.reads.check(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
     }
 
     /// Returns whether the replayed state matches the digest in the manifest of `base`. A mismatch
@@ -264,7 +280,7 @@ impl<'a> Run<'a> {
         // A member whose data was never compared may just have a copy of the other member's
         // database, so it is not an independent witness.
         let witness = |base: &Base| -> Result<_, Error> {
-            let manifest = readable(archive.manifest(timeline, base))?.ok();
+            let manifest = self.reads.check(archive.manifest(timeline, base))?.ok();
             Ok(manifest.filter(|manifest| manifest.is_member_compared))
         };
         let disputed = self.findings.disputed().map(|base| witness(&base)).transpose()?;
@@ -281,7 +297,10 @@ impl<'a> Run<'a> {
             }
             asked.push(base.member);
             if let Some(mut replay) = self.load(base)?
-                && readable(replay.run(Until::Index(disputed.base.index), self.watcher))?.is_ok()
+                && self
+                    .reads
+                    .check(replay.run(Until::Index(disputed.base.index), self.watcher))?
+                    .is_ok()
                 && replay.digest(self.watcher)? == disputed.digest
             {
                 return Ok(Some(at));
@@ -295,7 +314,7 @@ impl<'a> Run<'a> {
         base: &Base,
         read: Result<T, Error>,
     ) -> Result<Option<T>, Error> {
-        let read = readable(read)?.map_err(|why| {
+        let read = self.reads.check(read)?.map_err(|why| {
             let is_new = self.findings.damaged.insert(*base) && !self.findings.lost.contains(base);
             self.fail(is_new || self.plan.bases.last() == Some(base), why);
         });
@@ -316,11 +335,22 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Moves an "unreadable object" error, which fails the trial, into the inner result. Other errors
-/// stay in the outer result, and abort the trial without a verdict.
-fn readable<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
-    match result {
-        Err(error) if error.is_unreadable() => Ok(Err(error.to_string())),
-        other => other.map(Ok),
+/// Classifies the errors of a trial's reads, and remembers whether a key was missing.
+#[derive(Default)]
+struct Reads {
+    lacks_key: Cell<bool>,
+}
+
+impl Reads {
+    /// Moves an "unreadable object" error, which fails the trial, into the inner result. Other
+    /// errors stay in the outer result, and abort the trial without a verdict.
+    fn check<T>(&self, result: Result<T, Error>) -> Result<Result<T, String>, Error> {
+        if matches!(result, Err(Error::Key(_))) {
+            self.lacks_key.set(true);
+        }
+        match result {
+            Err(error) if error.is_unreadable() => Ok(Err(error.to_string())),
+            other => other.map(Ok),
+        }
     }
 }

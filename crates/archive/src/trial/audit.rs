@@ -3,7 +3,7 @@
 
 use etch_disk::mutant;
 
-use super::{Run, readable};
+use super::Run;
 use crate::catalog::BaseNames;
 use crate::findings::Hole;
 use crate::format::Manifest;
@@ -27,7 +27,7 @@ impl Run<'_> {
         for (from, to) in manifests.iter().zip(manifests.iter().skip(1)) {
             let is_known = known.iter().any(|hole| from.base < hole.to && hole.to <= to.base);
             let checked = self.check_segments(from, to, is_known || sample == Some(from.base));
-            if let Err(why) = readable(checked)? {
+            if let Err(why) = self.reads.check(checked)? {
                 let (first, last) = (from.base.revision, to.base.revision);
                 let why = format!(
                     "not all moments from rev:{first} to rev:{last} can be restored: {why}"
@@ -55,9 +55,10 @@ impl Run<'_> {
             }
             let found = match timelines.iter().find(|parent| parent.number == number) {
                 Some(parent) if self.archive.check_key(parent).is_err() => break,
-                Some(parent) => {
-                    readable(self.check_ancestor(parent, child))?.unwrap_or_else(|why| vec![why])
-                }
+                Some(parent) => self
+                    .reads
+                    .check(self.check_ancestor(parent, child))?
+                    .unwrap_or_else(|why| vec![why]),
                 None => vec!["it has vanished".into()],
             };
             holes.extend(found.iter().map(|why| format!("in its ancestor {number}: {why}")));
@@ -80,7 +81,8 @@ impl Run<'_> {
         };
         let (plan, end) = (&archive.plan(timeline, Scope::All)?, archive.end(timeline)?);
         let (watcher, findings) = (&mut *self.watcher, plan.findings.clone());
-        let mut run = Run { archive, plan, at, watcher, findings, failure: None };
+        let mut run =
+            Run { archive, plan, at, watcher, findings, failure: None, reads: self.reads };
         run.audit(0)?;
         let mut holes: Vec<String> = run.findings.holes.into_iter().map(|hole| hole.why).collect();
         let last = (end.segment, end.count);
@@ -112,7 +114,7 @@ impl Run<'_> {
                 }
                 Ok(())
             });
-            if let Err(why) = readable(checked)? {
+            if let Err(why) = self.reads.check(checked)? {
                 self.findings.lost.insert(*base);
                 self.findings.damaged.remove(base);
                 self.fail(!is_known, why);
