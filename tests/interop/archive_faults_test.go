@@ -488,5 +488,5 @@ func archiveFull(t *testing.T, a archive) {
 	a.reaches(t, putAll(t, newClient(t, s), "key=last"))
 	s.Stop(t, syscall.SIGTERM)
 	hasRoom.Store(false)
-	a.prints(t, "delete 1 --apply", "Deleted timeline 1")
+	a.prints(t, "delete 1 --apply --force", "Deleted timeline 1")
 }

@@ -37,7 +37,7 @@ func archiveStrictStore(t *testing.T, a archive) {
 	s := a.startServer(t)
 	a.reaches(t, putAll(t, newClient(t, s), "a=1"))
 	s.Stop(t, syscall.SIGKILL)
-	a.prints(t, "delete 1 --apply", "Deleted timeline 1")
+	a.prints(t, "delete 1 --apply --force", "Deleted timeline 1")
 	a.prints(t, "delete 1 --apply", ": 0 objects")
 }
 
@@ -63,7 +63,7 @@ func archivePractice(t *testing.T, a archive) {
 	resets.Store(5)
 	a.prints(t, "restore latest --output "+t.TempDir()+"/db", "has broken); retrying", "has revision 5 ", "s old.")
 	a.prints(t, "verify", "not stored")
-	a.refuses(t, "delete 1 --apply", "--archive-read-only")
+	a.refuses(t, "delete 1 --apply --force", "--archive-read-only")
 
 	c := newAutoCluster(t, 1, "--quota-backend-bytes=1000")
 	s := c.members[0]

@@ -275,7 +275,7 @@ func archiveTwoClusters(t *testing.T, a archive) {
 		}
 	}
 	second.Stop(t, syscall.SIGTERM)
-	a.prints(t, "delete 2", "repeat with --apply")
+	a.prints(t, "delete 2", "has several histories", "repeat with --apply\n")
 	a.prints(t, "verify --timeline 2")
 	a.prints(t, "delete 2 --apply", "Deleted timeline 2")
 	a.refuses(t, "delete 3", "there is no timeline 3")

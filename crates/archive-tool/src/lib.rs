@@ -141,7 +141,7 @@ fn commands() -> Vec<Command> {
         Command::new("delete <timeline>", "Deletes a timeline", delete::run)
             .long(DELETE)
             .args(Args::Exactly(1))
-            .flags(vec![Flag::switch("apply", "delete it")]),
+            .flags(vec![Flag::switch("apply", "delete it"), Flag::switch("force", "allow it for the current timeline")]),
     ]
 }
 
@@ -171,4 +171,5 @@ Exit status: 1 if the trial fails, or if some moment within the retention cannot
 A base that differs is suspect: restores pass over it, and later trials begin at the last good one.";
 
 const DELETE: &str = "Deletes a timeline, such as that of another cluster at the same URL. Without --apply it only shows what
-would be lost. A cluster that still writes to the timeline begins a new one.";
+would be lost. The current timeline, which has the latest state, also needs --force. A cluster that still writes to
+the timeline begins a new one.";

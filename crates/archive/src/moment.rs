@@ -184,6 +184,15 @@ impl Archive {
         Ok(bases.iter().find(is_continued).or(bases.last()).copied())
     }
 
+    /// Returns the numbers of the timelines that have a base and no successor. There is one for
+    /// each history in the archive.
+    pub fn heads(&self, timelines: &Timelines) -> Result<Vec<u32>, Error> {
+        let mut ranges: Vec<Range> =
+            timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
+        ranges.retain(|range| !range.bases.is_empty());
+        Ok(heads(timelines, &ranges).iter().map(|head| head.timeline.number).collect())
+    }
+
     /// The ranges of the timeline with this number and of its ancestors, newest first; the highest revision of all
     /// timelines; and the origin of a cluster that is restored from them.
     fn lineage(
@@ -304,19 +313,7 @@ fn head<'r>(
     if let Some(problem) = timelines.problems().next() {
         return Err(Error::Damaged(format!("{problem}; choose another timeline with --timeline")));
     }
-    let is_followed = |range: &Range| {
-        ranges.iter().any(|later| {
-            let is_child = |timeline: &&Timeline| timeline.parent == Some(range.timeline.number);
-            // Unless a restore separates them, parent and child share one raft log, so their
-            // indexes are comparable.
-            let is_behind = is_child(&&later.timeline)
-                && later.timeline.reason != Reason::Restore
-                && later.last().index < range.last().index;
-            let child = timelines.lineage(&later.timeline).find(is_child);
-            child.is_some_and(|child| !range.outlives(child) && !is_behind)
-        })
-    };
-    match ranges.iter().filter(|range| !is_followed(range)).collect::<Vec<_>>()[..] {
+    match heads(timelines, ranges)[..] {
         [] if timelines.is_empty() => Err(Error::Refused("the archive is empty".into())),
         [] => Err(Error::Refused("the archive has no base yet".into())),
         [head] => Ok(head),
@@ -330,6 +327,23 @@ fn head<'r>(
             )))
         }
     }
+}
+
+/// Returns the ranges that no other range continues.
+fn heads<'r>(timelines: &Timelines, ranges: &'r [Range]) -> Vec<&'r Range> {
+    let is_followed = |range: &Range| {
+        ranges.iter().any(|later| {
+            let is_child = |timeline: &&Timeline| timeline.parent == Some(range.timeline.number);
+            // Unless a restore separates them, parent and child share one raft log, so their
+            // indexes are comparable.
+            let is_behind = is_child(&&later.timeline)
+                && later.timeline.reason != Reason::Restore
+                && later.last().index < range.last().index;
+            let child = timelines.lineage(&later.timeline).find(is_child);
+            child.is_some_and(|child| !range.outlives(child) && !is_behind)
+        })
+    };
+    ranges.iter().filter(|range| !is_followed(range)).collect()
 }
 
 /// Returns a warning if `revision` also exists in an ancestor timeline. That happens after a
