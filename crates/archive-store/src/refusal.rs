@@ -41,7 +41,13 @@ impl Refusal {
 
     /// Runs `work`. If it fails, attaches the last HTTP error response to the error.
     pub async fn attach<T>(work: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-        let failed = |error| io::Error::other(Failed(error, LAST.with(Cell::get)));
+        let failed = |error| {
+            let kind = match error {
+                object_store::Error::PermissionDenied { .. } => io::ErrorKind::PermissionDenied,
+                _ => io::ErrorKind::Other,
+            };
+            io::Error::new(kind, Failed(error, LAST.with(Cell::get)))
+        };
         LAST.scope(Cell::new(None), async { work.await.map_err(failed) }).await
     }
 

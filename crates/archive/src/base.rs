@@ -189,6 +189,6 @@ struct Recording<'a> {
 impl Read for Recording<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.object.read(buffer);
-        read.inspect_err(|error| drop(self.failure.replace(Some(Error::Store(error.to_string())))))
+        read.inspect_err(|error| drop(self.failure.replace(Some(Error::of_store(error)))))
     }
 }

@@ -1,8 +1,6 @@
 //! Lists, reads and writes the small objects of an archive: manifests, segments and the results of
 //! trial restores.
 
-use std::io;
-
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,6 +11,9 @@ use crate::{Base, Codec, Error, Mark, Segment, Store, Timeline, Trial};
 
 /// The number of object names listed per request, which is the page size of S3.
 pub(crate) const PAGE: usize = 1000;
+
+/// The content of an object, `None` if the object is missing, or [`Error::Denied`].
+pub(crate) type Fetched = Result<Option<Bytes>, Error>;
 
 /// A backup archive: an object store and the encryption keys for its objects.
 pub struct Archive {
@@ -100,23 +101,25 @@ impl Archive {
     /// Returns the results of a timeline's trial restores, oldest first. Unreadable results are
     /// skipped.
     pub fn trials(&self, timeline: &Timeline) -> Result<Vec<Trial>, Error> {
+        Ok(self.read_trials(timeline)?.0)
+    }
+
+    /// Like [`Self::trials`], but also returns the error if the store denies access to the newest
+    /// result. The findings of the other results may then be outdated.
+    pub(crate) fn read_trials(
+        &self,
+        timeline: &Timeline,
+    ) -> Result<(Vec<Trial>, Option<Error>), Error> {
         let names = self.list_all(&timeline.dir("verified"), "")?;
         // A result that another OS user has written may not be readable by this process.
-        let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-        let get_one = |name| match self.store.get(std::slice::from_ref(name)) {
-            Err(error) if is_denied(&error) => Ok(None),
-            read => read.map(|mut objects| objects.pop().flatten()),
-        };
-        let objects = match self.store.get(&names) {
-            Err(error) if is_denied(&error) => names.iter().map(get_one).collect(),
-            read => read,
-        };
-        let decode = |(name, object): (&String, _)| {
+        let objects = self.get_each(&names)?;
+        let denial = objects.last().and_then(|object| object.as_ref().err()).cloned();
+        let decode = |(name, object): (&String, Fetched)| {
             let sequence = format::stem(name).parse().ok()?;
-            Some(Trial { sequence, ..self.decode(timeline, name, object).ok()? })
+            Some(Trial { sequence, ..self.decode(timeline, name, object.ok()?).ok()? })
         };
-        let trials = names.iter().zip(objects.map_err(Error::store)?).filter_map(decode);
-        Ok(trials.filter(|trial| trial.timeline == timeline.id).collect())
+        let trials = names.iter().zip(objects).filter_map(decode);
+        Ok((trials.filter(|trial| trial.timeline == timeline.id).collect(), denial))
     }
 
     /// Finds the end of a timeline.
@@ -134,7 +137,9 @@ impl Archive {
     fn end_after(&self, timeline: &Timeline, newest: Option<Base>) -> Result<End, Error> {
         let from = match newest.map(|base| self.manifest(timeline, &base)) {
             Some(Ok(manifest)) => manifest.segment,
-            Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
+            Some(Err(error)) if !matches!(error, Error::Damaged(_) | Error::Denied(_)) => {
+                return Err(error);
+            }
             _ => 0,
         };
         match self.count_segments(timeline, from..=u64::MAX)?.1 {
@@ -275,6 +280,18 @@ impl Archive {
 
     pub(crate) fn get(&self, name: &str) -> Result<Option<Bytes>, Error> {
         Ok(self.store.get(&[name.to_owned()]).map_err(Error::store)?.pop().flatten())
+    }
+
+    /// Reads small objects. An object to which the store denies access does not fail the others.
+    pub(crate) fn get_each(&self, names: &[String]) -> Result<Vec<Fetched>, Error> {
+        let get_one = |name: &String| match self.get(name) {
+            Err(error) if !matches!(error, Error::Denied(_)) => Err(error),
+            fetched => Ok(fetched),
+        };
+        match self.store.get(names).map_err(Error::store) {
+            Err(Error::Denied(_)) => names.iter().map(get_one).collect(),
+            objects => Ok(objects?.into_iter().map(Ok).collect()),
+        }
     }
 
     fn content(

@@ -6,8 +6,11 @@ use std::{fmt, io};
 /// An error from an archive operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The store is down, slow or full, or refuses the request. A retry may succeed.
+    /// The store is down, slow or full, or the request has failed otherwise. A retry may succeed.
     Store(String),
+    /// The store denies access, as with status 403. The object may be intact, so this error is no
+    /// evidence of damage. A restore uses other objects if it can.
+    Denied(String),
     /// The encryption key is wrong or missing.
     Key(String),
     /// An object is missing, truncated or altered.
@@ -22,7 +25,14 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn store(error: io::Error) -> Self {
-        Self::Store(error.to_string())
+        Self::of_store(&error)
+    }
+
+    pub(crate) fn of_store(error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::PermissionDenied => Self::Denied(error.to_string()),
+            _ => Self::Store(error.to_string()),
+        }
     }
 
     pub(crate) fn local(path: &Path) -> impl Fn(io::Error) -> Self {
@@ -41,12 +51,17 @@ impl Error {
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Key(_) | Self::Damaged(_))
     }
+
+    /// Returns whether the error may concern only one object, so that a restore should try others.
+    pub(crate) fn allows_fallback(&self) -> bool {
+        self.is_unreadable() || matches!(self, Self::Denied(_))
+    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Store(why) => write!(f, "the archive's store fails: {why}"),
+            Self::Store(why) | Self::Denied(why) => write!(f, "the archive's store fails: {why}"),
             Self::Key(why) | Self::Damaged(why) | Self::Refused(why) | Self::Local(why) => {
                 f.write_str(why)
             }

@@ -126,6 +126,15 @@ impl Range {
         }
     }
 
+    /// Returns a warning if the store denies access to the end of the timeline.
+    fn denial(&self) -> Option<String> {
+        let Err(error @ Error::Denied(_)) = &self.end else { return None };
+        Some(format!(
+            "timeline {} may have later writes, since its end is unknown: {error}",
+            self.timeline.number
+        ))
+    }
+
     /// Describes the timeline for an error message that asks the operator to choose one.
     fn describe(&self) -> String {
         let (Timeline { number, cluster, parent, reason, start, .. }, last) =
@@ -150,8 +159,8 @@ pub struct Target {
     pub(crate) bases: Vec<Base>,
     pub(crate) findings: Findings,
     pub(crate) until: Until,
-    /// A warning, if the target may not be the moment that the operator meant.
-    pub(crate) doubt: Option<String>,
+    /// The reasons why the target may not be the state that the operator meant.
+    pub(crate) doubts: Vec<String>,
     /// Identifies the parent timeline for a cluster that is restored from this target.
     pub(crate) origin: Origin,
     /// The ID of the timeline that was selected.
@@ -171,7 +180,7 @@ impl Archive {
     /// Returns the span of history that can be restored from `timeline`.
     pub fn range(&self, timeline: &Timeline) -> Result<Range, Error> {
         match self.end(timeline) {
-            Err(error) if !error.is_unreadable() => Err(error),
+            Err(error) if !error.allows_fallback() => Err(error),
             end => Ok(Range { timeline: timeline.clone(), bases: self.bases(timeline)?, end }),
         }
     }
@@ -187,22 +196,23 @@ impl Archive {
     /// Returns the numbers of the timelines that have a base and no successor. There is one for
     /// each history in the archive.
     pub fn heads(&self, timelines: &Timelines) -> Result<Vec<u32>, Error> {
-        let mut ranges: Vec<Range> =
-            timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
+        let mut ranges = self.ranges(timelines)?;
         ranges.retain(|range| !range.bases.is_empty());
         Ok(heads(timelines, &ranges).iter().map(|head| head.timeline.number).collect())
+    }
+
+    fn ranges(&self, timelines: &Timelines) -> Result<Vec<Range>, Error> {
+        timelines.iter().map(|timeline| self.range(timeline)).collect()
     }
 
     /// The ranges of the timeline with this number and of its ancestors, newest first; the highest revision of all
     /// timelines; and the origin of a cluster that is restored from them.
     fn lineage(
-        &self,
         timelines: &Timelines,
+        ranges: Vec<Range>,
         moment: Moment,
         number: Option<u32>,
     ) -> Result<(Vec<Range>, i64, Origin), Error> {
-        let ranges: Vec<Range> =
-            timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
         let highest = ranges.iter().map(|range| range.last().revision).max().unwrap_or(0);
         let (baseless, ranges): (Vec<Range>, Vec<Range>) =
             ranges.into_iter().partition(|range| range.bases.is_empty());
@@ -237,7 +247,9 @@ impl Archive {
     /// exactly one timeline must be without a successor, and that timeline is used.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
         let timelines = self.timelines()?;
-        let (lineage, highest, origin) = self.lineage(&timelines, moment, number)?;
+        let ranges = self.ranges(&timelines)?;
+        let mut doubts: Vec<String> = ranges.iter().filter_map(Range::denial).collect();
+        let (lineage, highest, origin) = Self::lineage(&timelines, ranges, moment, number)?;
         let reaches = |range: &Range| !moment.is_before(range.bases[0].mark());
         let at = lineage.iter().position(reaches);
         if let Some(range @ Range { end: Err(error @ Error::Key(_)), .. }) =
@@ -261,12 +273,17 @@ impl Archive {
             }),
         };
         let (range, until, doubt) = found.ok_or_else(|| out_of_range(moment, &lineage, at))?;
+        let (trials, denial) = self.read_trials(&range.timeline)?;
+        doubts.extend(doubt);
+        doubts.extend(denial.map(|error| {
+            format!("the result of the last trial restore is unknown, so a suspect base may be used: {error}")
+        }));
         Ok(Target {
             timeline: range.timeline.clone(),
             bases: self.bases_before(range, until)?,
-            findings: Findings::of(&self.trials(&range.timeline)?),
+            findings: Findings::of(&trials),
             until,
-            doubt,
+            doubts,
             origin,
             selected: lineage[0].timeline.id,
             highest,

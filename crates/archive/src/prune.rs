@@ -62,7 +62,14 @@ impl Pruning<'_> {
             {
                 break;
             }
-            let trials = self.archive.trials(timeline)?;
+            // Prune nothing on a doubt about the timeline's end or about its last good base.
+            if let Err(error @ Error::Denied(_)) = end {
+                return Err(error.clone());
+            }
+            let (trials, denial) = self.archive.read_trials(timeline)?;
+            if let Some(error) = denial {
+                return Err(error);
+            }
             let findings = Findings::of(&trials);
             let passed = trials.iter().rfind(|t| t.failure.is_none() && bases.contains(&t.base));
             let good = findings.good.filter(|good| bases.contains(good));

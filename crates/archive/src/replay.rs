@@ -132,15 +132,15 @@ pub struct Replay<'a> {
 }
 
 impl Archive {
-    /// Rebuilds the state of a target from the newest base that is intact and not suspect.
+    /// Rebuilds the state of a target from the newest base that is readable and not suspect.
     pub fn replay(
         &self,
         target: &Target,
         at: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Replay<'_>, Error> {
-        let Target { timeline, findings, doubt, .. } = target;
-        doubt.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
+        let Target { timeline, findings, doubts, .. } = target;
+        doubts.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
         let (mut bases, mut has_suspect) = (target.bases.iter().rev().peekable(), false);
         while let Some(base) = bases.next() {
             let mut is_suspect = findings.is_suspect(base);
@@ -162,7 +162,7 @@ impl Archive {
                 other => other,
             };
             let mut replay = match loaded {
-                Err(error) if error.is_unreadable() && bases.peek().is_some() => {
+                Err(error) if error.allows_fallback() && bases.peek().is_some() => {
                     watcher.step(Step::SkippedBase(&error))?;
                     continue;
                 }
@@ -248,7 +248,7 @@ impl Replay<'_> {
         if !is_ahead || accepted > Some(self.base()) || target.timeline != self.timeline {
             return Ok(false);
         }
-        target.doubt.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
+        target.doubts.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
         self.run(target.until, watcher).map(|()| true)
     }
 
@@ -275,7 +275,7 @@ impl Replay<'_> {
                 Ok(true) => {}
                 Ok(false) => return self.commit(watcher),
                 Err(mut error) => {
-                    if let Error::Damaged(why) | Error::Key(why) = &mut error
+                    if let Error::Damaged(why) | Error::Key(why) | Error::Denied(why) = &mut error
                         && !self.has_diverged
                     {
                         let Mark { revision, time_ms, .. } = self.mark();

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::catalog::PAGE;
+use crate::catalog::{Fetched, PAGE};
 use crate::format::Fingerprint;
 use crate::{Archive, Error, Segment, Timeline};
 
@@ -21,7 +21,7 @@ pub(crate) struct Segments<'a> {
     /// index at which the next listing starts.
     listed: VecDeque<u64>,
     unlisted: Option<u64>,
-    fetched: VecDeque<(u64, Option<Bytes>)>,
+    fetched: VecDeque<(u64, Fetched)>,
     ahead: usize,
     /// The last index and the fingerprint of the previously read segment.
     previous: Option<(u64, Fingerprint)>,
@@ -56,7 +56,7 @@ impl<'a> Segments<'a> {
                     self.timeline.dir("log")
                 )));
             }
-            let segment = self.archive.segment(&self.timeline, first, object)?;
+            let segment = self.archive.segment(&self.timeline, first, object?)?;
             let last = segment.last_mark().index;
             let previous = self.previous.replace((last, segment.header.fingerprint.clone()));
             if previous
@@ -85,8 +85,8 @@ impl<'a> Segments<'a> {
         }
         let firsts: Vec<u64> = self.listed.drain(..self.ahead.min(self.listed.len())).collect();
         let names: Vec<String> = firsts.iter().map(|first| self.timeline.segment(*first)).collect();
-        let objects = self.archive.store.get(&names).map_err(Error::store)?;
-        let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or(0);
+        let objects = self.archive.get_each(&names)?;
+        let largest = objects.iter().flatten().flatten().map(Bytes::len).max().unwrap_or(0);
         self.ahead = (AHEAD_BYTES / largest.max(1)).clamp(1, AHEAD_MAX);
         self.fetched.extend(firsts.into_iter().zip(objects));
         Ok(())

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 
 /// A store of named objects. Names are paths separated by `/`. A failed call may still have taken
-/// effect.
+/// effect. A call that the store denies fails with [`io::ErrorKind::PermissionDenied`].
 pub trait Store {
     /// Atomically writes a small object, unless the name exists. Returns whether the object was
     /// written.

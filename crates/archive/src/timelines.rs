@@ -77,10 +77,10 @@ impl Archive {
         }
         found.last = numbers.last().max(found.deleted.last()).copied().unwrap_or(0);
         let names: Vec<String> = numbers.iter().copied().map(Timeline::name_of).collect();
-        let objects = self.store.get(&names).map_err(Error::store)?;
+        let objects = self.get_each(&names)?;
         for ((number, name), object) in numbers.into_iter().zip(&names).zip(objects).rev() {
-            let read = match decode_timeline(number, name, object) {
-                Err(why @ Error::Damaged(_)) => self.recover(number, why),
+            let read = match object.and_then(|object| decode_timeline(number, name, object)) {
+                Err(why @ (Error::Damaged(_) | Error::Denied(_))) => self.recover(number, why),
                 read => read,
             };
             match read {
@@ -88,7 +88,7 @@ impl Archive {
                 // Ignore the remains of an ancestor: it has no base, and cannot be the newest
                 // timeline.
                 Err(Error::Damaged(_)) if found.all.iter().any(|t| t.parent == Some(number)) => {}
-                Err(error @ Error::Store(_)) => return Err(error),
+                Err(error @ (Error::Store(_) | Error::Denied(_))) => return Err(error),
                 Err(why) => found.unreadable.push((number, why.to_string())),
             }
         }
@@ -117,6 +117,7 @@ impl Archive {
     /// returns the error `lost` or a key error.
     fn recover(&self, number: u32, mut lost: Error) -> Result<Timeline, Error> {
         mutant!(DescriptionDecides, return Err(lost));
+        let is_denied = matches!(lost, Error::Denied(_));
         for name in self.list_all(&format!("{number:08}/base"), "")?.iter().rev() {
             let Some(base) = Base::parse(name) else { continue };
             // Manifests of older releases hold only the timeline's ID. That is enough to restore
@@ -141,9 +142,15 @@ impl Archive {
             match self.decode(&bare, name, self.get(name)?) {
                 Ok(Manifest { timeline: id, description, .. }) => {
                     let description = description.filter(|copy| copy.number == number);
-                    return Ok(description.unwrap_or(Timeline { id, ..bare }));
+                    return match description {
+                        Some(description) => Ok(description),
+                        // A denial may pass. With the bare description, members would meanwhile
+                        // begin a new timeline.
+                        None if is_denied => Err(lost),
+                        None => Ok(Timeline { id, ..bare }),
+                    };
                 }
-                Err(error @ Error::Key(_)) => lost = error,
+                Err(error @ Error::Key(_)) if !is_denied => lost = error,
                 Err(_) => {}
             }
         }

@@ -200,7 +200,7 @@ impl Archive {
                 Ok(segment) => return Ok(Some(segment.header)),
                 // After a few unreadable segments, skip ahead exponentially. Days of segments may
                 // be encrypted with a key that is no longer available.
-                Err(error) if error.is_unreadable() => {
+                Err(error) if error.allows_fallback() => {
                     (low, step) = (first + 1 + step / 256, step * 2);
                 }
                 Err(error) => return Err(error),

@@ -82,7 +82,10 @@ pub(super) fn warn(join: &JoinState, warning: &str) {
 }
 
 fn refusal(error: Error) -> CommandError {
-    CommandError { is_temporary: matches!(error, Error::Store(_)), why: error.to_string() }
+    CommandError {
+        is_temporary: matches!(error, Error::Store(_) | Error::Denied(_)),
+        why: error.to_string(),
+    }
 }
 
 fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError> {
