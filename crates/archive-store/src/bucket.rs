@@ -53,6 +53,7 @@ impl Bucket {
             }
         }
         check_credentials(&builder, flags)?;
+        check_encryption(&builder)?;
         let trust = authorities
             .as_ref()
             .map_or(Trust::System, |(name, text)| Trust::Only(Named { name, text }));
@@ -111,6 +112,21 @@ fn check_value(key: Key, value: &str) -> Result<(), &'static str> {
         }
         _ => Ok(()),
     }
+}
+
+/// Rejects a key for server-side encryption unless its kind of encryption is selected. Without that
+/// setting, `object_store` would upload the objects without using the key.
+fn check_encryption(builder: &AmazonS3Builder) -> Result<(), String> {
+    let value = |name: &str| builder.get_config_value(&name.to_ascii_lowercase().parse().ok()?);
+    let selected = value("AWS_SERVER_SIDE_ENCRYPTION").unwrap_or_default();
+    for (key, kind) in [("AWS_SSE_KMS_KEY_ID", "aws:kms"), ("AWS_SSE_CUSTOMER_KEY_BASE64", "sse-c")]
+    {
+        // `aws:kms:dsse` also uses a KMS key.
+        if value(key).is_some() && !selected.starts_with(kind) {
+            return Err(format!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION={kind}"));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if there are no explicit credentials, unless instance credentials are allowed. Without

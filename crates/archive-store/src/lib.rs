@@ -190,6 +190,31 @@ mod tests {
     }
 
     #[test]
+    fn a_key_for_server_side_encryption_is_never_ignored() {
+        for (key, kind, is_accepted) in [
+            ("AWS_SSE_KMS_KEY_ID", "", false),
+            ("AWS_SSE_KMS_KEY_ID", "AES256", false),
+            ("AWS_SSE_KMS_KEY_ID", "aws:kms", true),
+            ("AWS_SSE_KMS_KEY_ID", "aws:kms:dsse", true),
+            ("AWS_SSE_CUSTOMER_KEY_BASE64", "", false),
+            ("AWS_SSE_CUSTOMER_KEY_BASE64", "sse-c", true),
+        ] {
+            let variables = [
+                ("AWS_ACCESS_KEY_ID", "x"),
+                ("AWS_SECRET_ACCESS_KEY", "x"),
+                ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
+                ("AWS_SERVER_SIDE_ENCRYPTION", kind),
+                (key, "eA=="),
+            ];
+            let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            match Access::with_variables(&plain("s3://bucket"), &variables) {
+                Ok(_) => assert!(is_accepted, "{key} with {kind:?}"),
+                Err(why) => assert!(!is_accepted && why.starts_with(key), "{why}"),
+            }
+        }
+    }
+
+    #[test]
     fn bad_flags_are_named() {
         let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
         for url in [

@@ -189,7 +189,8 @@ impl Store for S3 {
                 .iter()
                 .filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix));
             names.extend(found.filter(|name| *name > after).map(str::to_owned));
-            page_token = page.page_token;
+            // Some stores mark the last page with an empty token.
+            page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
                 break;
             }
