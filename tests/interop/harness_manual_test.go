@@ -300,7 +300,7 @@ func newSite(t *testing.T) *site {
 	} {
 		fine(t, os.Symlink(ok[string](t)(filepath.Abs(programs[program])), filepath.Join(s.dir, "bin", link)))
 	}
-	for _, machine := range []string{workstation, "m1", "m2", "m3", "m4"} {
+	for _, machine := range []string{workstation, "m1", "m2", "m3", "m4", "m5", "m6"} {
 		for _, dir := range []string{"root", "etc/default", "etc/cron.d", "var/lib", "var/backups"} {
 			fine(t, os.MkdirAll(filepath.Join(s.dir, machine, dir), 0o755))
 		}

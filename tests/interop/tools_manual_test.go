@@ -32,6 +32,7 @@ var manual = []walk{
 		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
 		"docs/archive.md", "docs/backup.md#practise-a-restore",
 	}},
+	{needs: "age-keygen", parts: []string{"docs/standby-site.md"}},
 	{parts: []string{
 		"docs/clusters.md#start-a-cluster", "docs/tls-and-auth.md#etch-certs",
 		"docs/tls-and-auth.md#a-user-with-a-certificate", "docs/tls-and-auth.md#change-the-ca-of-etch-certs",
