@@ -103,6 +103,21 @@ tests:
           - {labels: '{alertname="EtchArchiveTrialFailed", job="etch"}', value: 1}
           - {labels: '{alertname="EtchBackupMissing", job="etch"}', value: 1}
 
+  - name: one member cannot archive while another uploads
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_failing_seconds{job="etch", instance="a"}', values: 0x3}
+      - {series: 'etch_archive_failing_seconds{job="etch", instance="b"}', values: 0 60 3660 0}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1h, exp_samples: []}
+      - expr: *firing
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="EtchArchiveFailing", job="etch"}', value: 1}
+      - {expr: *firing, eval_time: 3h, exp_samples: []}
+
   - name: a young member gets its checksums, and later repairs itself
     interval: 1h
     input_series:

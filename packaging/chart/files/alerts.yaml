@@ -290,6 +290,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the writes of the last {{ $value | humanizeDuration }} are not archived. The members' logs have the reason"
 
+      # This rule is for single members: while another member uploads, no delay shows their faults.
+      - alert: EtchArchiveFailing
+        expr: etch_archive_failing_seconds > 15 * 60
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been unable to archive for {{ $value | humanizeDuration }}. etchctl cluster status shows the error"
+
       - alert: EtchArchiveOverdue
         expr: min by (job, namespace) (etch_archive_overdue_seconds and etcd_server_has_leader == 1) > 2 * 3600
         labels: {severity: warning}

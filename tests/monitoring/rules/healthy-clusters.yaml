@@ -50,6 +50,7 @@ groups:
       - {record: etch_tls_untrusted_connections, expr: member * 0}
       - {record: etch_reload_failed, expr: member * 0}
       - {record: etch_archive_lag_seconds, expr: member * 0}
+      - {record: etch_archive_failing_seconds, expr: member * 0}
       - {record: etch_archive_overdue_seconds, expr: member * 0}
       - {record: etch_archive_verify_failures_total, expr: member * 0}
       - {record: etch_archive_suspect_bases, expr: member * 0}
