@@ -74,14 +74,18 @@ impl Schedule {
         if now.digests_differ && !keys_differ {
             self.restart(false);
         }
-        self.has_changed |= now != self.circumstances;
-        self.circumstances = now;
+        self.set_circumstances(now);
         let refused_txns = member.view.refused_txns();
         if mem::replace(&mut self.refused_txns, refused_txns) != refused_txns
             && member.members().version() < Some(SAME_TXNS_FROM)
         {
             self.refused_at = Some(member.store.revision());
         }
+    }
+
+    fn set_circumstances(&mut self, now: Circumstances) {
+        self.has_changed |= now != self.circumstances;
+        self.circumstances = now;
     }
 
     pub fn is_due(&self, lacks_digests: bool) -> bool {
@@ -148,6 +152,34 @@ async fn compare(member: &Member, round: &mut Round) {
         }
         if !round.voters.contains(&round.us) && round.verdict() == Verdict::Confirmed {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_or_equal_digests_end_the_backoff() {
+        let differing = || Circumstances {
+            digests_differ: true,
+            compact_revision: Some(1),
+            ..Default::default()
+        };
+        for (now, is_due) in [
+            (differing(), false),
+            (Circumstances { digests_differ: false, ..differing() }, true),
+            (Circumstances { compact_revision: Some(2), ..differing() }, true),
+        ] {
+            let mut schedule = Schedule {
+                last: Some((Instant::now(), Duration::ZERO)),
+                backoff: Some(BACKOFF_MAX),
+                circumstances: differing(),
+                ..Schedule::default()
+            };
+            schedule.set_circumstances(now);
+            assert_eq!(schedule.is_due(false), is_due);
         }
     }
 }

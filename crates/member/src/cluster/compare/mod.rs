@@ -78,8 +78,12 @@ struct Monitor<'a> {
 }
 
 impl Monitor<'_> {
+    /// Ends the wait of [`before_serving`], unless the keys are disputed: the voter that settles the
+    /// dispute may be about to answer.
     fn allow_opening(&self) {
-        if self.has_caught_up {
+        let judge = self.member.comparison.judge();
+        let is_disputed = judge.is_in_doubt() && !judge.is_outvoted();
+        if self.has_caught_up && !is_disputed {
             self.member.comparison.may_open.notify_one();
         }
     }
