@@ -107,7 +107,8 @@ fn a_learner_waits_for_a_witness_only_where_one_answers() {
         let (mut judge, round) =
             (Judge::default(), round(&[2, 3], 2, &[&[(2, 'a', 0)], third].concat()));
         (0..rounds).for_each(|_| judge.take(Method::Digest, &round));
-        judge.objection(copy_of(2).as_ref()).is_some()
+        let marker = round.copied.as_ref().filter(|_| judge.verified_copy(&round).is_none());
+        judge.objection(marker).is_some()
     };
     assert!(objects(&[], 0) && !objects(&[], 1));
     assert!(objects(&[(3, '?', 0)], 29) && !objects(&[(3, '?', 0)], 30));
