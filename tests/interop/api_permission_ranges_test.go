@@ -7,10 +7,12 @@ package interop
 import (
 	"fmt"
 	"math/rand"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
@@ -64,6 +66,45 @@ func TestRandomPermissionsAndRanges(t *testing.T) {
 				return out.String()
 			})
 		})
+	}
+}
+
+// TestGrantsWithEqualKeys: a long role has each key alone and as a prefix. Members of etcd and etch keep the same list,
+// whichever gets the grants, and a grant through etch replaces the old permission (etcd issue 21845).
+func TestGrantsWithEqualKeys(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etcd", "etch"})
+	sides := []*Side{c.sideOf(t, 0), c.sideOf(t, 1)}
+	grant := func(s *Side, kind authpb.Permission_Type, key, end string) {
+		s.must(t, "", "Auth/RoleGrantPermission", &pb.AuthRoleGrantPermissionRequest{Name: "app",
+			Perm: &authpb.Permission{PermType: kind, Key: []byte(key), RangeEnd: []byte(end)}})
+	}
+	agreed := func() []*authpb.Permission {
+		var roles [2]*pb.AuthRoleGetResponse
+		for i, s := range sides {
+			roles[i] = ok[*pb.AuthRoleGetResponse](t)(pb.NewAuthClient(s.Conn).RoleGet(timeout(), &pb.AuthRoleGetRequest{Role: "app"}))
+		}
+		if etcd, etch := fmt.Sprint(roles[0].Perm), fmt.Sprint(roles[1].Perm); etcd != etch {
+			t.Fatalf("etcd: %s\netch: %s", etcd, etch)
+		}
+		return roles[0].Perm
+	}
+	sides[0].must(t, "", "Auth/RoleAdd", &pb.AuthRoleAddRequest{Name: "app"})
+	keys := rand.New(rand.NewSource(1)).Perm(30)
+	for i, key := range keys {
+		grant(sides[i%2], readPerm, fmt.Sprint(key), "")
+		grant(sides[i%2], bothPerm, fmt.Sprint(key), fmt.Sprint(key, "z"))
+	}
+	for _, key := range keys[:10] {
+		grant(sides[0], writePerm, fmt.Sprint(key), fmt.Sprint(key, "z"))
+	}
+	agreed()
+	for _, key := range append(keys, keys...) {
+		grant(sides[1], readPerm, fmt.Sprint(key), fmt.Sprint(key, "z"))
+	}
+	perms := agreed()
+	if len(perms) != 2*len(keys) || slices.ContainsFunc(perms, func(p *authpb.Permission) bool { return p.PermType != readPerm }) {
+		t.Errorf("old permissions are left: %v", perms)
 	}
 }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use etch_disk::mutant;
+use etch_state::auth::SORTS_LIKE_ETCD;
 
 use crate::seed::mix;
 
@@ -21,8 +22,9 @@ const COUNTER_BITS: u32 = 48;
 
 impl Ids {
     fn new(member_id: u64, start_ms: u64, seed: u64) -> Self {
-        // Start in the lower half of the range, so that the counter does not wrap.
-        let mut counter = mix(mix(mix(seed) ^ start_ms) ^ member_id) >> (65 - COUNTER_BITS);
+        // Start in the third quarter of the range, so that the counter keeps its highest bit and does not wrap.
+        let random = mix(mix(mix(seed) ^ start_ms) ^ member_id);
+        let mut counter = SORTS_LIKE_ETCD | random >> (66 - COUNTER_BITS);
         mutant!(RequestIdsCollide, counter = (start_ms << 8) & ((1 << COUNTER_BITS) - 1));
         Self { prefix: (member_id & 0xffff) << COUNTER_BITS, next: counter }
     }

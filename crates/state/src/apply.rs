@@ -100,13 +100,13 @@ impl Applying<'_> {
             RequestKind::LeaseGrant => self.grant(&decode(body)),
             RequestKind::LeaseRevoke => self.revoke(who, &decode(body)),
             RequestKind::LeaseCheckpoint => self.checkpoint(&decode(body)),
-            RequestKind::Alarm => Ok(self.alarm(&decode(body))),
+            RequestKind::Alarm => Ok(self.alarm(Origin::of(who), &decode(body))),
             RequestKind::ClusterVersionSet => Ok(self.set_version(&decode(body))),
             RequestKind::ClusterMemberAttrSet => Ok(self.set_attributes(decode(body))),
             RequestKind::DowngradeInfoSet => Ok(self.set_downgrade(decode(body))),
             // Only etcd's tests send it; it has no effect.
             RequestKind::DowngradeVersionTest => Ok((self.reply(Bytes::new()), Effect::None)),
-            kind => self.auth_entry(kind, body, who, index),
+            kind => self.auth_entry(kind, body, who, index, entry.id),
         }
     }
 

@@ -18,7 +18,7 @@ use etch_member::serving::Serving;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::Reply;
-use etch_state::auth::{User, check_name_length};
+use etch_state::auth::{GrantPlan, User, check_name_length};
 use prost::{Message, Name};
 
 use crate::auth::jwt::BAD_OPTIONS;
@@ -50,7 +50,10 @@ pub async fn call(
     // administrator's token is stale.
     let mut current = claim.clone();
     claim::update(net, info, &mut current);
-    let outcome = net.member.propose_as(&current, kind, body).await;
+    let outcome = match kind {
+        RequestKind::AuthRoleGrantPermission => grant(net, &current, decode(&body)?).await,
+        _ => net.member.propose_as(&current, kind, body).await,
+    };
     if let Some(subject) = subject {
         audit(net, info, claim, method, &subject, outcome.as_ref().err().copied());
     }
@@ -61,6 +64,45 @@ pub async fn call(
         }
         _ => error.into(),
     })
+}
+
+/// Proposes the entries that give a role a permission in place of its old one on that range.
+async fn grant(
+    net: &Net,
+    claim: &Claim,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Result<Reply, Error> {
+    require_admin(net, claim).await?;
+    let member = &net.member;
+    // The plan must know all permissions that were granted before this call.
+    member.linearize().await?;
+    let wanted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
+    let body = request.encode_to_vec().into();
+    let grant = member.propose_as(claim, RequestKind::AuthRoleGrantPermission, body);
+    let plan = member.auth.view().plan_grant(&request.name, wanted);
+    match plan {
+        GrantPlan::Grant => grant.await,
+        GrantPlan::Nothing => Ok(Reply { revision: member.store.revision(), body: Bytes::new() }),
+        GrantPlan::Replace => {
+            let revocation = pb::AuthRoleRevokePermissionRequest {
+                role: request.name.clone(),
+                key: wanted.key.clone(),
+                range_end: wanted.range_end.clone(),
+            };
+            let body = revocation.encode_to_vec().into();
+            let revoke = member.propose_as(claim, RequestKind::AuthRoleRevokePermission, body);
+            // Propose both at once, because the role lacks the permission between the two entries.
+            let (revoked, granted) = tokio::join!(biased; revoke, grant);
+            let reply = granted?;
+            if let Some(error) = revoked.err().filter(|error| *error != Error::PermissionNotGranted)
+            {
+                return Err(error);
+            }
+            // Proposals can overtake each other on their way to the leader. The client must retry then.
+            let is_granted = member.auth.view().permissions(&request.name).contains(wanted);
+            if is_granted { Ok(reply) } else { Err(Error::Timeout) }
+        }
+    }
 }
 
 /// A prepared request: the kind and body of its raft entry and, if it changes something, the subject for the audit

@@ -40,10 +40,11 @@ impl Applying<'_> {
         body: &Bytes,
         who: Who<'_>,
         index: u64,
+        request_id: u64,
     ) -> Outcome {
         if changes_auth(kind) {
             self.auth.check_admin(who)?;
-            self.change_auth(kind, body)?;
+            self.change_auth(kind, body, request_id)?;
             return Ok((self.reply(Bytes::new()), Effect::None));
         }
         let body = match kind {
@@ -68,9 +69,14 @@ impl Applying<'_> {
 
     /// Applies a change to users, roles or permissions, and publishes the new view immediately. The
     /// keys of all earlier entries are already published.
-    fn change_auth(&mut self, kind: RequestKind, body: &Bytes) -> Result<(), Error> {
+    fn change_auth(
+        &mut self,
+        kind: RequestKind,
+        body: &Bytes,
+        request_id: u64,
+    ) -> Result<(), Error> {
         let view = View::clone(&self.auth);
-        let mut editor = Editor { view, batch: self.batch.pending_mut() };
+        let mut editor = Editor { view, batch: self.batch.pending_mut(), request_id };
         let mut ended_user = None;
         let changed = match kind {
             RequestKind::AuthEnable => editor.enable(),

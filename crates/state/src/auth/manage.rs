@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bcrypt::Version;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::authpb::{Permission, Role, User, UserAddOptions};
 use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
+use sha2::{Digest as _, Sha256};
 
 use super::ranges::is_grantable;
 use super::view::ENABLED;
-use super::{ROOT, View};
+use super::{ROOT, View, order};
 
 /// Whether the request changed anything.
 pub(super) type Changed = Result<bool, Error>;
@@ -23,6 +25,8 @@ pub(super) type Changed = Result<bool, Error>;
 pub(super) struct Editor<'a> {
     pub view: View,
     pub batch: &'a mut Batch,
+    /// The ID of the request that is applied.
+    pub request_id: u64,
 }
 
 impl Editor<'_> {
@@ -78,8 +82,10 @@ impl Editor<'_> {
             return Err(Error::UserAlreadyExist);
         }
         let options = request.options.unwrap_or(UserAddOptions { no_password: false });
-        let password =
-            if options.no_password { Bytes::new() } else { decode_hash(&request.hashed_password)? };
+        let password = match options.no_password {
+            true => Bytes::new(),
+            false => self.password_hash(&request.password, &request.hashed_password)?,
+        };
         let name = Bytes::copy_from_slice(request.name.as_bytes());
         self.set_user(User { name, password, roles: Vec::new(), options: Some(options) })
     }
@@ -99,8 +105,26 @@ impl Editor<'_> {
     pub fn change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Changed {
         let mut row = self.row(&request.name)?;
         let has_none = row.options.is_some_and(|options| options.no_password);
-        row.password = if has_none { Bytes::new() } else { decode_hash(&request.hashed_password)? };
+        row.password = match has_none {
+            true => Bytes::new(),
+            false => self.password_hash(&request.password, &request.hashed_password)?,
+        };
         self.set_user(row)
+    }
+
+    /// Returns the hash that an entry gives to a user. Up to etcd 3.4, entries have the plain
+    /// password instead. Its salt comes from the entry, so that all members store the same hash.
+    fn password_hash(&self, plain: &str, hashed: &str) -> Result<Bytes, Error> {
+        /// The default of `--bcrypt-cost`. Apply must not depend on a member's flags.
+        const COST: u32 = 10;
+        if plain.is_empty() || !hashed.is_empty() {
+            return STANDARD.decode(hashed).map(Bytes::from).map_err(|_| Error::AuthFailed);
+        }
+        let seed =
+            Sha256::digest([self.request_id, self.view.revision].map(u64::to_be_bytes).concat());
+        let salt = std::array::from_fn(|i| seed[i]);
+        let hash = bcrypt::hash_with_salt(plain, COST, salt).map_err(|_| Error::AuthFailed)?;
+        Ok(hash.format_for_version(Version::TwoA).into())
     }
 
     /// Grants a role to a user. The role `root` need not exist.
@@ -160,7 +184,8 @@ impl Editor<'_> {
         Ok(true)
     }
 
-    /// Grants a permission to a role, replacing an existing permission on the same range.
+    /// Grants a permission to a role. It does not always replace an existing permission on the same
+    /// range: see [`View::plan_grant`].
     pub fn grant_permission(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Changed {
         let wanted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         if !is_grantable(&wanted.key, &wanted.range_end) {
@@ -174,8 +199,8 @@ impl Editor<'_> {
                 p.perm_type = wanted.perm_type;
             }
             _ => {
-                let behind = row.key_permission.partition_point(|p| p.key <= wanted.key);
-                row.key_permission.insert(behind, wanted.clone());
+                row.key_permission.push(wanted.clone());
+                order::sort(&mut row.key_permission, self.request_id);
             }
         }
         self.set_role(row)
@@ -207,7 +232,7 @@ impl Editor<'_> {
 /// Turns authentication on in a file that no server uses, and gives `root` the password with this bcrypt hash. A new
 /// store gets the rows of `user add root`, `role add root`, `user grant-role root root` and `auth enable`.
 pub fn enable_root(snapshot: &Snapshot, hash: &[u8], batch: &mut Batch) -> io::Result<()> {
-    let mut editor = Editor { view: View::load(snapshot)?, batch };
+    let mut editor = Editor { view: View::load(snapshot)?, batch, request_id: 0 };
     editor.view.begin(editor.batch);
     let name = Bytes::from_static(ROOT.as_bytes());
     let roles = editor.row(ROOT).map(|row| row.roles).unwrap_or_default();
@@ -238,9 +263,4 @@ const NAME_MAX: usize = 32_768;
 /// because an etcd member would exit on such an entry.
 pub fn check_name_length(name: &str) -> Result<(), Error> {
     if name.len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
-}
-
-/// Decodes a password hash from the log. Plain passwords, which etcd proposed before 3.5, are not supported.
-fn decode_hash(hashed: &str) -> Result<Bytes, Error> {
-    STANDARD.decode(hashed).map(Bytes::from).map_err(|_| Error::AuthFailed)
 }

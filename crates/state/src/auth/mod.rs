@@ -9,7 +9,9 @@
 
 mod apply;
 mod check;
+mod grant;
 mod manage;
+mod order;
 mod ranges;
 #[cfg(test)]
 mod tests;
@@ -23,9 +25,11 @@ use etch_disk::backend::Batch;
 use etch_disk::mutant;
 
 pub(crate) use apply::changes_auth;
+pub use grant::GrantPlan;
 pub use manage::{check_name_length, enable_root};
+pub use order::SORTS_LIKE_ETCD;
 pub use tokens::SimpleTokens;
-pub use view::{User, View};
+pub use view::{User, View, is_enabled_in};
 
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";

@@ -546,3 +546,48 @@ fn the_checks_for_the_keys_of_a_lease_count_as_work() {
         assert_eq!(done.len(), applied, "{username}");
     }
 }
+
+#[test]
+fn i21845_a_grant_that_would_leave_the_old_permission_in_force_replaces_it() {
+    let mut world = World::enabled();
+    world.user_with("ann", &[(Type::Readwrite, "a", ""), (Type::Write, "a", "b")]);
+    let plan = |world: &World, perm: Type, end: &'static str| {
+        let wanted = Permission { perm_type: perm.into(), key: "a".into(), range_end: end.into() };
+        world.state.auth().view().plan_grant("ann", &wanted)
+    };
+    assert_eq!(plan(&world, Type::Read, "b"), GrantPlan::Replace);
+    assert_eq!(plan(&world, Type::Write, "b"), GrantPlan::Nothing);
+    for (perm, end) in [(Type::Read, ""), (Type::Readwrite, "b"), (Type::Read, "c")] {
+        assert_eq!(plan(&world, perm, end), GrantPlan::Grant);
+    }
+    // Other members may have a long list in another order.
+    for number in 0..11 {
+        world.grant("ann", Type::Read, &format!("k{number}"), "").unwrap();
+    }
+    assert_eq!(plan(&world, Type::Read, ""), GrantPlan::Replace);
+    assert_eq!(plan(&world, Type::Readwrite, "b"), GrantPlan::Replace);
+    assert_eq!(plan(&world, Type::Read, "c"), GrantPlan::Grant);
+}
+
+#[test]
+fn a_plain_password_of_etcd_3_4_gets_the_same_hash_on_every_member() {
+    let hash = |world: &World| {
+        let view = world.state.auth().view();
+        String::from_utf8(view.user("ann").unwrap().password_hash().to_vec()).unwrap()
+    };
+    let mut world = World::new();
+    let add =
+        pb::AuthUserAddRequest { name: "ann".into(), password: "one".into(), ..Default::default() };
+    world.by("", K::AuthUserAdd, &add).unwrap();
+    assert!(bcrypt::verify("one", &hash(&world)).unwrap());
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "ann".into(),
+        password: "two".into(),
+        ..Default::default()
+    };
+    world.by("", K::AuthUserChangePassword, &change).unwrap();
+    assert!(bcrypt::verify("two", &hash(&world)).unwrap());
+    let mut other = World { log: world.log.clone(), ..World::new() };
+    other.apply_from();
+    assert_eq!(hash(&other), hash(&world));
+}

@@ -100,13 +100,15 @@ fn name(key: &[u8], what: &str) -> io::Result<Box<str>> {
     Ok(name.into())
 }
 
+/// Whether authentication is enabled in a database file.
+pub fn is_enabled_in(snapshot: &Snapshot) -> io::Result<bool> {
+    Ok(snapshot.get(Bucket::Auth, ENABLED)?.is_some_and(|value| value == [1]))
+}
+
 impl View {
     /// Loads the view from the committed file.
     pub(crate) fn load(snapshot: &Snapshot) -> io::Result<Self> {
-        let mut view = Self {
-            enabled: snapshot.get(Bucket::Auth, ENABLED)?.is_some_and(|v| v == [1]),
-            ..Self::default()
-        };
+        let mut view = Self { enabled: is_enabled_in(snapshot)?, ..Self::default() };
         if let Some(value) = snapshot.get(Bucket::Auth, REVISION)? {
             let bytes = value.try_into();
             view.revision = bytes
