@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -276,4 +277,31 @@ func TestTableAuth(t *testing.T) {
 		call("after-put", "KV/Put", put("a", "b")),
 		call("status", "Auth/AuthStatus", &pb.AuthStatusRequest{}),
 	})
+}
+
+// TestNoSpaceClearsItself: with a larger quota, a member disarms the alarm that its quota has raised, but not one that a
+// client has raised too (etcd issue 20753).
+func TestNoSpaceClearsItself(t *testing.T) {
+	t.Parallel()
+	var servers [2]*Server
+	for i := range servers {
+		s := startServer(t, "etch", "--quota-backend-bytes=500000")
+		side := connect(t, s)
+		eventually(t, "the quota is reached", func() bool {
+			_, err := side.Call("KV/Put", put("big", strings.Repeat("x", 100_000)))
+			return err != nil && strings.Contains(err.Error(), "space exceeded")
+		})
+		if i == 0 {
+			raise(t, side)
+		}
+		s.Args = nil
+		s.Restart(t, syscall.SIGTERM)
+		servers[i] = s
+	}
+	// The server with the client's alarm has had room for longer.
+	servers[1].says(t, "disarmed the alarm", "NOSPACE")
+	answer(t, connect(t, servers[1]), "KV/Put", put("a", "b"))
+	if _, err := connect(t, servers[0]).Call("KV/Put", put("a", "b")); err == nil {
+		t.Error("the client's alarm was disarmed")
+	}
 }

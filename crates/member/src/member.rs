@@ -19,7 +19,7 @@ use etch_membership::Integrity;
 use etch_node::requests::Claim;
 use etch_node::{Identity, View};
 use etch_state::Quota;
-use etch_state::alarm::Alarms;
+use etch_state::alarm::{Alarms, QUOTA_USER};
 use etch_state::auth::{Auth, AuthInfo};
 use etch_state::lease::Lessor;
 use etch_state::members::Members;
@@ -212,8 +212,10 @@ impl Member {
             member_id: self.identity.member,
             alarm: AlarmType::Nospace.into(),
         };
+        let quota = AuthInfo { username: QUOTA_USER.into(), revision: 0 };
         // If this fails, the next write that exceeds the quota tries again.
-        let _ = self.propose(RequestKind::Alarm, request.encode_to_vec().into()).await;
+        let _ =
+            self.propose_for(Some(quota), RequestKind::Alarm, request.encode_to_vec().into()).await;
     }
 
     /// The size of the database file, and the bytes of it that are in use.

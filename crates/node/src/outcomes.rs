@@ -4,6 +4,7 @@
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use etch_state::alarm::QUOTA_USER;
 use etch_state::{Applied, Effect};
 use prost::Message as _;
 
@@ -88,7 +89,8 @@ impl<T: Caller> Node<T> {
             member_id: self.config.id,
             alarm: AlarmType::Nospace.into(),
         };
-        self.propose(&Header::default(), RequestKind::Alarm, &alarm.encode_to_vec(), None);
+        let header = Header { username: QUOTA_USER, ..Header::default() };
+        self.propose(&header, RequestKind::Alarm, &alarm.encode_to_vec(), None);
     }
 
     fn alarms_changed(&mut self, out: &mut Output<T>) {

@@ -19,6 +19,7 @@ use etch_api::pb::membershippb::{
 use etch_api::{Error, KeyRange};
 use prost::{Message, Name};
 
+use crate::alarm::Origin;
 use crate::auth::{View, Who};
 use crate::lease::Lessor;
 use crate::members::Downgrade;
@@ -122,7 +123,7 @@ impl Applying<'_> {
         if self.tables.is_out_of_space() {
             return Err(Error::NoSpace);
         }
-        Ok(if self.tables.quota.allows(cost) { Effect::None } else { Effect::QuotaExceeded })
+        Ok(if self.tables.quota.admit(cost) { Effect::None } else { Effect::QuotaExceeded })
     }
 
     /// Prepares to check a non-admin user's permission for each key of a lease: counts the work,
@@ -227,15 +228,16 @@ impl Applying<'_> {
         Ok((self.reply(Bytes::new()), Effect::None))
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) -> (Reply, Effect) {
+    fn alarm(&mut self, origin: Origin, request: &AlarmRequest) -> (Reply, Effect) {
         // Like etcd, this also stores alarms of unknown types.
         let kind = request.alarm;
         let mut table = self.tables.alarms_mut();
         let batch = self.batch.pending_mut();
         let (alarms, effect) = match AlarmAction::try_from(request.action) {
-            Ok(AlarmAction::Activate) if kind != i32::from(AlarmType::None) => {
-                (vec![table.activate(request.member_id, kind, batch)], Effect::AlarmsChanged)
-            }
+            Ok(AlarmAction::Activate) if kind != i32::from(AlarmType::None) => (
+                vec![table.activate(request.member_id, kind, origin, batch)],
+                Effect::AlarmsChanged,
+            ),
             Ok(AlarmAction::Deactivate) => {
                 let down = table.deactivate(request.member_id, kind, batch);
                 (down.into_iter().collect(), Effect::AlarmsChanged)

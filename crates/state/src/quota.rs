@@ -40,6 +40,8 @@ pub struct Quota {
     in_use: AtomicU64,
     /// Bytes that wait to be committed.
     pending: AtomicU64,
+    /// The cost of the last request for which there was no room.
+    refused: AtomicU64,
     is_reclaiming: AtomicBool,
 }
 
@@ -52,6 +54,7 @@ impl Quota {
             backend,
             in_use,
             pending: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
             is_reclaiming: AtomicBool::new(false),
         }
     }
@@ -74,6 +77,20 @@ impl Quota {
         let wanted = self.pending.load(Ordering::Relaxed) + cost;
         // Measure the file again before refusing. Both figures are upper bounds, so it is enough that one fits.
         self.in_use() + wanted < self.limit || self.backend.size_in_use() + wanted < self.limit
+    }
+
+    /// Like [`Self::allows`], for a client's request. Remembers the cost of a refused request.
+    pub fn admit(&self, cost: u64) -> bool {
+        let is_allowed = self.allows(cost);
+        if !is_allowed {
+            self.refused.store(cost, Ordering::Relaxed);
+        }
+        is_allowed
+    }
+
+    /// Whether a quarter of the quota would stay free if the last refused request were repeated.
+    pub fn has_ample_room(&self) -> bool {
+        self.allows(self.limit / 4 + self.refused.load(Ordering::Relaxed))
     }
 
     /// Whether the space in use includes history that a compaction has yet to remove from the file. A follower leaves
@@ -100,12 +117,27 @@ impl Quota {
 
 #[cfg(test)]
 mod tests {
+    use etch_disk::backend::{Bolt, Options};
+    use etch_disk::fs::MemDisk;
+
     use super::*;
 
     fn put(value: usize) -> RequestOp {
         let put =
             PutRequest { key: "k".into(), value: vec![0; value].into(), ..PutRequest::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }
+    }
+
+    #[test]
+    fn there_is_no_ample_room_while_the_refused_request_would_fill_the_quota() {
+        let disk = Arc::new(MemDisk::new());
+        let file = Bolt::open(disk, "/db".as_ref(), Options::default()).unwrap();
+        let quota = Quota::new(1_000_000, file);
+        quota.spent(500_000);
+        assert!(quota.has_ample_room());
+        assert!(!quota.admit(600_000) && !quota.has_ample_room());
+        quota.spent(0);
+        assert!(quota.has_ample_room());
     }
 
     #[test]

@@ -290,7 +290,7 @@ impl Frontend<'_> {
     }
 
     fn has_room(&self, cost: u64) -> bool {
-        !self.is_leader() && self.quota.is_reclaiming() || self.quota.allows(cost)
+        !self.is_leader() && self.quota.is_reclaiming() || self.quota.admit(cost)
     }
 
     /// Generates a positive lease id, for a grant without one.
