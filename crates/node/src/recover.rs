@@ -347,11 +347,8 @@ impl Recovery {
         let term = u64::from(commit > 0);
         let founded = || raftpb::HardState::of(term, 0, commit);
         let batch = wal::Batch { entries: first.clone(), hard_state: (commit > 0).then(founded) };
-        if wal::exists(disk.as_ref(), &self.wal_dir) {
-            // Only a blank WAL gets here.
-            let at = |e| RecoverError::Io(self.wal_dir.clone(), e);
-            disk.remove_dir_all(&self.wal_dir).map_err(at)?;
-        }
+        // Only a blank WAL gets here.
+        wal::remove(disk.as_ref(), &self.wal_dir)?;
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
         wal.sync()?;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
 
-use crate::fs::{Disk, File};
+use crate::fs::{Disk, File, sync_dir_above};
 use crate::mutant;
 
 mod error;
@@ -130,9 +130,8 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Atomically creates a WAL in `dir`, by building it in `<dir>.tmp` and renaming that.
-    /// `metadata` is repeated in each segment. Fails if `dir` already has a WAL, and removes any
-    /// other content of `dir`.
+    /// Atomically creates a WAL in `dir`, by renaming its first segment into place. `metadata` is
+    /// repeated in each segment. Fails if `dir` already has a WAL. Other files in `dir` are kept.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -143,32 +142,33 @@ impl Wal {
         if exists(disk.as_ref(), dir) {
             return Err(WalError::Exists(dir.into()));
         }
-        // Strip a trailing slash. Otherwise the temporary directory would be inside `dir`, which is
-        // removed below.
-        let mut tmp = dir.components().collect::<PathBuf>().into_os_string();
-        tmp.push(".tmp");
-        let tmp = PathBuf::from(tmp);
-        if disk.exists(&tmp) {
-            disk.remove_dir_all(&tmp).map_err(at(&tmp))?;
-        }
-        disk.create_dir_all(&tmp).map_err(at(&tmp))?;
-        let name = segment::name(0, 0);
-        let file = segment::create(disk.as_ref(), &tmp.join(&name), options.segment_bytes)?;
+        let tmp = dir.join(segment::NEXT);
+        let create_file = || {
+            disk.create_dir_all(dir).map_err(at(dir))?;
+            segment::create(disk.as_ref(), &tmp, options.segment_bytes)
+        };
+        let file = match create_file() {
+            // Like etcd, replace an empty directory that belongs to another user.
+            Err(WalError::Io { error, .. })
+                if error.kind() == io::ErrorKind::PermissionDenied
+                    && disk.list(dir).is_ok_and(|names| names.is_empty())
+                    && disk.remove_dir_all(dir).is_ok() =>
+            {
+                create_file()?
+            }
+            created => created?,
+        };
 
         let (mut buf, mut crc) = (Vec::new(), 0);
         record::put_crc(&mut buf, crc);
         record::put_metadata(&mut buf, &mut crc, metadata);
         record::put_snapshot(&mut buf, &mut crc, &walpb::Snapshot::of(0, 0, None));
-        file.write_at(&buf, 0).and_then(|()| file.sync()).map_err(at(&tmp.join(&name)))?;
-        disk.sync_dir(&tmp).map_err(at(&tmp))?;
-
-        if disk.exists(dir) {
-            disk.remove_dir_all(dir).map_err(at(dir))?;
-        }
-        disk.rename(&tmp, dir).map_err(at(dir))?;
+        file.write_at(&buf, 0).and_then(|()| file.sync()).map_err(at(&tmp))?;
+        let name = segment::name(0, 0);
+        disk.rename(&tmp, &dir.join(&name)).and_then(|()| disk.sync_dir(dir)).map_err(at(dir))?;
         let parent = dir.parent().filter(|up| !up.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
-        disk.sync_dir(parent).map_err(at(parent))?;
+        sync_dir_above(disk.as_ref(), parent).map_err(at(parent))?;
 
         let held = Held { name: SegmentName { seq: 0, index: 0, path: dir.join(name) }, file };
         Ok(Wal {
@@ -445,6 +445,17 @@ impl Wal {
 /// True if there is a log in this directory.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
     segments(disk, dir).is_ok_and(|s| !s.is_empty())
+}
+
+/// Durably removes the log in this directory, if there is one. The directory and its other files stay.
+pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    if !exists(disk, dir) {
+        return Ok(());
+    }
+    for segment in segments(disk, dir)? {
+        disk.remove(&segment.path).map_err(in_file(segment.path))?;
+    }
+    disk.sync_dir(dir).map_err(in_file(dir.into()))
 }
 
 /// Returns whether this is raft's empty hard state, with no term, vote or commit index.

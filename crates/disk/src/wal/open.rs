@@ -144,9 +144,9 @@ pub(super) fn open(
             Err(e) => return Err(in_file(tail.name.path.clone())(e)),
         }
     }
-    for stale in disk.list(dir).map_err(in_file(dir.into()))? {
-        if stale.ends_with(".tmp") {
-            disk.remove(&dir.join(&stale)).map_err(in_file(dir.join(stale)))?;
+    for stale in segment::UNFINISHED.map(|name| dir.join(name)) {
+        if disk.exists(&stale) {
+            disk.remove(&stale).map_err(in_file(stale))?;
         }
     }
     let wal = Wal {

@@ -10,6 +10,8 @@ use crate::fs::{Disk, File, Open};
 /// The temporary name of a new segment until its header records are synced. etcd uses this name
 /// too.
 pub(super) const NEXT: &str = "0.tmp";
+/// The names under which etch or etcd may have left an unfinished segment.
+pub(super) const UNFINISHED: [&str; 2] = [NEXT, "1.tmp"];
 
 /// `<sequence>-<index of the first entry>.wal`, both as 16 hex digits.
 pub fn name(seq: u64, index: u64) -> String {

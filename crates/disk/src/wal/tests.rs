@@ -119,6 +119,17 @@ fn a_directory_may_be_named_with_a_slash_at_the_end() {
 }
 
 #[test]
+fn i20218_other_files_in_the_directory_are_never_removed() {
+    let disk = disk();
+    disk.create_dir_all(&dir().join("lost+found")).unwrap();
+    disk.open(&dir().join("backup.tmp"), Open::Create).unwrap();
+    fill(&mut create(&disk), 1..=3, 100);
+    assert_eq!(indexes(&open(&disk).unwrap().1), [1, 2, 3]);
+    remove(&disk, dir()).unwrap();
+    assert_eq!(disk.list(dir()).unwrap(), ["backup.tmp", "lost+found"]);
+}
+
+#[test]
 fn append_reopen_append_over_many_segments() {
     let disk = disk();
     let mut wal = create(&disk);

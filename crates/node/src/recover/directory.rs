@@ -98,18 +98,18 @@ impl Recovery {
         Some(if text.is_empty() { format!("{} exists", path.display()) } else { text })
     }
 
-    /// Renames `member` to `member.old`, and a WAL in another place likewise, replacing earlier
-    /// copies. After a crash between the two renames the database has no WAL, which is damage, and
-    /// the next call finishes the work.
+    /// Renames `member` to `member.old`, and moves a WAL in another place to `DIR.old`, replacing
+    /// earlier copies. After a crash between the two steps the database has no WAL, which is
+    /// damage, and the next call finishes the work.
     ///
     /// Data that has not caught up with `member.old` becomes `member.partial` instead: the older
     /// copy may be the only one that has some writes.
     pub fn set_aside(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let _lock = self.lock(disk)?;
         let suffix = if self.is_behind_old(disk) { PARTIAL } else { OLD };
-        // Rename the WAL first, because a member could restart from a WAL without a database.
+        // Move the WAL first, because a member could restart from a WAL without a database.
         if self.wal_dir != self.member_dir().join("wal") && self.has_wal(disk)? {
-            rename_aside(disk, &self.wal_dir, suffix)?;
+            move_wal_aside(disk, &self.wal_dir, suffix)?;
         }
         if disk.exists(self.member_dir()) {
             rename_aside(disk, self.member_dir(), suffix)?;
@@ -159,6 +159,43 @@ fn rename_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recover
     remove_durably(disk, &with_suffix(dir, PARTIAL))?;
     remove_durably(disk, &aside)?;
     disk.rename(dir, &aside).and_then(|()| sync_dir_above(disk, parent(dir))).map_err(at(dir))
+}
+
+/// Moves the segments of a WAL into the directory with this suffix, oldest first. Both directories
+/// may have files of the user, which stay where they are.
+fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), RecoverError> {
+    let aside = with_suffix(dir, suffix);
+    disk.create_dir_all(&aside)
+        .and_then(|()| sync_dir_above(disk, parent(dir)))
+        .map_err(at(&aside))?;
+    let segments = wal::segments(disk, dir)?;
+    let next_aside = wal::segments(disk, &aside)?.last().map(|last| last.seq + 1);
+    let was_interrupted = next_aside == segments.first().map(|first| first.seq);
+    if !was_interrupted {
+        wal::remove(disk, &with_suffix(dir, PARTIAL))?;
+        wal::remove(disk, &aside)?;
+    }
+    for segment in segments {
+        let target = aside.join(segment.path.file_name().unwrap_or_default());
+        move_file(disk, &segment.path, &target).map_err(at(&segment.path))?;
+    }
+    Ok(())
+}
+
+/// Moves a file durably. It is copied if its directory is a link to another file system.
+fn move_file(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    match disk.rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            let bytes = read_all(disk.open(from, Open::Read)?.as_ref())?;
+            let copy = disk.open(to, Open::Create)?;
+            copy.write_at(&bytes, 0)?;
+            copy.sync()?;
+            disk.sync_dir(parent(to))?;
+            disk.remove(from)?;
+        }
+        renamed => renamed.and_then(|()| disk.sync_dir(parent(to)))?,
+    }
+    disk.sync_dir(parent(from))
 }
 
 /// Removes a directory, if it exists.

@@ -58,7 +58,7 @@ impl Recovery {
         }
         let _lock = self.lock(disk.as_ref())?;
         self.remove_half_founded(disk.as_ref())?;
-        self.remove_wal(disk.as_ref())?;
+        wal::remove(disk.as_ref(), &self.wal_dir)?;
         remove_durably(disk.as_ref(), self.member_dir())?;
         let (members, work) = ([us], self.founding_dir());
         let new = NewDirectory { work: &work, members: &members, us: members[0].id };
@@ -137,13 +137,9 @@ impl Recovery {
             // A crash must not bring back a `member` that was renamed back after an error.
             let data_dir = parent(self.member_dir());
             sync_dir_above(disk, data_dir).map_err(at(data_dir))?;
-            self.remove_wal(disk)?;
+            wal::remove(disk, &self.wal_dir)?;
         }
         remove_durably(disk, &self.founding_dir())
-    }
-
-    fn remove_wal(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        if wal::exists(disk, &self.wal_dir) { remove_durably(disk, &self.wal_dir) } else { Ok(()) }
     }
 }
 

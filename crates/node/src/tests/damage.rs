@@ -236,6 +236,18 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
 }
 
 #[test]
+fn repairs_leave_other_files_in_the_wal_directory_alone() {
+    let recovery = Recovery { wal_dir: "/volume/wal".into(), ..small() };
+    let disk = with_keys(&recovery, 1);
+    let others = [Path::new("/volume/wal/backups"), Path::new("/volume/wal.old/backups")];
+    others.iter().for_each(|dir| disk.create_dir_all(dir).expect("the disk works"));
+    recovery.set_aside(&disk).expect("the disk works");
+    drop(recovery.open(&shared(&disk)).expect("it is empty"));
+    recovery.set_aside(&disk).expect("the disk works");
+    assert!(recovery.is_empty(&disk) && others.iter().all(|dir| disk.exists(dir)));
+}
+
+#[test]
 fn data_that_has_not_caught_up_does_not_replace_the_damaged_copy() {
     const KEPT: &str = "/data/member.old/snap/db";
     let disk = with_keys(&small(), 3);
