@@ -3,6 +3,7 @@ package interop
 // What members do about damage in their own database.
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -221,5 +222,24 @@ func TestDamagedKeysAreLeftOutOnRequest(t *testing.T) {
 		s.AwaitExit(t)
 		logs(t, s.Log, "etchutl salvage")
 		saves("stopped", `may be outdated: key "k/precious"`, "outdated", "only in the WAL", "utl", "salvage", s.Dir)
+	}
+}
+
+// TestSalvageWithADamagedLog: the database and the log before the damage are saved.
+func TestSalvageWithADamagedLog(t *testing.T) {
+	t.Parallel()
+	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
+		s := startServer(t, "etch", "--backend-batch-interval=1h")
+		client := newClient(t, s)
+		for _, key := range []string{"first", "second", "third", "spoilt", "fifth", "last"} {
+			ok[*clientv3.PutResponse](t)(client.Put(timeout(), key, key+strings.Repeat("x", 2000)))
+		}
+		s.Stop(t, sig)
+		log, file := only(t, s.Dir+"/member/wal/*.wal"), filepath.Join(t.TempDir(), "intact.db")
+		damage(t, log, int64(bytes.Index(ok[[]byte](t)(os.ReadFile(log)), []byte("spoiltx"))), []byte("S"))
+		runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "etchutl salvage")
+		runWithInput(t, s, "utl salvage "+s.Dir+" "+file, "", 0, "Left out: any writes after log entry")
+		kept := map[syscall.Signal]string{syscall.SIGTERM: "last", syscall.SIGKILL: "first"}[sig]
+		runWithInput(t, s, "utl get "+file+" "+kept, "", 0, kept+"x")
 	}
 }

@@ -6,15 +6,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etch_api::pb::raftpb::Entry;
+use etch_api::pb::raftpb::{Entry, HardState};
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend, Bolt, Snapshot};
 use etch_disk::fs::Open;
-use etch_disk::wal;
+use etch_disk::wal::{self, RecordKind};
 use etch_gotext as go;
 use etch_node::restore::digest;
 use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
+use prost::Message as _;
 
 use crate::{exit, files};
 
@@ -47,18 +48,29 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
     let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
-    let log = log_after(&wal_dir, applied)
-        .map_err(|why| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display())))?;
+    let unreadable = |why| format!("cannot read the WAL in {}: {why}", wal_dir.display());
+    let (entries, lost_entries) = match log_after(&wal_dir, applied) {
+        Ok(log) => (log.entries, String::new()),
+        // A directory without a log is more likely a wrong --wal-dir than damage.
+        Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir) => {
+            return Err(failed(unreadable(why)));
+        }
+        Err(why) => {
+            let entries = entries_before_damage(&wal_dir, applied);
+            let last = entries.last().map_or(applied, Entry::index);
+            (entries, format!("Left out: any writes after log entry {last}: {}\n", unreadable(why)))
+        }
+    };
     let work = PathBuf::from(format!("{target}.part"));
     DirBuilder::new()
         .mode(0o700)
         .create(&work)
         .map_err(|why| failed(go::io_error("mkdir", &work, &why)))?;
-    let saved = save(&root, &log.entries, &work, Path::new(target));
+    let saved = save(&root, &entries, &work, Path::new(target));
     // Ignore a cleanup error, so that it does not hide the result of `save`.
     let _ = fs::remove_dir_all(&work);
     let losses = saved.map_err(|why| failed(why.to_string()))?;
-    etch_cli::print(format!("{losses}Snapshot saved at {target}\n").as_bytes())
+    etch_cli::print(format!("{losses}{lost_entries}Snapshot saved at {target}\n").as_bytes())
 }
 
 /// Reads the WAL entries after the index `applied`. Includes entries beyond the recorded commit
@@ -71,6 +83,28 @@ pub fn log_after(wal_dir: &Path, applied: u64) -> Result<wal::Recovered, String>
     let mut log = wal::read(disk.as_ref(), wal_dir, start).map_err(|why| why.to_string())?;
     log.entries.retain(|entry| entry.index() > applied);
     Ok(log)
+}
+
+/// Reads the committed entries after the index `applied` from a damaged WAL, up to the first damage.
+/// Uncommitted entries are left out, because the unreadable part may have replaced them.
+fn entries_before_damage(wal_dir: &Path, applied: u64) -> Vec<Entry> {
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut commit = 0;
+    // The caller reports the damage at which this ends.
+    let _ = wal::records(files::disk().as_ref(), wal_dir, applied, |_, kind, data| {
+        if kind == RecordKind::State {
+            commit = HardState::decode(data).map_or(commit, |state| state.commit());
+        } else if kind == RecordKind::Entry
+            && let Ok(entry) = Entry::decode(data)
+        {
+            entries.truncate(entries.partition_point(|kept| kept.index() < entry.index()));
+            if entry.index() == entries.last().map_or(applied, Entry::index) + 1 {
+                entries.push(entry);
+            }
+        }
+    });
+    entries.retain(|entry| entry.index() <= commit);
+    entries
 }
 
 /// The settings for applying entries without the member's flags.

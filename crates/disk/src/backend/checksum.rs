@@ -99,6 +99,13 @@ impl Require {
         }
     }
 
+    /// Returns row `i` of a leaf whose structure is damaged, if the row has a checksum that holds.
+    pub fn proven_row<'a>(self, page: &Page<'a>, i: usize) -> Option<Entry<'a>> {
+        let sum = Trailer::marked(page).filter(|_| self != Self::Nothing)?.row(i)?;
+        // Zeroed bytes give an empty row, whose checksum is zero too.
+        page.entry(i).ok().filter(|entry| !entry.key.is_empty() && crc32c(entry.bytes) == sum)
+    }
+
     /// Verifies a whole node. Yields one error if the structure is damaged, and otherwise one error
     /// per damaged row.
     pub fn errors(self, page: Page<'_>) -> impl Iterator<Item = io::Error> {

@@ -41,15 +41,17 @@ impl<'s> Salvage<'_, 's> {
         }
         self.nodes_left -= 1;
         let checked = page.check().and_then(|()| self.view.require.structure(&page));
-        if !page.leaf {
-            for i in 0..page.count {
-                match self.child(&page, i, checked.is_ok()) {
-                    Ok(child) => self.node(child, depth_left - 1)?,
-                    Err(error) => self.report(error)?,
-                }
+        if page.leaf {
+            return match checked {
+                Ok(()) => self.leaf(&page),
+                Err(error) => self.damaged_leaf(&page, error),
+            };
+        }
+        for i in 0..page.count {
+            match self.child(&page, i, checked.is_ok()) {
+                Ok(child) => self.node(child, depth_left - 1)?,
+                Err(error) => self.report(error)?,
             }
-        } else if checked.is_ok() {
-            return self.leaf(&page);
         }
         // A damaged branch may have had more children.
         checked.or_else(|error| self.report(error))
@@ -65,6 +67,24 @@ impl<'s> Salvage<'_, 's> {
             return Err(damaged(branch.id, "an element does not match its child"));
         }
         Ok(child)
+    }
+
+    /// Visits the rows whose own checksums hold, in a leaf whose structure is damaged. The place of
+    /// the checksums depends on the number of rows, so none holds if that number is wrong.
+    fn damaged_leaf(&mut self, page: &Page<'s>, error: io::Error) -> io::Result<()> {
+        let damage = Damage::of(&error).cloned().ok_or(error)?;
+        // A leaf that seems empty has lost its rows, and is reported too.
+        for i in 0..page.count.max(1) {
+            let row = self.view.require.proven_row(page, i);
+            match row.filter(|row| i < page.count && Some(row.key) > self.last) {
+                Some(row) => {
+                    self.last = Some(row.key);
+                    (self.visit)(Ok((row.key, row.value)))?;
+                }
+                None => (self.visit)(Err(damage.clone()))?,
+            }
+        }
+        Ok(())
     }
 
     fn leaf(&mut self, page: &Page<'s>) -> io::Result<()> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use etch_config::Config;
 use etch_disk::fs::Disk;
+use etch_disk::wal::WalError;
 use etch_host::logging::Logger;
 use etch_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
@@ -158,6 +159,13 @@ fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), String> 
 
 fn explain(error: RecoverError, recovery: &Recovery) -> StartError {
     let why = match &error {
+        RecoverError::Wal(e @ WalError::Corrupt { .. }) => {
+            format!(
+                "cannot open the WAL in {}: {e}. {}",
+                recovery.wal_dir.display(),
+                damage::ADVICE
+            )
+        }
         RecoverError::Wal(e) => {
             format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
         }

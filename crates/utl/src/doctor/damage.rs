@@ -18,6 +18,9 @@ const SHOWN: usize = 3;
 /// The advice shown when a member's data is lost.
 const REPLACE: &str = "replace the member, if the cluster has others; else restore a backup. `etchutl verify DIR` lists every fault";
 
+/// The advice shown when a part of a member's data can still be read.
+const SALVAGE: &str = "replace the member, if the cluster has others; else save the intact keys with `etchutl salvage DIR FILE` and restore that file, or restore a backup. `etchutl verify DIR` lists every fault";
+
 /// The first few messages and the total count for one kind of fault.
 #[derive(Default)]
 struct Faults {
@@ -76,13 +79,17 @@ pub fn look(
     let mut in_use = None;
     let (data, leases) =
         faults(|found| in_use = verify::check_database(database, read.as_ref(), found));
+    let action = if matches!(input, Input::Member { .. }) { SALVAGE } else { REPLACE };
+    let error = |code, what: String, effect: &str| {
+        Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))
+    };
     if let Some(what) = log {
         let effect = "does not start, or loses what the log has behind the damage";
-        out.push(error("damaged-log", what, targets, effect));
+        out.push(error("damaged-log", what, effect));
     }
     if let Some(what) = data {
         let effect = "does not start, or fails where it reads the damage; etcd may also serve it";
-        out.push(error("damaged-database", what, targets, effect));
+        out.push(error("damaged-database", what, effect));
     }
     if let Some(what) = leases {
         let action =
@@ -106,10 +113,6 @@ pub fn look(
     in_use
 }
 
-fn error(code: &'static str, what: String, targets: &[Target], effect: &str) -> Finding {
-    Finding::new(code, what, REPLACE).on(targets, |_| Some((Severity::Error, effect)))
-}
-
 /// Checks the SHA-256 at the end of a snapshot file, which a restore would verify.
 fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     let disk = files::disk();
@@ -130,7 +133,8 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
 /// snapshot, because the server then rebuilds it from the first entry.
 pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
     let (io::ErrorKind::NotFound, Input::Member { snap, wal }) = (why.kind(), input) else {
-        return error("damaged-database", why.to_string(), targets, "does not start");
+        let finding = Finding::new("damaged-database", why.to_string(), REPLACE);
+        return finding.on(targets, |_| Some((Severity::Error, "does not start")));
     };
     let newest = wal::newest_snapshot(&RealDisk::new(), wal).ok().flatten();
     let what = format!("{} is missing", snap.join("db").display());

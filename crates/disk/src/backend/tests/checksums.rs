@@ -248,6 +248,23 @@ fn salvage_skips_only_what_is_damaged() {
 }
 
 #[test]
+fn a_flipped_bit_in_a_leaf_costs_at_most_its_row_and_gives_no_wrong_row() {
+    let sample = Sample::new(20, |_| 100);
+    let bytes = sample.bytes();
+    let start = sample.place_of(4) / PAGE * PAGE;
+    let intact = salvaged(&sample);
+    // A damaged page header or end mark loses all rows.
+    for at in (start + 16..start + PAGE - 4).step_by(3) {
+        sample.write(at, &[bytes[at] ^ 2]);
+        let seen = salvaged(&sample);
+        let changed: Vec<_> = seen.iter().zip(&intact).filter(|(now, was)| now != was).collect();
+        assert!(seen.len() == intact.len() && changed.len() <= 1, "{at}: {seen:?}");
+        assert!(changed.iter().all(|(now, _)| now.is_err()), "{at}: {seen:?}");
+        sample.write(at, &[bytes[at]]);
+    }
+}
+
+#[test]
 fn findings_end_with_their_file() {
     let (old, new) = (Sample::new(3, |_| 50), Sample::new(3, |_| 50));
     let (bolt, disk): (_, Arc<dyn Disk>) =
