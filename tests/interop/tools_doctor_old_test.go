@@ -177,3 +177,16 @@ func (p *patients) serves(t testing.TB, program string) {
 		s.Stop(t, syscall.SIGTERM)
 	}
 }
+
+// TestUsersOfTheOldest: doctor warns that clients must log in, and a member that replays the log has the passwords.
+func TestUsersOfTheOldest(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, oldEtcd(t, "3.4"), "--bcrypt-cost=4")
+	connect(t, s).enableAuth(t)
+	s.Stop(t, syscall.SIGTERM)
+	(&patient{Server: s}).found(t, "etch", "login-required", "warning")
+	fine(t, os.Remove(databaseOf(s)))
+	s.Program = "etch"
+	s.Start(t)
+	connect(t, s).login(t, "root", "root")
+}

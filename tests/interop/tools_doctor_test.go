@@ -208,7 +208,10 @@ func TestDoctorRepairs(t *testing.T) {
 			oldEtcd(t, state.target)
 			p.refuses(t, state.next, state.why)
 			if state.code != "version-too-new" {
-				p.copied(t, "etch").serves(t, "etch")
+				moved := p.copied(t, "etch")
+				moved.serves(t, "etch")
+				moved.says(t, `"warn"`, "v2 API")
+				p.found(t, "etch", state.code, "warning")
 			}
 			p.found(t, state.target, state.code, "error")
 			p.repair(t, state.target, state.code)

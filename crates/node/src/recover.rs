@@ -25,7 +25,7 @@ use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::{Member, cluster_id};
 use etch_state::version::Version;
-use etch_state::{State, StateConfig};
+use etch_state::{State, StateConfig, writes_v2_content};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
@@ -94,6 +94,8 @@ pub struct Recovered {
     pub is_new: bool,
     /// The torn tail of the WAL, if one was truncated.
     pub torn: Option<Torn>,
+    /// Whether the files have keys, users or roles of etcd's v2 API, which the next raft snapshot leaves out.
+    pub has_v2_content: bool,
     /// Members whose records in the B+tree differed from raft's configuration.
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
@@ -375,6 +377,7 @@ impl Recovery {
             backend,
             is_new: true,
             torn: None,
+            has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
             founders: founders.iter().map(|member| member.id).collect(),
@@ -471,6 +474,7 @@ impl Recovery {
         let is_old = state.members().version() < Some(MEMBERS_FROM_TABLE);
         let in_log = configuration.as_ref().filter(|_| is_old);
         let corrected = in_log.map(|in_log| state.correct_members(in_log));
+        let has_v2_content = self.has_v2_content(disk, &at, &found.entries);
         let mut entries = found.entries;
         let mut hard_state = found.hard_state;
         let last = entries.last().map_or(snapshot_index, raftpb::Entry::index);
@@ -545,10 +549,25 @@ impl Recovery {
             backend,
             is_new: false,
             torn: found.torn,
+            has_v2_content,
             corrected: corrected.unwrap_or_default(),
             forced,
             founders,
         })
+    }
+
+    /// Whether the snapshot `at`, or an entry after it, has keys, users or roles of the v2 API.
+    fn has_v2_content(
+        &self,
+        disk: &Arc<dyn Disk>,
+        at: &walpb::Snapshot,
+        entries: &[raftpb::Entry],
+    ) -> bool {
+        let found =
+            Snapshotter::new(Arc::clone(disk), &self.snap_dir).find(std::slice::from_ref(at));
+        let store = found.ok().and_then(|found| found.snapshot?.data);
+        store.is_some_and(|store| snap::has_v2_content(&store))
+            || entries.iter().filter_map(|entry| entry.data.as_ref()).any(writes_v2_content)
     }
 
     /// Raft's configuration at the applied index according to the log; none if the log does not record it.

@@ -32,7 +32,7 @@ mod work;
 pub use apply::{Applied, Effect};
 pub use entry::{changed_lease, point_request_work};
 pub use install::{Incoming, Replaced};
-pub use old_request::is_old_request;
+pub use old_request::{is_old_request, writes_v2_content};
 pub use quota::Quota;
 pub use shared::SharedState;
 pub use state::{State, StateConfig};

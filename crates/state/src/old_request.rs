@@ -33,17 +33,26 @@ struct Published {
 
 /// Decodes a v2 request; `None` for any other entry. Writes of v2 keys have no effect.
 pub(crate) fn read(data: &Bytes) -> Option<InternalEntry> {
+    let old = decode(data)?;
+    let request = if old.method == "PUT" { published(&old.path, &old.value) } else { None };
+    let (kind, body) = request.unzip();
+    Some(InternalEntry { id: old.id, kind, body: body.unwrap_or_default(), ..Default::default() })
+}
+
+fn decode(data: &Bytes) -> Option<OldRequest> {
     // The ID comes first and is always written; other entries have theirs in the header.
     if data.first() != Some(&0x08) {
         return None;
     }
     let old = OldRequest::decode(data.clone()).ok()?;
-    if !matches!(&old.method[..], "PUT" | "POST" | "DELETE" | "QGET" | "SYNC") {
-        return None;
-    }
-    let request = if old.method == "PUT" { published(&old.path, &old.value) } else { None };
-    let (kind, body) = request.unzip();
-    Some(InternalEntry { id: old.id, kind, body: body.unwrap_or_default(), ..Default::default() })
+    matches!(&old.method[..], "PUT" | "POST" | "DELETE" | "QGET" | "SYNC").then_some(old)
+}
+
+/// Whether an entry writes a key, user or role of the v2 API.
+pub fn writes_v2_content(data: &Bytes) -> bool {
+    decode(data).is_some_and(|old| {
+        matches!(&old.method[..], "PUT" | "POST") && !old.path.starts_with("/0/")
+    })
 }
 
 /// Whether an entry is a request to the v2 store, as etcd writes them up to 3.5.
@@ -93,6 +102,8 @@ mod tests {
             OldRequest { id: 7, method: "PUT".into(), path: "/1/a".into(), value: "x".into() };
         let entry = read(&key.encode_to_vec().into()).unwrap();
         assert_eq!((entry.id, entry.kind), (7, None), "a key of the v2 store");
+        assert!(writes_v2_content(&key.encode_to_vec().into()));
+        assert!(!writes_v2_content(&Bytes::from_static(ATTRIBUTES)));
         assert_eq!(read(&encode_entry(7, RequestKind::Put, b"\x0a\x01a")), None);
         // A v3 put with a leading ID field, as very old entries have, is not a v2 request.
         assert_eq!(read(&Bytes::from_static(b"\x08\x07\x22\x03\x0a\x01a")), None);

@@ -19,7 +19,7 @@ use crate::mutant;
 
 mod v2;
 
-pub use v2::{MemberRecord, MembersV2, decode_v2, encode_v2};
+pub use v2::{MemberRecord, MembersV2, decode_v2, encode_v2, has_v2_content};
 
 /// How many snapshot files are kept, as in etcd.
 pub const KEEP: usize = 5;

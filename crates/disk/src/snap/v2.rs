@@ -140,6 +140,18 @@ pub fn decode_v2(data: &[u8]) -> Option<MembersV2> {
     Some(MembersV2 { members, removed: removed.keys().filter_map(id).collect(), version })
 }
 
+/// Returns whether v2 store JSON has keys, users or roles besides the membership.
+pub fn has_v2_content(data: &[u8]) -> bool {
+    let Ok(store) = serde_json::from_slice::<Store>(data) else { return false };
+    let is_filled = |node: &Node| node.children.as_ref().is_some_and(|nodes| !nodes.is_empty());
+    store.root.children.iter().flatten().any(|(name, node)| match name.as_str() {
+        "0" => false,
+        // `/2` keeps its directories for users and roles even when they are empty.
+        "2" => node.children.iter().flatten().any(|(_, child)| is_filled(child)),
+        _ => is_filled(node),
+    })
+}
+
 /// Parses a member from its v2 directory. Returns `None` if the ID or `raftAttributes` is missing
 /// or invalid.
 fn member(id: &str, node: Node) -> Option<MemberRecord> {

@@ -50,6 +50,7 @@ impl Recovery {
             backend,
             is_new: true,
             torn: None,
+            has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
             founders: Vec::new(),

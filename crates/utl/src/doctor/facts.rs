@@ -8,8 +8,8 @@ use etch_disk::fs::RealDisk;
 use etch_state::alarm::Alarms;
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::Members;
-use etch_state::offline;
 use etch_state::version::Version;
+use etch_state::{auth, offline};
 
 use super::log::{LogSummary, Start};
 use crate::files;
@@ -45,6 +45,7 @@ pub struct Data {
     pub applied: u64,
     pub members: Members,
     pub alarms: Alarms,
+    pub is_auth_enabled: bool,
     pub size: u64,
 }
 
@@ -67,6 +68,7 @@ impl Data {
             version: written.unwrap_or(least).max(least).cluster(),
             applied: offline::consistent_index(snapshot)?,
             alarms: Alarms::load(snapshot)?,
+            is_auth_enabled: auth::is_enabled_in(snapshot)?,
             members,
             size: snapshot.size(),
         })

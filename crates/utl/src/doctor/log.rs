@@ -10,13 +10,12 @@ use etch_api::pb::membershippb::ClusterMemberAttrSetRequest;
 use etch_api::pb::raftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot};
 use etch_api::pb::walpb;
 use etch_disk::fs::Disk;
-use etch_disk::snap::{MembersV2, Snapshotter, decode_v2};
+use etch_disk::snap::{MembersV2, Snapshotter, decode_v2, has_v2_content};
 use etch_disk::wal::{self, Entries};
 use etch_state::configuration::Configuration;
 use prost::Message as _;
 
 use crate::v2::request::{Attributes, Old, old};
-use crate::v2::store::Store;
 
 /// The snapshot from which the WAL is read. This is the newest snapshot that has a file, as in etcd
 /// up to 3.6, or else the newest snapshot record in the WAL.
@@ -77,7 +76,7 @@ impl Start {
         Ok(Self {
             note: walpb::Snapshot::of(metadata.index(), metadata.term(), None),
             members: decode_v2(&data),
-            has_v2_content: Store::from_snapshot(&data).is_ok_and(|store| store.has_content()),
+            has_v2_content: has_v2_content(&data),
             lacks_file: false,
             conf_state: metadata.conf_state,
         })

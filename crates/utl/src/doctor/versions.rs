@@ -1,5 +1,5 @@
-//! Checks whether the data is too new or too old for the target release, and whether the WAL has v2
-//! requests that newer releases reject.
+//! Checks whether the data is too new or too old for the target release, whether the WAL has v2
+//! requests that newer releases reject, and what changes for clients.
 
 use etch_state::version::{ETCD, Version};
 
@@ -11,6 +11,9 @@ pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Fi
     let written = data.version;
     out.push(too_new(written, log.is_some(), targets));
     out.push(too_old(written, targets));
+    if data.is_auth_enabled {
+        out.push(stricter_auth(written, targets));
+    }
     let downgrade = data.members.downgrade();
     if downgrade.enabled {
         let what = format!("a downgrade to {} is under way", downgrade.target_version);
@@ -55,6 +58,19 @@ fn too_old(written: Version, targets: &[Target]) -> Finding {
     })
 }
 
+/// Returns the finding for the calls that etcd left open to all clients before 3.5.28 and 3.6.9. The
+/// data does not tell the patch release that wrote it.
+fn stricter_auth(written: Version, targets: &[Target]) -> Finding {
+    const FIRST_ALWAYS_STRICT: u32 = 7;
+    let what = "authentication is on, and etcd before 3.5.28 and 3.6.9 answered some calls without a login";
+    let action = "if you run such a release, first make sure that all clients log in for these calls. Patroni 4.0 and 4.1.0 do not, and demote their primary: upgrade Patroni";
+    let effect = "needs a login for the member list, the status, the alarms and leases, and the role root for a compaction";
+    Finding::new("login-required", what, action).on(targets, |target| {
+        let is_affected = written.minor < target.minor().min(FIRST_ALWAYS_STRICT);
+        is_affected.then_some((Severity::Warning, effect))
+    })
+}
+
 /// Reports v2 data and v2 requests. etcd 3.6 removed the v2 API, but members of 3.5 and older
 /// publish their names through v2 requests.
 fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
@@ -78,7 +94,9 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
             (None, _) => ("v2 keys, users or roles: in the newest snapshot file".to_owned(), keep),
         };
         let finding = Finding::new("v2-data", what, action).repairable();
+        let has_content = log.start.has_v2_content || log.summary.old_write().is_some();
         out.push(finding.on(targets, |target| match target {
+            Target::Etch if has_content => Some((Severity::Warning, "drops them")),
             Target::Etch => Some((Severity::Note, "leaves them out")),
             Target::Etcd(..=5) => Some((Severity::Note, "is the last that serves them")),
             Target::Etcd(6) if by_client.is_some() => {

@@ -109,19 +109,6 @@ impl Store {
         self.find(&clean(path)).ok()
     }
 
-    /// Returns whether the store has any keys, users or roles, as opposed to only membership data.
-    /// Empty top-level directories do not count.
-    pub fn has_content(&self) -> bool {
-        let is_filled = |node: &Node| node.children.as_ref().is_some_and(|c| !c.is_empty());
-        let top = self.root.children.iter().flatten();
-        top.filter(|(name, _)| *name != "0").any(|(name, node)| match name.as_str() {
-            // `/2` keeps its directories for users and roles even when they are empty, so look
-            // inside them.
-            "2" => node.children.iter().flatten().any(|(_, child)| is_filled(child)),
-            _ => is_filled(node),
-        })
-    }
-
     /// Creates a node. With `unique`, creates it inside the directory `path`, named after the next
     /// index.
     pub fn create(
