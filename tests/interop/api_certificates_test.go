@@ -265,3 +265,17 @@ func believes(t testing.TB, program, trusted string, shown *signed) bool {
 		return false
 	}
 }
+
+// TestCertificatesFromPipes: a shell's `<(command)` can be read only once.
+func TestCertificatesFromPipes(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	id := ca.sign(t, "both", nil)
+	s := secureServer(t, "etch", ca.mutual(id)...)
+	s.Launch(t)
+	logs(t, s.Log, readyLine)
+	const script = `"$0" ctl --endpoints="$1" --dial-timeout=1m --cacert <(cat "$2") --cert <(cat "$3") --key <(cat "$4") put a b`
+	if out := utl("bash", "", "-c", script, programs["etch"], "https://"+s.Endpoint(), ca.file, id.cert, id.key); !exitedWell(out) {
+		t.Error(out)
+	}
+}

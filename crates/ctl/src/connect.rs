@@ -350,7 +350,7 @@ impl Files<'_> {
             return Err(bad_args(why));
         }
         for file in [cert, key, ca].into_iter().filter(|file| !file.is_empty()) {
-            std::fs::File::open(file)
+            etch_tls::read_file(Path::new(file))
                 .map_err(|e| bad_args(go::io_error("open", Path::new(file), &e)))?;
         }
         if !cert.is_empty() {

@@ -1,8 +1,11 @@
 //! Reads and parses files of certificates and keys, and detects changes by their metadata. Every
 //! error names its file.
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs;
 use std::io;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::pem::{Error as PemError, PemObject, SectionKind};
@@ -33,10 +36,8 @@ pub(crate) struct Stamp {
 /// Two changes of a file within this time may get the same modification time.
 const MTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-impl Stamp {
-    /// Reads the file's metadata. Returns `None` if the file is missing or inaccessible.
-    pub(crate) fn of(path: &str) -> Option<Stamp> {
-        let meta = fs::metadata(path).ok()?;
+impl From<&fs::Metadata> for Stamp {
+    fn from(meta: &fs::Metadata) -> Stamp {
         let modified = meta.modified().ok();
         #[cfg(unix)]
         let (inode, changed) = {
@@ -46,7 +47,14 @@ impl Stamp {
         };
         #[cfg(not(unix))]
         let (inode, changed) = ((0, 0), modified.unwrap_or(UNIX_EPOCH));
-        Some(Stamp { size: meta.len(), modified, inode, changed })
+        Stamp { size: meta.len(), modified, inode, changed }
+    }
+}
+
+impl Stamp {
+    /// Reads the file's metadata. Returns `None` if the file is missing or inaccessible.
+    pub(crate) fn of(path: &str) -> Option<Stamp> {
+        fs::metadata(path).ok().as_ref().map(Stamp::from)
     }
 
     /// Returns whether the file's last change is old enough that another write would change its
@@ -56,9 +64,28 @@ impl Stamp {
     }
 }
 
-/// Reads a file. Error messages are worded as in Go.
+/// Reads a file of certificates or keys. A pipe, such as `<(command)` in a shell, can be read only
+/// once, so the process keeps its contents for later calls.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    /// The contents of pipes, by device and inode.
+    static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let meta = fs::metadata(path)?;
+    if meta.is_file() {
+        return fs::read(path);
+    }
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    match pipes.entry(Stamp::from(&meta).inode) {
+        Entry::Occupied(known) => Ok(known.get().clone()),
+        Entry::Vacant(unknown) => Ok(unknown.insert(fs::read(path)?).clone()),
+    }
+}
+
+/// Like [`read_file`], with error messages that are worded as in Go.
 pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| {
+    read_file(Path::new(path)).map_err(|error| {
         let why = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".to_owned(),
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),

@@ -63,7 +63,7 @@ pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
 pub use expiry::Expiry;
 pub use fault::{AlertDescription, DialFault};
-pub use files::Named;
+pub use files::{Named, read_file};
 pub use handshake::handshake;
 pub use handshake_limiter::{Bounds, HandshakeLimiter};
 pub use last_good::LastGood;

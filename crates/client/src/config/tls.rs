@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 /// Certificates or a key, in a file or as PEM text. `Debug` hides the text.
 ///
 /// Files are read again for each new connection, so that renewed certificates and new CAs need no
-/// restart. While a file is missing or invalid, the last valid TLS configuration is used.
+/// restart. While a file is missing or invalid, the last valid TLS configuration is used. A pipe is read
+/// only once.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
     /// The path of a PEM file.
@@ -33,7 +34,7 @@ impl Pem {
     fn read(&self) -> Result<Vec<u8>> {
         match self {
             Pem::Text(text) => Ok(text.clone()),
-            Pem::File(path) => std::fs::read(path)
+            Pem::File(path) => etch_tls::read_file(path)
                 .map_err(|e| Error::Invalid(format!("cannot read {}: {e}", path.display()))),
         }
     }

@@ -3,8 +3,6 @@
 
 mod place;
 
-use std::fs;
-
 use etch_gotext::os_error_text;
 use etch_host::logging::Level;
 use etch_membership::{Entry, List};
@@ -236,8 +234,8 @@ pub fn read_member_list(flag: &str, path: &str) -> Result<List, String> {
 }
 
 fn read(flag: &str, path: &str) -> Result<String, String> {
-    let bytes =
-        fs::read(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
+    let bytes = etch_tls::read_file(path.as_ref())
+        .map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
     // Also reject NUL bytes, because UTF-16 without a byte order mark can pass as valid UTF-8.
     let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     text.ok_or_else(|| format!("{flag}: {path} has another encoding; save it as UTF-8"))

@@ -165,7 +165,7 @@ fn bad_input_is_refused_with_its_cause() {
 fn the_files_are_read_at_each_call() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name| dir.path().join(name).display().to_string();
-    let write = |name, text: &str| fs::write(path(name), text).expect("written");
+    let write = |name, text: &str| std::fs::write(path(name), text).expect("written");
     write("list", "# the members\nb=http://127.0.0.1:2\r\n a=http://127.0.0.1:1, # first\n");
     write("password", " secret \r\n");
     let (list, password) = (path("list"), path("password"));

@@ -48,7 +48,7 @@ impl Dialer {
 
     fn read(&self) -> Result<Arc<ClientConfig>, String> {
         let read = |path: &String| {
-            std::fs::read(path)
+            etch_tls::read_file(Path::new(path))
                 .map_err(|error| etch_gotext::io_error("open", Path::new(path), &error))
         };
         let load = |tls: &Tls| tls.load().map_err(|error| error.to_string());

@@ -146,7 +146,7 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
         &join.config.peer_tls.options.cert_file,
     ]
     .map(String::clone);
-    let files = blocking(move || paths.map(|path| std::fs::read(path).ok())).await;
+    let files = blocking(move || paths.map(|path| etch_tls::read_file(path.as_ref()).ok())).await;
     Some((Inputs { admins, files, via }, database_bytes))
 }
 
