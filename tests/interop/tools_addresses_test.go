@@ -23,6 +23,7 @@ var addressTable = []struct{ text, differs string }{
 	{"HTTP://localhost:PORT", ""},
 	{"http://127.0.0.1:238O", ""},
 	{"unix://SOCKET", ""},
+	{"http://127.0.0.1:PORT,http://[::g]:1", ""},
 	// With -short the table ends here.
 	{"unix:SOCKET", ""},
 	{"http://LOCALHOST:PORT", ""},

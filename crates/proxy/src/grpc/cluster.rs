@@ -193,7 +193,7 @@ async fn sync(proxy: Arc<Shared>, client: Client, every: Duration, log: Logger) 
         };
         let started = list.members.into_iter().filter(|m| !m.name.is_empty() && !m.is_learner);
         let urls: Vec<String> = started.flat_map(|member| member.client_ur_ls).collect();
-        match proxy.config.addresses(&urls) {
+        match proxy.config.addresses(&urls, &log) {
             Ok(addresses) if !addresses.is_empty() => drop(proxy.endpoints.send_replace(addresses)),
             Ok(_) => {}
             Err(why) => log_warn!(log, "failed to sync endpoints", "error" => why),

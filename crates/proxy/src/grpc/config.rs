@@ -136,8 +136,13 @@ impl Config {
         })
     }
 
-    /// Parses endpoints into addresses that can be dialed.
-    pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
+    /// Parses endpoints into addresses that can be dialed. Skips malformed endpoints with a warning, and fails if all
+    /// are malformed.
+    pub(super) fn addresses(
+        &self,
+        endpoints: &[String],
+        log: &Logger,
+    ) -> Result<Vec<Address>, String> {
         let parse = |endpoint: &String| {
             let shown = etch_net::urls::without_password(endpoint);
             let invalid = |why| format!("error parsing endpoint {shown}: {why}");
@@ -147,7 +152,12 @@ impl Config {
             // Two spellings of one endpoint must be equal, so that a sync of the endpoints keeps its connection.
             Ok(Address { text: address.target.to_string(), ..address })
         };
-        endpoints.iter().map(parse).collect()
+        let parsed: Vec<Result<Address, String>> = endpoints.iter().map(parse).collect();
+        if parsed.iter().all(Result::is_err) {
+            return parsed.into_iter().collect();
+        }
+        let warn = |why: String| log_warn!(log, "ignored a malformed endpoint", "error" => why);
+        Ok(parsed.into_iter().filter_map(|address| address.map_err(warn).ok()).collect())
     }
 
     /// Returns an `etch_client` configuration with the proxy's endpoints, limits and TLS settings.

@@ -172,7 +172,7 @@ pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
 
 async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let mut signals = Signals::new().map_err(refused)?;
-    let addresses = config.addresses(&config.endpoints).map_err(refused)?;
+    let addresses = config.addresses(&config.endpoints, &log).map_err(refused)?;
     let tls = listening_tls(&config, &log)?;
     let ports = bind(&config, tls.as_ref(), &log)?;
     let files = sockets::open_many_files();
