@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
@@ -60,7 +60,7 @@ pub struct Passwords {
     /// The unused part of [`LARGE_LOGINS_KIB_MAX`].
     free_kib: Semaphore,
     throttle: Throttle,
-    known: KnownPasswords,
+    known: Arc<KnownPasswords>,
     /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
 }
@@ -75,7 +75,7 @@ impl Passwords {
             places: Semaphore::new(MAX_PENDING_HASHES),
             free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),
-            known: KnownPasswords::default(),
+            known: Arc::default(),
             decoy: OnceLock::new(),
         }
     }
@@ -172,7 +172,12 @@ impl Passwords {
                 self.decoy.get_or_init(|| decoy).clone()
             }
         };
+        let known = Arc::clone(&self.known);
         let compare = move || {
+            // An earlier login of this user may have been accepted while this login was queued.
+            if known.matches(&hashed, &password) == Some(true) {
+                return true;
+            }
             let hashed = String::from_utf8(hashed).unwrap_or_default();
             bcrypt::verify(password, &hashed).unwrap_or(false) && is_user
         };
@@ -268,6 +273,19 @@ mod tests {
             assert_eq!(login.now_or_never(), None);
             assert_eq!(reports.get(), 1);
         }
+    }
+
+    #[tokio::test]
+    async fn a_queued_login_needs_no_bcrypt_if_its_password_becomes_known() {
+        let all = passwords();
+        // bcrypt accepts no password for this hash.
+        let hashed = b"no hash".to_vec();
+        let workers = all.pool.hold().await;
+        let mut login = Box::pin(all.matches("ann", None, "secret".into(), Some(hashed.clone())));
+        assert_eq!((&mut login).now_or_never(), None);
+        all.known.remember(&hashed, "secret");
+        drop(workers);
+        assert_eq!(login.await, Ok(true));
     }
 
     #[tokio::test(start_paused = true)]
