@@ -25,9 +25,9 @@ use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
-/// How long a call still waits in the queue after a read replica has begun to stop. The replica's
-/// ports are closed meanwhile, so clients that have no other endpoint cannot renew their leases.
-const REPLICA_STOP_GRACE: Duration = Duration::from_millis(500);
+/// How long a call still waits in the queue after the server has begun to stop. The ports are closed
+/// meanwhile, so clients that have no other endpoint cannot renew their leases.
+const STOP_GRACE: Duration = Duration::from_millis(500);
 
 /// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
 /// services come from a client, and have no gRPC code.
@@ -225,12 +225,12 @@ impl QueuedKey {
         let net = &self.caller.net;
         let stopped = async {
             net.stopping().await;
-            tokio::time::sleep(REPLICA_STOP_GRACE).await;
+            tokio::time::sleep(STOP_GRACE).await;
         };
         tokio::select! {
             biased;
             outcome = self.wait_until_first(prefix) => return outcome,
-            () = stopped, if net.member.view.is_replica() => {}
+            () = stopped => {}
         }
         // Delete the key before answering. The client's next call uses the same key, and a late
         // deletion would take the lock from it.
