@@ -218,7 +218,7 @@ func (r *peerRelays) cutOff(place int, id uint64) {
 	}
 }
 
-// Waiting locks leave a follower that is cut off without an error, and so do the calls of the experimental layers.
+// Waiting locks on a follower that is cut off end, and their repetitions succeed. The experimental layers leave that follower too.
 func TestGrpcProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, []string{"etch", "etch", "etch"})
@@ -242,8 +242,11 @@ func TestGrpcProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 		ok[*clientv3.PutResponse](t)(direct.Put(timeout(), fmt.Sprint("lock", i, "/holder"), ""))
 		lease := ok[*clientv3.LeaseGrantResponse](t)(direct.Grant(timeout(), 300))
 		go func() {
-			_, err := locks.Lock(timeout(), &v3lockpb.LockRequest{Name: fmt.Append(nil, "lock", i), Lease: int64(lease.ID)})
-			locked <- err
+			request := &v3lockpb.LockRequest{Name: fmt.Append(nil, "lock", i), Lease: int64(lease.ID)}
+			locked <- repeatFor(patience, 20*time.Millisecond, func() error {
+				_, err := locks.Lock(timeout(), request)
+				return err
+			})
 		}()
 	}
 	awaitKeyCount(t, direct, "lock", 2*waiters)

@@ -23,7 +23,6 @@ use etch_rpc::client::{Answer, Call, Channel, Failed, Metadata};
 use etch_rpc::{Code, Status};
 use prost::Message as _;
 use tokio::sync::Notify;
-use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::cache;
@@ -113,11 +112,6 @@ fn start(channel: &Channel, request: &Request<'_>) -> Call {
     call
 }
 
-/// Reads a call to its end, and discards the response.
-async fn discard(call: Call) {
-    while matches!(call.next(usize::MAX).await, Ok(Some(_)) | Err(Failed::Interrupted)) {}
-}
-
 impl Upstream {
     pub(super) fn new(config: Arc<UpstreamConfig>, log: Logger) -> Rc<Self> {
         Rc::new(Self {
@@ -148,17 +142,16 @@ impl Upstream {
         }
     }
 
-    /// Sends a `Lock`, `Campaign` or `Defragment`, which an interruption must not cancel.
+    /// Sends a `Lock`, `Campaign` or `Defragment`, which not every interruption may cancel.
     ///
-    /// A defragmentation concerns one member, so it stays there. The other two are repeated on the
-    /// next member, where they find their key and keep their place in the queue. A member deletes
-    /// the key of a call that ends early, even if the key holds the lock by then. So these calls
-    /// leave only a member that cannot write, and their first call stays open.
+    /// A defragmentation concerns one member, so it stays there. The other two calls fail with
+    /// `Unavailable` only if their member has no leader: any other member deletes the key of a
+    /// canceled call, even if the client has repeated the call and holds the lock by then. They are
+    /// never sent twice, because the first call could put its key back after the client's `Unlock`.
     pub(super) async fn long_unary(&self, request: Request<'_>) -> Result<Answer, Status> {
         self.check(request.message)?;
         let defragmenting =
             (request.method == Method::Defragment).then(|| Arc::clone(&self.config.defragmenting));
-        let mut left_behind = Vec::new();
         let mut tried = 0;
         loop {
             let link = self.link().await?;
@@ -169,14 +162,10 @@ impl Upstream {
                 responded = call.responded().await;
             }
             if responded == Err(Failed::Interrupted) {
-                left_behind.push(call);
-                continue;
+                return Err(Failed::Interrupted.into());
             }
             match call.answer(request.whole, self.config.max_recv).await {
-                Ok(answer) => {
-                    left_behind.into_iter().for_each(|call| drop(spawn_local(discard(call))));
-                    return Ok(answer);
-                }
+                Ok(answer) => return Ok(answer),
                 Err(failed) => {
                     tried += 1;
                     self.allow_retry(&link, failed, false, tried)?;

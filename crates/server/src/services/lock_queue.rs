@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
 use etch_api::lock_queue::{self, Joined};
 use etch_api::pb::etcdserverpb as pb;
+use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::mvccpb::event::EventType;
 use etch_api::{Code, Error, KeyRange, Method, Status};
 use etch_node::requests::{Claim, Step, Subject};
@@ -181,6 +182,7 @@ pub struct QueuedKey {
     pub(super) caller: Caller,
     pub(super) key: Bytes,
     pub(super) created: i64,
+    prefix: Bytes,
     delete_on_drop: bool,
 }
 
@@ -211,8 +213,13 @@ impl QueuedKey {
         let answer = caller.txn(&lock_queue::join(prefix, &key, value, lease)).await?;
         let no_answer = || Status::new(Code::Internal, "an answer that is none");
         let joined = lock_queue::joined(&answer).ok_or_else(no_answer)?;
-        let queued =
-            Self { caller, key, created: joined.created, delete_on_drop: joined.before.is_none() };
+        let queued = Self {
+            caller,
+            key,
+            created: joined.created,
+            prefix: prefix.clone(),
+            delete_on_drop: joined.before.is_none(),
+        };
         Ok((queued, joined, answer.header))
     }
 
@@ -287,12 +294,31 @@ impl QueuedKey {
     /// Returns the future that deletes the key.
     fn leave(&self) -> impl Future<Output = ()> + use<> {
         let caller = self.caller.clone();
-        let leave = lock_queue::leave(&self.key, self.created);
+        let mut leave = lock_queue::leave(&self.key, self.created);
+        // Without a leader, the deletion can take effect seconds later. The client may have repeated
+        // its call on another member by then, and must not lose a lock that it has got there.
+        if caller.net.member.view.leader() == 0 {
+            leave = self.unless_first(leave);
+        }
         async move {
             // Delete the key even if the token was revoked, or the key would block the queue. If
             // this fails, the key expires with its lease.
             let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
         }
+    }
+
+    /// Wraps a transaction, so that it runs only if an older key is in the queue.
+    fn unless_first(&self, txn: pb::TxnRequest) -> pb::TxnRequest {
+        let queue = lock_queue::head(&self.prefix);
+        let none_is_older = pb::Compare {
+            result: CompareResult::Greater.into(),
+            target: CompareTarget::Create.into(),
+            key: queue.key,
+            range_end: queue.range_end,
+            target_union: Some(TargetUnion::CreateRevision(self.created - 1)),
+        };
+        let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(txn)) };
+        pb::TxnRequest { compare: vec![none_is_older], success: Vec::new(), failure: vec![nested] }
     }
 
     /// Keeps the key instead of deleting it on drop.

@@ -3,7 +3,7 @@
 use h2::RecvStream;
 use h2::server::{self, SendResponse};
 use http::{HeaderMap, HeaderValue, Response};
-use tokio::task::{JoinHandle, LocalSet};
+use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::connection::Connection;
 use super::*;
@@ -278,7 +278,7 @@ fn a_connection_is_not_dead_while_data_arrives() {
 }
 
 #[test]
-fn waiting_calls_leave_a_member_that_is_cut_off_and_a_lock_keeps_its_key() {
+fn waiting_calls_leave_a_member_that_is_cut_off_and_a_lock_is_not_sent_twice() {
     run(async |upstream| {
         let (member, _) = connect(&upstream, 100).await;
         member.waiting.replace(Some(Vec::new()));
@@ -294,9 +294,9 @@ fn waiting_calls_leave_a_member_that_is_cut_off_and_a_lock_keeps_its_key() {
         assert!(timeout(LONG, &mut lock).await.is_err(), "a member that lags can still write");
         member.lags.set(false);
         member.refusal.set(Some(Error::NoLeader));
-        lock.await.unwrap();
+        assert_eq!(lock.await.unwrap_err().code, Code::Unavailable);
         let mut first = member.waiting.take().unwrap().remove(0);
         let canceled = std::future::poll_fn(|cx| first.poll_reset(cx));
-        assert!(timeout(LONG, canceled).await.is_err(), "the member would delete the key");
+        assert!(timeout(LONG, canceled).await.is_ok(), "the member would run the call later");
     });
 }
