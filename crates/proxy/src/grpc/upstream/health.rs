@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::Method;
+use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{
-    MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse,
+    MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 use etch_rpc::client::{Channel, Failed};
 use etch_rpc::{Code, Status};
@@ -43,7 +45,7 @@ pub(in crate::grpc) enum Health {
 /// Which member a link leads to, by the headers of its responses.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Identity {
-    /// With authentication on, the health check gets no header.
+    /// No response with a header has arrived yet.
     #[default]
     Unknown,
     Member(u64),
@@ -113,10 +115,33 @@ async fn ask<A: Message + Default>(
 }
 
 /// Asks for a member's status. Returns `None` if the member denies the call.
-pub(super) async fn ask_status(channel: &Channel) -> Result<Option<StatusResponse>, Failed> {
+async fn ask_status(channel: &Channel) -> Result<Option<StatusResponse>, Failed> {
     match ask(channel, Method::Status, Bytes::new()).await {
         Err(Failed::Refused(status)) if is_denial(&status) => Ok(None),
         answer => answer.map(Some),
+    }
+}
+
+/// Returns a response header that names the member, also if the member denies its status.
+pub(super) async fn identify(channel: &Channel) -> Result<Option<ResponseHeader>, Failed> {
+    match ask_status(channel).await? {
+        Some(status) => Ok(status.header),
+        None => identify_by_watch(channel).await,
+    }
+}
+
+/// Requests a watch on an empty range. Every member refuses that watch in a response with a header,
+/// also without a token.
+async fn identify_by_watch(channel: &Channel) -> Result<Option<ResponseHeader>, Failed> {
+    let key = Bytes::from_static(b"a");
+    let create = WatchCreateRequest { key: key.clone(), range_end: key, ..Default::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let call = channel.call(Method::Watch.path(), &metadata::for_checks(), None);
+    call.send(request.encode_to_vec().into());
+    match call.next(usize::MAX).await {
+        Ok(message) => Ok(message.and_then(|message| WatchResponse::decode(message).ok()?.header)),
+        Err(Failed::Refused(status)) if is_denial(&status) => Ok(None),
+        Err(failed) => Err(failed),
     }
 }
 
@@ -171,7 +196,14 @@ impl Link {
     }
 
     async fn check_status(&self, channel: &Channel) -> Result<(), Problem> {
-        let Some(status) = ask_status(channel).await? else { return Ok(()) };
+        let Some(status) = ask_status(channel).await? else {
+            if self.identity.get() == Identity::Unknown
+                && let Ok(header) = identify_by_watch(channel).await
+            {
+                self.identity.update(|identity| identity.with(header));
+            }
+            return Ok(());
+        };
         self.identity.update(|identity| identity.with(status.header));
         self.version.replace(status.version);
         if status.leader == 0 {

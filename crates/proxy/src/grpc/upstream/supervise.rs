@@ -14,7 +14,7 @@ use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, SILENCE_MAX};
-use super::health::{Health, Problem, ask_status};
+use super::health::{Health, Problem, identify};
 use super::link::Link;
 use super::{FAILOVER_DELAY, Upstream};
 
@@ -187,8 +187,8 @@ impl Upstream {
                 Ok(connection) => connection,
                 Err(error) => return format!("{spent}, and then: {error}"),
             };
-            let is_same = match timeout(SILENCE_MAX, ask_status(&connection.channel)).await {
-                Ok(Ok(status)) => !link.identity.get().excludes(status.and_then(|s| s.header)),
+            let is_same = match timeout(SILENCE_MAX, identify(&connection.channel)).await {
+                Ok(Ok(header)) => !link.identity.get().excludes(header),
                 _ => false,
             };
             if !is_same || !link.is_healthy() {

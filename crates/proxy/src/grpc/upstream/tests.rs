@@ -23,7 +23,7 @@ fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
     LocalSet::new().block_on(&runtime.unwrap(), test).expect("nothing hangs");
 }
 
-/// A mock member that echoes requests, and sends GOAWAY when it gets a watch call.
+/// A mock member that echoes requests, and sends GOAWAY when it accepts a watch call.
 #[derive(Default)]
 struct Member {
     is_silent: Cell<bool>,
@@ -92,7 +92,7 @@ async fn connect(upstream: &Rc<Upstream>, max_streams: u32) -> (Rc<Member>, Join
             .await
             .unwrap();
         while let Some(Ok((request, respond))) = connection.accept().await {
-            if request.uri().path() == Method::Watch.path() {
+            if request.uri().path() == Method::Watch.path() && serving.refusal.get().is_none() {
                 connection.graceful_shutdown();
             }
             spawn_local(Rc::clone(&serving).answer(request, respond));
