@@ -21,6 +21,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::coop::unconstrained;
+use tokio::time::timeout;
 
 use crate::calls::Net;
 use crate::calls::stream::StreamCall;
@@ -33,6 +34,9 @@ const TERM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const RENEWALS_PER_STREAM: usize = 256;
 /// The most renewals of a stream that are forwarded outside a batch, each on a connection of its own.
 const FORWARDED_MAX: usize = 8;
+/// How long a batch of renewals waits to confirm that a lease does not exist. The confirmation takes
+/// longer if the lease's grant waits behind other entries, which must not delay the other leases.
+const UNKNOWN_LEASE_WAIT: Duration = Duration::from_millis(250);
 
 /// `LeaseTimeToLive` without waiting, on a sole leader; `None` otherwise.
 pub fn time_to_live_local(
@@ -108,8 +112,15 @@ pub async fn renew_batch_as_leader(net: &Net, ids: &[i64]) -> Result<Vec<i64>, E
             let step = net.frontend().renew(id, is_confirmed, net.member.clock.now_ms());
             match step {
                 LeaseStep::Answer(ttl) => return Ok(ttl),
-                LeaseStep::ConfirmRenewal if net.member.lessor.exists(id) => {
-                    net.member.ask(|caller| Command::ConfirmRenewal(id, caller)).await?;
+                LeaseStep::ConfirmRenewal => {
+                    let confirm = net.member.ask(|caller| Command::ConfirmRenewal(id, caller));
+                    if net.member.lessor.exists(id) {
+                        confirm.await?;
+                    } else if let Ok(confirmed) = timeout(UNKNOWN_LEASE_WAIT, confirm).await {
+                        confirmed?;
+                    } else {
+                        return Ok(RENEW_SINGLY);
+                    }
                     is_confirmed = true;
                 }
                 LeaseStep::AskLeader | LeaseStep::WaitForTerm => return Err(Error::NotLeader),
