@@ -182,8 +182,16 @@ func TestComparisonAfterARefusedTransaction(t *testing.T) {
 	s.Launch(t)
 	c.finds(t, 0, "", false)
 
-	app := openClient(t, clientv3.Config{Endpoints: []string{c.members[1].own()}, DialTimeout: patience, Username: "app", Password: "secret"})
-	ok[*clientv3.TxnResponse](t)(app.Txn(timeout()).Then(clientv3.OpPut("log", "v", clientv3.WithPrevKV())).Commit())
+	send := func(member int) (*clientv3.TxnResponse, error) {
+		app := openClient(t, clientv3.Config{Endpoints: []string{c.members[member].own()}, DialTimeout: patience, Username: "app", Password: "secret"})
+		return app.Txn(timeout()).Then(clientv3.OpPut("log", "v", clientv3.WithPrevKV())).Commit()
+	}
+	if _, err := send(0); err == nil || !strings.Contains(err.Error(), "permission denied") {
+		t.Fatalf("the transaction through etch: %v", err)
+	}
+	if previous := ok[*clientv3.TxnResponse](t)(send(1)).Responses[0].GetResponsePut().PrevKv; previous != nil {
+		t.Fatal("etcd has carried out the transaction that etch denied")
+	}
 	c.finds(t, 0, "(keys); all other voters agree", true)
 }
 

@@ -18,13 +18,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
+use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method, Status};
 use etch_config::Mode;
 use etch_member::CALL;
+use etch_member::cluster::compare::SAME_TXNS_FROM;
 use etch_member::serving::Serving;
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
+use etch_state::auth::AuthInfo;
 use etch_state::txn;
 
 use self::lock_queue::Caller;
@@ -159,6 +162,11 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
         // By reference: copying the request would measurably slow a read.
         Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
+        Ok(Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body))
+            if is_denied_beside_old_etcd(net, &call.claim, &body) =>
+        {
+            deny_or_propose(net, call, user, body);
+        }
         Ok(Step::Propose(user, kind, body)) if reserve::write_needs_estimate(net, kind) => {
             reserve::propose(net, call, user, kind, body);
         }
@@ -185,6 +193,36 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
         Ok(Step::Serve(message)) => serve_in_task(net, call, info, message),
         Err(status) => net.end(call, Err(status)),
     }
+}
+
+/// Whether this member would deny a transaction that other members may carry out. Some releases of
+/// etcd 3.5 and 3.6 check fewer permissions, so such a transaction must not enter the log.
+fn is_denied_beside_old_etcd(net: &Net, claim: &Claim, body: &Bytes) -> bool {
+    let member = &net.member;
+    if !member.auth.is_enabled() || member.members().version() >= Some(SAME_TXNS_FROM) {
+        return false;
+    }
+    decode_txn(body).is_ok_and(|txn| {
+        let checked =
+            net.frontend().require(claim, |view, who| view.check_txn(who, &member.lessor, &txn));
+        checked == Err(Error::PermissionDenied)
+    })
+}
+
+/// Repeats [`is_denied_beside_old_etcd`] after catching up, since the permission may be new.
+#[cold]
+fn deny_or_propose(net: &Rc<Net>, call: Call, user: Option<AuthInfo>, body: Bytes) {
+    let net = Rc::clone(net);
+    tokio::task::spawn_local(async move {
+        if let Err(error) = net.member.linearize().await {
+            return net.end(call, Err(error.into()));
+        }
+        if is_denied_beside_old_etcd(&net, &call.claim, &body) {
+            return net.end(call, Err(Error::PermissionDenied.into()));
+        }
+        net.propose(call, user, RequestKind::Txn, body);
+        net.flush();
+    });
 }
 
 /// Ends a call with the result of an async function, run as a task.

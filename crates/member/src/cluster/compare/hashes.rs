@@ -20,7 +20,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 const REFUSAL_PAUSE_FACTOR: u32 = 20;
 const REFUSAL_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The first cluster version in which no release of etcd carries out a transaction that etch refuses.
-const SAME_TXNS_FROM: Version = Version { major: 3, minor: 7, patch: 0 };
+pub const SAME_TXNS_FROM: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// Decides when the next HashKV comparison is due.
 #[derive(Default)]

@@ -15,6 +15,7 @@ use etch_node::comparison::{Answer, Method, Round, Verdict, question};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+pub use self::hashes::SAME_TXNS_FROM;
 use self::hashes::Schedule;
 use self::pages::Unanswered;
 pub use self::pages::{answer, objects_to_promotion};
