@@ -146,7 +146,7 @@ func TestReplicaWithACertificate(t *testing.T) {
 // Users and members have certificates of one CA.
 func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
 	t.Parallel()
-	const cause = "users have certificates of the same CA"
+	const cause = "certificates of the same CA"
 	ca := newAuthority(t, "ca")
 	member, user := ca.peerFlags(t, "member"), ca.peerFlags(t, "shop")
 	forClients := ca.mutual(ca.sign(t, "server", nil))

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
+use etch_config::Mode;
 use etch_host::{log_info, log_warn};
 use etch_member::Member;
 use etch_member::peers::frames::{self, CLUSTER, Frame, UPSTREAM, Welcome};
@@ -108,10 +109,12 @@ enum Trust {
 }
 
 /// Whether a user's certificate may be of a CA that the peer port trusts. A replica also relies on
-/// its source for this, since the replica may have no TLS settings for clients.
+/// its source for this, since the replica may have no TLS settings for clients. An observer does not
+/// know which CA the voters trust, so it assumes the same CA if there are users.
 fn shares_ca(shared: &Shared) -> bool {
     let at_source = shared.join.as_ref().is_some_and(|join| join.current().source_shares_ca);
-    at_source || shared.source.shares_ca()
+    let is_unknown = shared.member.mode == Mode::Observer && shared.member.auth.is_enabled();
+    at_source || is_unknown || shared.source.shares_ca()
 }
 
 /// Returns the hash of the root password, or `None` while authentication is off.
@@ -131,7 +134,7 @@ impl Trust {
         if peer.common_name.is_some() {
             if !net.shared.source.trusts_all_peers && shares_ca(&net.shared) {
                 return Err(Frame::Untrusted(
-                    "users have certificates of the same CA as peers, so the source needs \
+                    "users may have certificates of the same CA as peers, so the source needs \
                      --peer-cert-allowed-cn, or --replica-feed=any-peer"
                         .into(),
                 ));
