@@ -37,11 +37,19 @@ pub async fn monitor(member: Arc<Member>) {
         }
         let alarms = member.alarms().list(AlarmType::Nospace);
         for alarm in alarms {
-            if member.is_leader() && member.members().is_removed(alarm.member_id) {
+            if member.is_leader() && is_orphaned(&member, alarm.member_id) {
                 disarm(&member, alarm.member_id, "disarmed the alarm of a removed member").await;
             }
         }
     }
+}
+
+/// Whether the member that an alarm names is gone. A restore gives the members new IDs, and does not
+/// record the old IDs as removed.
+fn is_orphaned(member: &Member, id: u64) -> bool {
+    let is_by_quota = member.alarms().origin(id, AlarmType::Nospace) == Some(Origin::Quota);
+    let members = member.members();
+    members.is_removed(id) || is_by_quota && members.get(id).is_none()
 }
 
 /// Whether only this member's quota has raised its alarm, and the member has ample room again.
