@@ -28,8 +28,9 @@ pub fn recovered(recovered: &Recovered, log: &Logger) {
         log_warn!(
             log,
             "the data directory has keys, users or roles of the v2 API. etch does not serve them, and drops them with \
-             its next raft snapshot. If you need them, copy them now from a member of etcd 3.5 or from a copy of the \
-             data directory; a backup by `snapshot save` does not contain them",
+             its next raft snapshot. That snapshot also drops them on a member of etcd that receives it. If you need them, \
+             copy them now from a member of etcd 3.5 or from a copy of the data directory; a backup by `snapshot save` does \
+             not contain them",
         );
     }
     for (member, why) in &recovered.corrected {
