@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use etch_cli::Failure;
 use etch_client::EtcdError;
-use etch_membership::health::View;
+use etch_membership::health::{Archive, View};
 use etch_membership::{Evidence, InitQuery, MemberStatus, Survey};
 
 use super::peers::Peers;
@@ -82,13 +82,17 @@ fn check_restored(
     let looks_restored =
         |member: &MemberStatus| member.recoveries.is_none() && member.revision > OLD_RESTORE_RAISE;
     let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
-    if recorded == Some(source)
+    // `latest` moves on. If the members write to an archive, only that archive can tell whether the
+    // cluster still has the latest data.
+    let is_outdated = wants_latest && archives(survey).next().is_some();
+    if recorded == Some(source) && !is_outdated
         || wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member))
         || wants_latest && continues_archive(survey)
     {
         return Ok(());
     }
     let why = match recorded {
+        Some(same) if same == source => "the archive may have newer data than this cluster was restored from; see `etch archive list`".into(),
         Some(other) => format!("it was not restored from {source}, but from {other}"),
         None => "it was not restored".into(),
     };
@@ -98,9 +102,13 @@ fn check_restored(
 /// Returns `true` if the archive holds only this cluster's history, so that the cluster already has
 /// the archive's latest data.
 fn continues_archive(survey: &Survey) -> bool {
+    archives(survey).any(|archive| archive.oldest > 0 && !archive.is_shared)
+}
+
+/// The state of the archive, as each voter that has a leader reports it.
+fn archives(survey: &Survey) -> impl Iterator<Item = &Archive> {
     let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
     led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref()?.archive.as_ref())
-        .any(|archive| archive.oldest > 0 && !archive.is_shared)
 }
 
 async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
@@ -143,6 +151,18 @@ mod tests {
         let source = query.source(None);
         let wanted = Wanted { query, source: source.as_deref(), may_have_founded: false };
         compare(&survey, &wanted, || has_auth).is_ok()
+    }
+
+    #[test]
+    fn an_old_restore_of_latest_does_not_count_beside_another_history() {
+        for is_shared in [false, true] {
+            let mut c = voter("c", 1, 7);
+            c.member.as_mut().expect("it runs").restored_from =
+                Some("the archive at latest".into());
+            let vitals = c.checks.get_or_insert_default().vitals.get_or_insert_default();
+            vitals.archive = Some(Archive { oldest: 1, is_shared, ..Archive::default() });
+            assert_eq!(holds("from-archive=latest", c, None), !is_shared);
+        }
     }
 
     #[test]
