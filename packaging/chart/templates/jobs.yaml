@@ -98,6 +98,9 @@ data: {{ last . | toJson }}
 {{- $temporary := dict "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $kept := list }}
 {{- range until (include "etch.members" . | int) }}{{ $kept = append $kept (printf "%s-%d" (include "etch.fullname" $) .) }}{{ end }}
+{{- /* The hook also asks the next two pods. If the kept pods are down while those run, the hook must fail. */}}
+{{- $asked := $kept }}
+{{- range untilStep (len $kept) (add (len $kept) 2 | int) 1 }}{{ $asked = append $asked (printf "%s-%d" (include "etch.fullname" $) .) }}{{ end }}
 {{- /* No revision knows from how many pods it will be rolled back to, so each has that hook. */}}
 {{- range list (and $kept "pre-rollback") (and (include "etch.shrinks" .) "pre-upgrade") | compact }}
 ---
@@ -111,7 +114,7 @@ spec:
   activeDeadlineSeconds: 280
   template:
     {{- /* A rollback may be what makes the pods run again. */}}
-    {{- include "etch.jobPod" (dict "root" $ "isClient" true "pods" $kept "args" (list
+    {{- include "etch.jobPod" (dict "root" $ "isClient" true "pods" $asked "args" (list
       "shrink" "--wait-timeout=1m" (print "--keep=" (join "," $kept))
       (and (eq . "pre-rollback") "--if-running")
     )) | nindent 4 }}
