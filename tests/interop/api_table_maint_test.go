@@ -7,6 +7,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -304,4 +305,21 @@ func TestNoSpaceClearsItself(t *testing.T) {
 	if _, err := connect(t, servers[0]).Call("KV/Put", put("a", "b")); err == nil {
 		t.Error("the client's alarm was disarmed")
 	}
+}
+
+// A restore gives the members new IDs, so the alarm in the snapshot names a member that no longer exists.
+func TestNoSpaceClearsItselfAfterARestore(t *testing.T) {
+	t.Parallel()
+	full := startServer(t, "etch", "--quota-backend-bytes=500000")
+	side := connect(t, full)
+	eventually(t, "the quota is reached", func() bool {
+		_, err := side.Call("KV/Put", put("big", strings.Repeat("x", 100_000)))
+		return err != nil && strings.Contains(err.Error(), "space exceeded")
+	})
+	backup := filepath.Join(t.TempDir(), "s.db")
+	saveSnapshot(t, full, backup)
+	c := restoredCluster(t, []string{"etch"}, backup)
+	c.start(t)
+	c.members[0].says(t, "disarmed the alarm of a removed member")
+	answer(t, connect(t, c.members[0]), "KV/Put", put("a", "b"))
 }

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -131,6 +132,50 @@ func carriesClientsSteadily(t *testing.T, s *Server, entry *frontend) {
 	if after := watchStreams(); after != before || before == "" {
 		t.Errorf("the watches were created again:\n%s%s", before, after)
 	}
+}
+
+// After a GOAWAY, a balancer of connections can lead to another member. The watches must follow, because the proxy
+// checks only the member of its newest connection. With users, the member denies the proxy's Status calls.
+func TestGrpcProxyMovesWatchesToTheMemberOfANewConnection(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4")
+	s := connect(t, c.members[0])
+	root := s.enableAuth(t)
+	config := `global
+	maxconn 500
+listen etcd
+	timeout connect 5s
+	timeout client 50s
+	timeout server 50s
+	bind LISTEN
+`
+	for i, member := range c.members {
+		side := connect(t, member)
+		eventually(t, "the token is known", func() bool { return !strings.HasPrefix(side.callAs(root, "KV/Range", rng("k", "")), "error") })
+		config += fmt.Sprintf("\tserver m%d %s\n", i, startNginx(t, member.Endpoint()).addr)
+	}
+	balancer := startBalancer(t, "haproxy", config, "-db", "-f")
+	conn := dialWithTokens(t, startGrpcProxy(t, "--threads=1", "--endpoints", balancer.addr).addr, root)
+	stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(t.Context()))
+	fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq("k", "", 0)}}))
+	first := ok[*pb.WatchResponse](t)(stream.Recv()).Header.MemberId
+
+	kv := pb.NewKVClient(conn)
+	eventually(t, "calls reach another member", func() bool {
+		var hasMoved atomic.Bool
+		// More calls at once than nginx allows would make the proxy open a second connection.
+		concurrently(t, 100, func(int) error {
+			if r, err := kv.Range(timeout(), rng("k", "")); err == nil && r.Header.MemberId != first {
+				hasMoved.Store(true)
+			}
+			return nil
+		})
+		return hasMoved.Load()
+	})
+	eventually(t, "events come from another member", func() bool {
+		s.must(t, root, "KV/Put", put("k", "v"))
+		return ok[*pb.WatchResponse](t)(stream.Recv()).Header.MemberId != first
+	})
 }
 
 // Behind a balancer of single calls, a user's permission would be checked by one member while the events come from

@@ -179,6 +179,29 @@ func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
 	}
 }
 
+// An observer does not know which CA the voters trust for users, so it assumes the CA of the peers.
+func TestReplicaOfAnObserverWithTheCertificateOfAUser(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	member := ca.peerFlags(t, "member")
+	c := newSecureCluster(t, []string{"etcd"}, func(int) []string { return append(slices.Clone(member), "--bcrypt-cost=4") })
+	c.start(t)
+	o := &observed{cluster: c, voters: c.client(t), at: c.place(t, "etch")}
+	o.us = c.members[o.at]
+	c.peers[o.at] = strings.Replace(c.peers[o.at], "http:", "https:", 1)
+	o.observe(t, member...)
+	withUsers(t, o.voters, "shop", "shop/")
+	side := connect(t, o.us)
+	eventually(t, "the observer has users", func() bool {
+		return strings.Contains(side.callAs("", "KV/Range", rng("key", "")), "user name is empty")
+	})
+
+	r := newReplica(t, "shop", c.peers[o.at:], ca.peerFlags(t, "shop")...)
+	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
+	r.Launch(t)
+	r.isRefused(t, o.us, "certificates of the same CA")
+}
+
 func TestReplicaFeedIsOff(t *testing.T) {
 	t.Parallel()
 	c := newSources(t, 1)
