@@ -6,7 +6,7 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times refusal peers threads \
+        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times stage refusal peers threads \
          member serving scrubber report cluster join auto_join damage start",
     ),
     (

@@ -23,6 +23,7 @@ pub mod refusal;
 mod report;
 mod scrubber;
 pub mod serving;
+pub mod stage;
 pub mod start;
 mod start_error;
 pub mod tasks;

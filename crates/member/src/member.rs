@@ -35,7 +35,7 @@ use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
 use crate::peers::{Peers, Source};
 use crate::refusal::Refusal;
-use crate::serving::AtomicStage;
+use crate::stage::AtomicStage;
 
 tokio::task_local! {
     /// The client's call that this task serves. If the call ends, the task's proposals that have not been sent yet are

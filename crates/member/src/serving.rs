@@ -1,12 +1,11 @@
 //! Whether a member serves clients, and if not, why. Calls, new connections, health checks and the
 //! replica feed all decide by [`Member::serving`].
 
-use std::sync::atomic::{AtomicU8, Ordering};
-
 use etch_config::Mode;
 
 use crate::Member;
 use crate::refusal::Cause;
+use crate::stage::Stage;
 
 /// The serving state of a member. If several apply, the first one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,25 +39,10 @@ impl Serving {
     }
 }
 
-/// The steps that a member takes after its start, in their order. A member can skip steps.
-#[derive(Clone, Copy, Debug)]
-pub enum Stage {
-    /// The member has caught up with a quorum, and has published its client URLs.
-    Published = 1,
-    /// A published member has begun to stop.
-    Stopping,
-    /// The member was removed from the cluster.
-    Removed,
-}
-
-/// The [`Stage`] of a member, or 0 before the first one. Each call reads it, so it has no lock.
-#[derive(Default)]
-pub(crate) struct AtomicStage(AtomicU8);
-
 impl Member {
     /// Returns the current serving state.
     pub fn serving(&self) -> Serving {
-        let stage = self.stage.0.load(Ordering::Acquire);
+        let stage = self.stage.load();
         if stage == Stage::Removed as u8 {
             Serving::Removed
         } else if self.refusal.has(Cause::Difference) {
@@ -80,6 +64,6 @@ impl Member {
 
     /// Records that the member has reached `stage`. A member never returns to an earlier stage.
     pub fn reach(&self, stage: Stage) {
-        self.stage.0.fetch_max(stage as u8, Ordering::AcqRel);
+        self.stage.reach(stage);
     }
 }

@@ -12,7 +12,7 @@ use etch_host::{log_info, log_warn};
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
-use etch_member::serving::Stage;
+use etch_member::stage::Stage;
 use etch_member::start::{Running, StartError, Startup, Stopped};
 use etch_member::{Member, damage};
 use etch_node::MemoryShares;

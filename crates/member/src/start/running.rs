@@ -22,7 +22,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
 use crate::refusal::Cause;
-use crate::serving::AtomicStage;
+use crate::stage::AtomicStage;
 use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, damage, lease_times, scrubber};
