@@ -77,7 +77,10 @@ impl<M: Machine> Agent<'_, M> {
             return Ok(());
         }
         let listed = survey.managed_voters(us.cluster).filter(|(url, s, _)| s.list.has_url(url));
-        if listed.map(|(.., member)| member.id).min() != Some(us.id) {
+        // The intact voter with the lowest ID acts. A damaged voter only waits for its repair,
+        // which may need this removal.
+        let intact = listed.filter(|(.., member)| member.damage().or(member.withheld()).is_none());
+        if intact.map(|(.., member)| member.id).min() != Some(us.id) {
             return Ok(());
         }
         let mut via = survey.callable(us.cluster);
