@@ -26,9 +26,12 @@ use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
-/// How long a call still waits in the queue after the server has begun to stop. The ports are closed
-/// meanwhile, so clients that have no other endpoint cannot renew their leases.
-const STOP_GRACE: Duration = Duration::from_millis(500);
+/// How long a call still waits in the queue after a read replica has begun to stop. The replica's
+/// ports are closed meanwhile, so clients that have no other endpoint cannot renew their leases.
+const REPLICA_STOP_GRACE: Duration = Duration::from_millis(500);
+/// A stopping member waits one request timeout for its calls, as etcd does. A waiting call leaves
+/// the queue this much earlier, so that it can still delete its key.
+const TIME_TO_LEAVE: Duration = Duration::from_secs(1);
 
 /// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
 /// services come from a client, and have no gRPC code.
@@ -232,7 +235,12 @@ impl QueuedKey {
         let net = &self.caller.net;
         let stopped = async {
             net.stopping().await;
-            tokio::time::sleep(STOP_GRACE).await;
+            let grace = if net.member.view.is_replica() {
+                REPLICA_STOP_GRACE
+            } else {
+                Duration::from_millis(net.member.request_timeout_ms).saturating_sub(TIME_TO_LEAVE)
+            };
+            tokio::time::sleep(grace).await;
         };
         tokio::select! {
             biased;
