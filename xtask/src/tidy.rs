@@ -14,23 +14,23 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("gotext", &[]),
     ("disk", &["api"]),
     ("state", &["api", "disk"]),
-    ("node", &["api", "disk", "state"]),
-    ("membership", &["disk", "state"]),
-    ("archive", &["api", "disk", "state", "node", "gotext"]),
-    ("archive-store", &["archive", "config", "disk", "net", "peer", "tls", "gotext"]),
+    ("raft-node", &["api", "disk", "state"]),
+    ("auto-join", &["disk", "state"]),
+    ("archive", &["api", "disk", "state", "raft-node", "gotext"]),
+    ("archive-store", &["archive", "config", "disk", "net", "raft-transport", "tls", "gotext"]),
     (
         "archive-tool",
         &["archive", "archive-store", "cli", "client", "ctl", "disk", "state", "gotext"],
     ),
     ("rpc", &["api"]),
     ("net", &["gotext"]),
-    ("peer", &["api", "net", "gotext"]),
+    ("raft-transport", &["api", "net", "gotext"]),
     ("tls", &["net", "gotext"]),
-    ("host", &["api", "net", "gotext"]),
+    ("os", &["api", "net", "gotext"]),
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),
-    ("config", &["api", "host", "net", "tls", "yaml", "gotext", "membership"]),
+    ("config", &["api", "os", "net", "tls", "yaml", "gotext", "auto-join"]),
     // `member` serves no clients, so it must not use `rpc`, `json` or `transcode`.
     (
         "member",
@@ -39,20 +39,23 @@ const ARROWS: &[(&str, &[&str])] = &[
             "client",
             "config",
             "disk",
-            "host",
+            "os",
             "net",
-            "node",
-            "peer",
+            "raft-node",
+            "raft-transport",
             "state",
             "tls",
             "gotext",
-            "membership",
+            "auto-join",
         ],
     ),
     ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
     // `ctl` never opens a data directory.
-    ("ctl", &["api", "cli", "client", "membership", "net", "peer", "tls", "values", "gotext"]),
+    (
+        "ctl",
+        &["api", "cli", "client", "auto-join", "net", "raft-transport", "tls", "values", "gotext"],
+    ),
     ("client", &["api", "net", "tls", "gotext"]),
     (
         "server",
@@ -63,26 +66,23 @@ const ARROWS: &[(&str, &[&str])] = &[
             "client",
             "disk",
             "state",
-            "node",
-            "peer",
+            "raft-node",
+            "raft-transport",
             "rpc",
-            "host",
+            "os",
             "tls",
             "json",
             "transcode",
             "values",
             "config",
             "member",
-            "membership",
+            "auto-join",
             "gotext",
         ],
     ),
-    (
-        "proxy",
-        &["api", "cli", "rpc", "host", "net", "tls", "json", "transcode", "client", "gotext"],
-    ),
+    ("proxy", &["api", "cli", "rpc", "os", "net", "tls", "json", "transcode", "client", "gotext"]),
     // `utl` never connects to a member.
-    ("utl", &["api", "cli", "disk", "net", "node", "state", "values", "yaml", "gotext"]),
+    ("utl", &["api", "cli", "disk", "net", "raft-node", "state", "values", "yaml", "gotext"]),
     (
         "etch",
         &[
@@ -90,9 +90,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "cli",
             "config",
             "gotext",
-            "membership",
+            "auto-join",
             "tls",
-            "host",
+            "os",
             "member",
             "net",
             "server",
@@ -112,7 +112,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "disk",
             "json",
             "state",
-            "peer",
+            "raft-transport",
             "rpc",
             "server",
             "tls",
@@ -120,14 +120,14 @@ const ARROWS: &[(&str, &[&str])] = &[
             "cli",
             "ctl",
             "gotext",
-            "membership",
+            "auto-join",
             "net",
             "proxy",
             "transcode",
             "utl",
         ],
     ),
-    ("sim", &["api", "archive", "disk", "state", "node", "membership"]),
+    ("sim", &["api", "archive", "disk", "state", "raft-node", "auto-join"]),
     ("torture", &["api", "disk", "sim"]),
 ];
 
@@ -135,8 +135,8 @@ const ARROWS: &[(&str, &[&str])] = &[
 const CORE: &[&str] = &[
     "crates/disk",
     "crates/state",
-    "crates/node",
-    "crates/membership",
+    "crates/raft-node",
+    "crates/auto-join",
     "crates/archive",
     "tests/sim",
 ];
@@ -149,12 +149,12 @@ const CORE_LINTS: &[&str] = &[
 /// Runtimes and sources of randomness, on which no deterministic crate may depend.
 const CORE_BANNED_CRATES: &[&str] = &["tokio", "rand", "fastrand", "getrandom"];
 
-/// The files of `etch-node` that may use raft-rs directly: its wrapper and its log storage. Other
+/// The files of `etch-raft-node` that may use raft-rs directly: its wrapper and its log storage. Other
 /// files may use only its message types.
 const RAFT_USERS: &[&str] = &[
-    "crates/node/src/consensus.rs",
-    "crates/node/src/consensus/flow.rs",
-    "crates/node/src/log.rs",
+    "crates/raft-node/src/consensus.rs",
+    "crates/raft-node/src/consensus/flow.rs",
+    "crates/raft-node/src/log.rs",
 ];
 
 /// The page that says why we use each crate.
@@ -222,7 +222,7 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
             found.push(format!("{name}:{}: `temp_dir()`: use `tempfile::tempdir()`", at + 1));
         }
     }
-    if name.starts_with("crates/node/") && !RAFT_USERS.contains(&name) {
+    if name.starts_with("crates/raft-node/") && !RAFT_USERS.contains(&name) {
         check_raft(name, text, found);
     }
     if name.starts_with("crates/client/src/") {
@@ -406,7 +406,7 @@ mod tests {
     fn a_core_crate_without_the_lints_or_with_a_runtime_is_found() {
         let count = |lib: &str, manifest: &str| {
             let mut found = Vec::new();
-            check_core("crates/node", lib, manifest, &mut found);
+            check_core("crates/raft-node", lib, manifest, &mut found);
             found.len()
         };
         let lib = CORE_LINTS.concat();
@@ -418,9 +418,11 @@ mod tests {
     #[test]
     fn raft_rs_is_found_outside_its_wrapper_but_not_its_messages() {
         let text = "//! A.\nuse raft::RawNode;\n";
-        assert_eq!(found("crates/node/src/a.rs", text).len(), 1);
+        assert_eq!(found("crates/raft-node/src/a.rs", text).len(), 1);
         assert!(found(RAFT_USERS[0], text).is_empty());
-        assert!(found("crates/node/src/a.rs", "//! A.\nuse raft::eraftpb::Entry;\n").is_empty());
+        assert!(
+            found("crates/raft-node/src/a.rs", "//! A.\nuse raft::eraftpb::Entry;\n").is_empty()
+        );
     }
 
     #[test]

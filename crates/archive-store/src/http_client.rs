@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use etch_net::{DialOptions, Target};
-use etch_peer::{
+use etch_raft_transport::{
     Address, BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Plain, Stream,
 };
 use http::{Method, Uri};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::Disk;
-use etch_node::{Identity, Position};
+use etch_raft_node::{Identity, Position};
 use etch_state::StateConfig;
 use etch_state::raise::LastRaise;
 

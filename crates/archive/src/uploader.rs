@@ -13,7 +13,7 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::Entry;
 use etch_disk::mutant;
 use etch_disk::wal::{Tail, WalError};
-use etch_node::Position;
+use etch_raft_node::Position;
 
 use self::timeline::{Knowledge, Lookup};
 use crate::clock::{Reading, jumps_after};

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use etch_tls::certs_dir::{CA_KEY, Kind, MEMBER_NAME, Paths};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
 use crate::parse::{Note, NoteKind};

@@ -5,7 +5,7 @@
 //! warning. On the command line, where etcd refuses these flags, an invalid value is an error.
 //! `unread` has stricter rules for the archive settings.
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::Config;

@@ -4,7 +4,7 @@
 use std::fs;
 
 use etch_gotext::os_error_text;
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 

@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use etch_api::ETCD_VERSION;
-pub use etch_membership::Mode;
+pub use etch_auto_join::Mode;
 
 pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::{AutoJoin, parse as parse_member_list, read_member_list};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use etch_host::logging::{Callback, Format, Level, LineFile, Logger, Outputs, Rotation};
+use etch_os::logging::{Callback, Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
 
 use crate::{Config, table};

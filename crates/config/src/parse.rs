@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::former::FORMER;

@@ -1,6 +1,6 @@
 //! `--replica-of`, `--replica-feed` and their checks.
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::extension::require_read;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use etch_host::logging::{Callback, Level, Logger};
-use etch_host::{log_info, log_warn};
+use etch_os::logging::{Callback, Level, Logger};
+use etch_os::{log_info, log_warn};
 use serde_json::json;
 
 use crate::file::{self, FileError};

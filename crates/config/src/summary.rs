@@ -4,8 +4,8 @@ use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
-use etch_host::log_info;
-use etch_host::logging::Logger;
+use etch_os::log_info;
+use etch_os::logging::Logger;
 
 use crate::help::{git_sha, go_arch, go_os};
 use crate::{AutoCompaction, Config, ETCD_VERSION, urls};

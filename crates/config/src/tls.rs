@@ -1,7 +1,7 @@
 //! The TLS flags as options of `etch_tls`, for listeners and for connections to other members.
 
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use etch_tls::{Event, Options, Version};
 
 use crate::{Config, Tls, Url};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::Config;

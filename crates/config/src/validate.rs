@@ -1,7 +1,7 @@
 //! Validates the configuration as a whole, with etcd's error messages, and refuses flags that would
 //! be dangerous to ignore.
 
-use etch_host::logging::Level;
+use etch_os::logging::Level;
 use etch_tls::Version;
 use serde_json::json;
 

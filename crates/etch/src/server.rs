@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{mem, thread};
 
-use etch_host::logging::Logger;
-use etch_host::{log_fatal, log_info, notify};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
+use etch_os::logging::Logger;
+use etch_os::{log_fatal, log_info, notify};
 use etch_server::internal::{self, Deployment, Event};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -33,7 +33,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    etch_host::system::raise_file_limit();
+    etch_os::system::raise_file_limit();
     let signal_log = log.clone();
     let on_event = move |event: Event<'_>| match event {
         // Before this event, a signal terminates the process immediately, as in etcd.

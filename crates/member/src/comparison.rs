@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use etch_node::comparison::{Judge, Origin};
+use etch_raft_node::comparison::{Judge, Origin};
 use etch_state::digest::Digests;
 use tokio::sync::Notify;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use etch_auto_join::{List, Survey, substitute};
 use etch_config::Config;
 use etch_disk::backend::Damage;
-use etch_host::{log_error, log_info, log_warn};
-use etch_membership::{List, Survey, substitute};
+use etch_os::{log_error, log_info, log_warn};
 use etch_state::mvcc::{Revision, salvage};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

@@ -5,8 +5,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use etch_disk::backend::Backend;
-use etch_host::log_info;
-use etch_host::logging::Logger;
+use etch_os::log_info;
+use etch_os::logging::Logger;
 
 /// About the longest time that a large response holds a B+tree root (a read snapshot). The response
 /// then continues from the newest root, which costs almost nothing. So however long a client

@@ -11,9 +11,7 @@ const RESERVED_BYTES: u64 = 128 << 20;
 
 /// The number of files that the process may have open.
 pub fn descriptor_limit() -> usize {
-    usize::try_from(etch_host::system::file_limit())
-        .unwrap_or(usize::MAX)
-        .min(Semaphore::MAX_PERMITS)
+    usize::try_from(etch_os::system::file_limit()).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
 /// The number of connections on which a member forwards requests to the leader.

@@ -7,7 +7,7 @@ use std::task::Wake;
 use std::time::Duration;
 
 use etch_api::Error;
-use etch_node::driver::{self, Answer, Idle};
+use etch_raft_node::driver::{self, Answer, Idle};
 use etch_state::Reply;
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ pub enum Caller {
     Task(oneshot::Sender<Outcome>, Option<Arc<CallEnded>>),
 }
 
-impl etch_node::Caller for Caller {
+impl etch_raft_node::Caller for Caller {
     fn has_ended(&self) -> bool {
         let (Caller::Net { ended, .. } | Caller::Task(_, ended)) = self;
         ended.as_ref().is_some_and(|ended| ended.0.load(Ordering::Acquire))

@@ -1,5 +1,5 @@
 //! A running member: its start, the threads around its node, its connections to the other members, and its metrics. Not
-//! here: decisions (`etch_node`), listening ports and the client API (`etch_server`), the process (`etch`).
+//! here: decisions (`etch_raft_node`), listening ports and the client API (`etch_server`), the process (`etch`).
 
 #![forbid(unsafe_code)]
 

@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{error, fmt, thread};
 
-use etch_host::log_error;
-use etch_host::logging::Logger;
+use etch_os::log_error;
+use etch_os::logging::Logger;
 use tokio::sync::watch;
 
 use crate::inbox::Inbox;

@@ -12,12 +12,12 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use etch_auto_join::Integrity;
 use etch_config::Mode;
 use etch_disk::backend::{Backend, Bolt, DatabaseReader};
-use etch_host::logging::Logger;
-use etch_membership::Integrity;
-use etch_node::requests::Claim;
-use etch_node::{Identity, View};
+use etch_os::logging::Logger;
+use etch_raft_node::requests::Claim;
+use etch_raft_node::{Identity, View};
 use etch_state::Quota;
 use etch_state::alarm::{Alarms, QUOTA_USER};
 use etch_state::auth::{Auth, AuthInfo};
@@ -188,9 +188,9 @@ impl Member {
     }
 
     /// The index of the last applied entry, and the revision after that entry.
-    pub fn position(&self) -> etch_node::replica::Position {
+    pub fn position(&self) -> etch_raft_node::replica::Position {
         let latest = self.comparison.digests.latest();
-        etch_node::replica::Position { index: latest.index, revision: latest.revision }
+        etch_raft_node::replica::Position { index: latest.index, revision: latest.revision }
     }
 
     /// Returns when everything applied so far is in the B+tree.
@@ -199,7 +199,7 @@ impl Member {
     }
 
     /// The database file as of its last commit.
-    pub fn read_database(&self) -> impl etch_peer::SnapshotSource + use<> {
+    pub fn read_database(&self) -> impl etch_raft_transport::SnapshotSource + use<> {
         let (file, metrics) =
             (DatabaseReader::new(Arc::clone(&self.backend)), Arc::clone(&self.metrics));
         Source::new(file, self.snap_dir.clone(), metrics, &self.lifecycle.threads)

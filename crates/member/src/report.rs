@@ -6,9 +6,9 @@ use std::path::Path;
 
 use etch_config::{Config, Url, urls};
 use etch_disk::fs::Disk;
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
-use etch_node::Recovered;
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
+use etch_raft_node::Recovered;
 use etch_state::members::{Member as MemberRow, Members};
 
 use crate::Member;
@@ -69,7 +69,7 @@ fn stored_members(recovered: &Recovered, log: &Logger) {
 
 /// Warns before a member starts without data beside the directory that was probably meant.
 pub fn data_nearby(config: &Config, disk: &dyn Disk, log: &Logger) {
-    let found = etch_node::data_nearby(disk, Path::new(&config.data_dir));
+    let found = etch_raft_node::data_nearby(disk, Path::new(&config.data_dir));
     if found.is_empty() {
         return;
     }

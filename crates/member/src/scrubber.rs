@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_disk::backend::{Backend as _, Scrub};
-use etch_host::{log_info, log_warn};
+use etch_os::{log_info, log_warn};
 
 use crate::Member;
 use crate::clock::unix_ms;

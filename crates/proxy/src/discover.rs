@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_client::Tls;
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_net::{Resolver, Service};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use rustls::ClientConfig;
 
 use crate::sockets;

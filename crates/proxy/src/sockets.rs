@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_gotext::os_error_text;
-use etch_host::logging::Logger;
-use etch_host::{log_warn, tcp};
+use etch_os::logging::Logger;
+use etch_os::{log_warn, tcp};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -53,10 +53,8 @@ pub(crate) fn tune(stream: &TcpStream) {
 
 /// Raises the limit of open files to its maximum, and returns it.
 pub(crate) fn open_many_files() -> usize {
-    etch_host::system::raise_file_limit();
-    usize::try_from(etch_host::system::file_limit())
-        .unwrap_or(usize::MAX)
-        .min(Semaphore::MAX_PERMITS)
+    etch_os::system::raise_file_limit();
+    usize::try_from(etch_os::system::file_limit()).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
 /// A limit on the connections of a port, which leaves the proxy descriptors to reach its endpoints.

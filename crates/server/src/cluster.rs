@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use etch_client::Client;
-use etch_host::tcp::ReservedPort;
 use etch_member::lifecycle::{End, Fatal};
+use etch_os::tcp::ReservedPort;
 use tempfile::TempDir;
 
 use crate::run::Deployment;

@@ -1,14 +1,14 @@
 //! Cluster health monitoring in a running member: builds `/etch/status`, and polls the status of
-//! all members (a survey) for the health metric and the console. `etch_membership::health`
+//! all members (a survey) for the health metric and the console. `etch_auto_join::health`
 //! evaluates the results.
 
 use std::time::Duration;
 
+use etch_auto_join::health::Checks;
+use etch_auto_join::{Answer, Evidence, Mode, State, Status, Survey, judge};
 use etch_config::Config;
 use etch_member::auto_join::{member_status, probe};
 use etch_member::clock::unix_ms;
-use etch_membership::health::Checks;
-use etch_membership::{Answer, Evidence, Mode, State, Status, Survey, judge};
 use tokio::time::sleep;
 
 use crate::shared::Shared;

@@ -45,9 +45,9 @@ mod vitals;
 
 pub use cluster::Cluster;
 pub use etch_client as client;
-pub use etch_host::logging::Level as LogLevel;
 pub use etch_member::lifecycle::{End, Fatal};
 pub use etch_member::start::StartFailure;
+pub use etch_os::logging::Level as LogLevel;
 pub use server::{Builder, Server, StartError, Stopper};
 
 /// For the program `etch` and the fuzz targets. It may change in any release.

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use etch_host::log_warn;
+use etch_os::log_warn;
 
 use crate::memory::POLL_INTERVAL;
 use crate::shared::Shared;

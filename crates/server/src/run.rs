@@ -7,15 +7,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_config::{Config, Mode};
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
 use etch_member::stage::Stage;
 use etch_member::start::{Running, StartError, Startup, Stopped};
 use etch_member::{Member, damage};
-use etch_node::MemoryShares;
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
+use etch_raft_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 

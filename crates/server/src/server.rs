@@ -6,9 +6,9 @@ use std::{error, fmt, panic, thread};
 
 use etch_client::Client;
 use etch_config::{Config, Mode};
-use etch_host::logging::{Callback, Level, Logger};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_member::start::{StartError as Cause, StartFailure};
+use etch_os::logging::{Callback, Level, Logger};
 
 use crate::features::check_features;
 use crate::process::{auto_join, host, replica};

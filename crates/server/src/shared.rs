@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use etch_api::wire::HeaderTemplate;
+use etch_auto_join::Status;
+use etch_auto_join::health::Vitals;
 use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
-use etch_membership::Status;
-use etch_membership::health::Vitals;
 use etch_state::Reply;
 
 use crate::auth::Guard;

@@ -4,10 +4,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use etch_auto_join::health::{Archive, Certificate, Vitals};
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;
-use etch_membership::health::{Archive, Certificate, Vitals};
 use etch_tls::Acceptor;
 
 use crate::memory::Memory;

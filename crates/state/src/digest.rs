@@ -1,5 +1,5 @@
 //! The digest of the state after each entry, which members compare. Each part is a sum of row hashes, so a change costs
-//! one subtraction and one addition. Nothing of it is stored. Not here: the comparison (`etch_node::comparison`).
+//! one subtraction and one addition. Nothing of it is stored. Not here: the comparison (`etch_raft_node::comparison`).
 //!
 //! The digest omits everything that may differ between healthy members, and hashes fields, not
 //! their encoding. Changing the hash or its fields requires a new version in the URL path from

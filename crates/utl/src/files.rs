@@ -56,7 +56,7 @@ pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn
 /// Returns whether the member that owns `snap_dir` was found to have different data from a majority
 /// of the voters.
 pub fn is_outvoted(snap_dir: &Path) -> bool {
-    snap_dir.with_file_name(etch_node::comparison::OUTVOTED).exists()
+    snap_dir.with_file_name(etch_raft_node::comparison::OUTVOTED).exists()
 }
 
 /// Locks a database against servers until the returned file is dropped. With `Open::Write`, the

@@ -9,7 +9,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::fs::Open;
 use etch_disk::wal;
 use etch_gotext as go;
-use etch_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
+use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
 
 use crate::{doctor, exit, files};
 

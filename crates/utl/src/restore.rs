@@ -16,7 +16,7 @@ use etch_disk::snap::RESTORING;
 use etch_disk::wal;
 use etch_gotext as go;
 use etch_net::{InitialCluster, urls};
-use etch_node::restore::{NewDirectory, digest};
+use etch_raft_node::restore::{NewDirectory, digest};
 use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
 use serde_json::json;

@@ -12,7 +12,7 @@ use etch_disk::backend::{self, Backend, Bolt, Snapshot};
 use etch_disk::fs::Open;
 use etch_disk::wal::{self, RecordKind};
 use etch_gotext as go;
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
 use prost::Message as _;

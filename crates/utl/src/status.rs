@@ -6,7 +6,7 @@ use std::path::Path;
 
 use etch_cli::{Command, Failure, Matches};
 use etch_disk::backend::{Bucket, Snapshot};
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, LiveKeys, Row};
 use etch_state::offline;
 

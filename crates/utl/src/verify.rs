@@ -18,7 +18,7 @@ use etch_disk::backend::{Bucket, Checked, Damage, Snapshot, open_read_only};
 use etch_disk::snap::{self, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 use etch_state::alarm::Alarms;
 use etch_state::members::Members;
 use etch_state::mvcc::Revision;
@@ -263,7 +263,7 @@ fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64
 pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
     let disk = files::disk();
     if files::is_outvoted(dir) {
-        findings.add(format!("db: {}", etch_node::comparison::OUTVOTED_TEXT));
+        findings.add(format!("db: {}", etch_raft_node::comparison::OUTVOTED_TEXT));
     }
     let Some(names) = findings.take("snapshots", disk.list(dir)) else { return };
     let mut noted = log.is_none_or(|log| log.snapshot.0 == 0);

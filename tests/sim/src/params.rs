@@ -2,7 +2,7 @@
 //! and fault rates.
 
 use etch_disk::{backend, wal};
-use etch_node::Config;
+use etch_raft_node::Config;
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
 use etch_state::mvcc::Budget;

@@ -177,7 +177,7 @@ fn a_socket_in_the_file_system_is_an_endpoint() {
 
 #[tokio::test]
 async fn debug_output_has_no_secrets() {
-    let port = etch_host::tcp::ReservedPort::new().expect("a port");
+    let port = etch_os::tcp::ReservedPort::new().expect("a port");
     let config = Config::new([port.url()]).token("s3cret");
     let client = Client::connect(config.clone()).await.expect("a client");
     let client = client.with_options(etch_client::CallOptions::default().token("s3cret"));

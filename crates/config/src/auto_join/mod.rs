@@ -3,10 +3,10 @@
 
 mod place;
 
+use etch_auto_join::{Entry, List};
 use etch_gotext::os_error_text;
-use etch_host::logging::Level;
-use etch_membership::{Entry, List};
 use etch_net::ListEntry;
+use etch_os::logging::Level;
 use etch_tls::{Named, Trust};
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread;
 
-use etch_membership::{Entry, List};
+use etch_auto_join::{Entry, List};
 use etch_net::{join_host_port, parse_ip};
 
 use crate::{Config, Url, urls};

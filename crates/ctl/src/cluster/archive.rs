@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use etch_auto_join::{ArchiveEnd, ArchivedMoment, MemberStatus, Plan, Survey};
 use etch_cli::columns::visible;
 use etch_cli::{Failure, print_line};
 use etch_gotext as go;
-use etch_membership::{ArchiveEnd, ArchivedMoment, MemberStatus, Plan, Survey};
 use futures_util::future::join_all;
 
 use super::peers::Peers;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use etch_auto_join::health::{Archive, View};
+use etch_auto_join::{Evidence, InitQuery, MemberStatus, Survey};
 use etch_cli::Failure;
 use etch_client::EtcdError;
-use etch_membership::health::{Archive, View};
-use etch_membership::{Evidence, InitQuery, MemberStatus, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -139,8 +139,8 @@ async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::Status;
-    use etch_membership::health::Archive;
+    use etch_auto_join::Status;
+    use etch_auto_join::health::Archive;
 
     use super::super::fixtures::{etch, survey, voter};
     use super::*;

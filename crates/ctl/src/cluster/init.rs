@@ -1,5 +1,5 @@
 //! `cluster init`: waits until all listed members are empty, and then asks the first member to
-//! create the cluster. The safety checks are in `etch_membership`, and that member repeats them.
+//! create the cluster. The safety checks are in `etch_auto_join`, and that member repeats them.
 
 use std::fs::File;
 use std::io;
@@ -11,12 +11,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_auto_join::{Answer, Entry, FoundingError, InitQuery, Judgment, Survey, check_founding};
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
 use etch_gotext as go;
-use etch_membership::{Answer, Entry, FoundingError, InitQuery, Judgment, Survey, check_founding};
-use etch_peer::BoxError;
+use etch_raft_transport::BoxError;
 use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
 use time::UtcDateTime;
@@ -269,7 +269,7 @@ impl Body for Upload {
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::Roster;
+    use etch_auto_join::Roster;
 
     use super::super::fixtures::{CLUSTER, empty, etch, rows, silent, survey, voter};
     use super::*;

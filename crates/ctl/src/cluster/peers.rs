@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_cli::columns::visible;
-use etch_cli::{Failure, Matches};
-use etch_membership::{
+use etch_auto_join::{
     ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, ReasonKind, Roster, STATUS_PATH, Status, Survey,
 };
+use etch_cli::columns::visible;
+use etch_cli::{Failure, Matches};
 use etch_net::{DialOptions, Target};
-use etch_peer::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream};
+use etch_raft_transport::{
+    Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream,
+};
 use etch_tls::AlertDescription::{BadCertificate, CertificateUnknown};
 use etch_tls::{Connector, DialFault, Options, PeerClientOptions};
 use futures_util::future::join_all;

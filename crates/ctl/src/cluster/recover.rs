@@ -3,13 +3,13 @@
 use std::io::{IsTerminal as _, stdin};
 
 use bytes::Bytes;
-use etch_cli::columns::{left_aligned, visible};
-use etch_cli::{Failure, Matches, print, print_line};
-use etch_membership::health::Replica;
-use etch_membership::{
+use etch_auto_join::health::Replica;
+use etch_auto_join::{
     Answer, Entry, Plan, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
 };
-use etch_peer::BoxError;
+use etch_cli::columns::{left_aligned, visible};
+use etch_cli::{Failure, Matches, print, print_line};
+use etch_raft_transport::BoxError;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Full};
 
@@ -200,7 +200,7 @@ fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::Status;
+    use etch_auto_join::Status;
 
     use super::super::fixtures::{empty, etch, silent, survey, voter};
     use super::*;

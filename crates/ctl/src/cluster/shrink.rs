@@ -1,8 +1,8 @@
 //! `cluster shrink`: removes members whose machines are about to stop, when there is no time for
 //! them to leave by themselves through a shortened auto-join list.
 
+use etch_auto_join::{Row, Survey};
 use etch_cli::{Failure, Matches, print_line};
-use etch_membership::{Row, Survey};
 
 use super::auth;
 use super::peers::Peers;

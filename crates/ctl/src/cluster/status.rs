@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use etch_auto_join::health::View;
+use etch_auto_join::{Answer, Evidence, Judgment, MemberStatus, Row, Survey, judge};
 use etch_cli::{Failure, Matches};
-use etch_membership::health::View;
-use etch_membership::{Answer, Evidence, Judgment, MemberStatus, Row, Survey, judge};
 use futures_util::future::{join, join_all};
 
 use super::peers::Peers;
@@ -173,7 +173,7 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::{Integrity, Roster, State, Status};
+    use etch_auto_join::{Integrity, Roster, State, Status};
 
     use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, url, voter};
     use super::*;

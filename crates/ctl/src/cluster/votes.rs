@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use etch_auto_join::{Answer, Entry, MemberStatus, State, Survey};
 use etch_cli::{Failure, print_line};
-use etch_membership::{Answer, Entry, MemberStatus, State, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -91,7 +91,7 @@ fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Res
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::Status;
+    use etch_auto_join::Status;
 
     use super::super::fixtures::{empty, etch, silent, survey, url, voter};
     use super::*;

@@ -2,12 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use etch_auto_join::health::Replica;
+use etch_auto_join::{Integrity, Judgment};
 use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_gotext as go;
-use etch_membership::health::Replica;
-use etch_membership::{Integrity, Judgment};
 use serde::Serialize;
 
 use super::{Display, Format, print};

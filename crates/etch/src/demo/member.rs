@@ -10,7 +10,7 @@ use std::process::{self, Child, Command, Stdio};
 use std::time::Duration;
 use std::{env, thread};
 
-use etch_membership::{STATUS_PATH, Status};
+use etch_auto_join::{STATUS_PATH, Status};
 
 use crate::tool::Result;
 

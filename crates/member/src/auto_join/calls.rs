@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
+use etch_auto_join::{Added, CallError, Roster, Row};
 use etch_client::{Client, Error, Route, Tls};
 use etch_config::{Config, Url};
-use etch_host::logging::Logger;
-use etch_membership::{Added, CallError, Roster, Row};
+use etch_os::logging::Logger;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
@@ -113,7 +113,7 @@ impl Calls {
     /// member that could not start is never added.
     pub async fn add(
         &self,
-        peers: &etch_peer::Client,
+        peers: &etch_raft_transport::Client,
         via: &[Row],
         url: &str,
     ) -> Result<Added, CallError> {

@@ -1,9 +1,9 @@
 //! Error messages for failed membership RPCs. A message names the flag to correct, and does not
 //! change while the cause is the same.
 
+use etch_auto_join::CallError;
 use etch_client::{Error, EtcdError};
 use etch_config::AutoJoin;
-use etch_membership::CallError;
 use etch_tls::DialFault::{Alert, ClosedAfterHandshake, UnknownIssuer, Untrusted};
 
 /// Describes the error of a call to the member `name`.

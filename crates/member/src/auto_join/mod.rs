@@ -6,7 +6,7 @@ mod failure;
 mod probe;
 
 use etch_api::pb::etcdserverpb::AlarmType;
-use etch_membership::MemberStatus;
+use etch_auto_join::MemberStatus;
 
 pub use self::calls::Calls;
 pub use self::probe::{Probers, probe};

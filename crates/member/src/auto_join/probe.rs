@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etch_auto_join::{Answer, Roster, STATUS_PATH};
 use etch_config::{Config, Mode};
-use etch_membership::{Answer, Roster, STATUS_PATH};
-use etch_peer::{CallLimits, Client};
+use etch_raft_transport::{CallLimits, Client};
 use futures_util::future::join_all;
 use http::{HeaderMap, Request, StatusCode};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
-use etch_host::log_info;
+use etch_os::log_info;
 use etch_state::alarm::Origin;
 use prost::Message as _;
 

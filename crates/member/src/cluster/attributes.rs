@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use etch_host::log_info;
+use etch_os::log_info;
 use etch_state::members::Member as MemberRow;
 use prost::Message as _;
 

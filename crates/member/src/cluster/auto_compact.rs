@@ -8,7 +8,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::CompactionRequest;
 use etch_config::AutoCompaction;
-use etch_host::{log_info, log_warn};
+use etch_os::{log_info, log_warn};
 use prost::Message as _;
 use serde_json::json;
 use tokio::time::sleep;

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
-use etch_host::logging::Logger;
-use etch_host::{log_error, log_info, log_warn};
-use etch_node::corruption::{
+use etch_os::logging::Logger;
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::corruption::{
     Answer, Compared, PeerHash, Witnesses, compare, corrupt_members, differing, has_compared,
     unchecked,
 };
-use etch_peer::{BoxError, CallLimits, Client};
+use etch_raft_transport::{BoxError, CallLimits, Client};
 use etch_state::mvcc::{HashKv, IsCanceled, ReadError, Store};
 use futures_util::future::join_all;
 use http::{HeaderValue, Request, StatusCode};

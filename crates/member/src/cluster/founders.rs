@@ -1,7 +1,7 @@
 //! The initial members of a cluster compare their keys once, when they first connect. Raft assumes
 //! that they begin with the same state; after restores from different snapshots, or on only some of
 //! them, they do not. Members that are added later get their state from a leader. Not here: what
-//! follows from revisions and hashes (`etch_node::corruption`), and the checks that flags turn on
+//! follows from revisions and hashes (`etch_raft_node::corruption`), and the checks that flags turn on
 //! (`corruption`).
 
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use etch_api::Error;
 use etch_disk::fs::{Disk, Open, read_all};
-use etch_host::{log_error, log_info, log_warn};
-use etch_node::corruption::{Meeting, Revisions, meeting};
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::corruption::{Meeting, Revisions, meeting};
 use etch_state::mvcc::HashKv;
 
 use super::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer, raise};

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_api::Error;
-use etch_host::{log_info, log_warn};
+use etch_os::{log_info, log_warn};
 
 use crate::Member;
 use crate::inbox::{Command, answer_channel};

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use etch_config::{AutoCompaction, Config, Mode};
 use etch_disk::fs::Disk;
-use etch_host::log_info;
+use etch_os::log_info;
 use tokio::task::JoinSet;
 
 pub use self::handover::hand_over_leadership;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_config::Config;
-use etch_host::{log_error, log_info, log_warn};
-use etch_node::comparison::Verdict;
-use etch_node::corruption::{Meeting, observer_members};
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::comparison::Verdict;
+use etch_raft_node::corruption::{Meeting, observer_members};
 use etch_state::members::Member as MemberRow;
 use tokio::time::sleep;
 

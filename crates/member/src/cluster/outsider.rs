@@ -8,8 +8,8 @@ use std::{fmt, fs};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
-use etch_host::log_error;
-use etch_node::{DIVERGED, Identity};
+use etch_os::log_error;
+use etch_raft_node::{DIVERGED, Identity};
 use http::HeaderMap;
 use prost::Message as _;
 

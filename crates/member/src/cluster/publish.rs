@@ -9,7 +9,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use etch_config::Config;
-use etch_host::{log_info, log_warn};
+use etch_os::{log_info, log_warn};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use tokio::time::sleep_until;

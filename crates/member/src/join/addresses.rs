@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_net::{Lookup, Service, Url, UrlResolver};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 
 /// Resolves host names.
 pub(super) trait Names {

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_host::log_warn;
-use etch_host::logging::Logger;
-use etch_peer::CallLimits;
+use etch_os::log_warn;
+use etch_os::logging::Logger;
+use etch_raft_transport::CallLimits;
 use etch_state::members::Member;
 use etch_state::version::{ETCD, MIN_CLUSTER, Version};
 use futures_util::future::join_all;
@@ -31,7 +31,7 @@ pub(crate) trait Peers {
     async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String>;
 }
 
-impl Peers for etch_peer::Client {
+impl Peers for etch_raft_transport::Client {
     async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String> {
         let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
         let limits = CallLimits { time: timeout, ..CallLimits::default() };

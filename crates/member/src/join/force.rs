@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use etch_config::Config;
-use etch_host::log_info;
-use etch_host::logging::Logger;
+use etch_os::log_info;
+use etch_os::logging::Logger;
 use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 

@@ -14,9 +14,9 @@ use std::thread;
 use std::time::Duration;
 
 use etch_config::{Config, urls};
-use etch_host::log_warn;
-use etch_host::logging::Logger;
 use etch_net::InitialCluster;
+use etch_os::log_warn;
+use etch_os::logging::Logger;
 use etch_state::members::{Member, cluster_id};
 use futures_util::future::join_all;
 
@@ -53,7 +53,7 @@ pub enum Origin {
 /// Why this member cannot start, mostly in etcd's words.
 pub fn find_cluster(
     config: &Config,
-    client: &etch_peer::Client,
+    client: &etch_raft_transport::Client,
     log: &Logger,
 ) -> Result<Origin, String> {
     block_on(|| find(config, client, &SystemNames, log))
@@ -66,7 +66,7 @@ pub fn find_cluster(
 /// The text names the member that has a leader.
 pub fn check_no_leader(
     config: &Config,
-    client: &etch_peer::Client,
+    client: &etch_raft_transport::Client,
     cluster: u64,
     others: &[Member],
     log: &Logger,

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use etch_client::{Client, Error, KeyValue, Tls};
 use etch_config::Discovery;
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_net::InitialCluster;
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use tokio::time::{sleep, timeout};
 
 const REGISTRY: &str = "/_etcd/registry";

@@ -5,9 +5,9 @@ use std::future::ready;
 use std::time::Duration;
 
 use etch_config::{Config, Url};
-use etch_host::log_warn;
-use etch_host::logging::Logger;
 use etch_net::{InitialCluster, Lookup, UrlResolver, same_texts};
+use etch_os::log_warn;
+use etch_os::logging::Logger;
 use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use etch_config::{Config, Url, urls};
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_net::InitialCluster;
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 
 use super::addresses::Names;
 

@@ -1,6 +1,6 @@
 //! The metric families by area, with etcd's names and types.
 
-use etch_host::metrics::{Counter, Counters, Gauge, Gauges, Histogram, Info, Page};
+use etch_os::metrics::{Counter, Counters, Gauge, Gauges, Histogram, Info, Page};
 
 /// Defines a group of metrics: a struct with a field for each family, and a method that writes the
 /// families to `/metrics`.

@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 use etch_api::pb::raftpb::Message;
 use etch_api::{Code, Method};
 use etch_config::{Config, ETCD_VERSION, release};
-use etch_host::log_warn;
-use etch_host::logging::Logger;
-use etch_host::metrics::{Counter, Page, label, process};
+use etch_os::log_warn;
+use etch_os::logging::Logger;
+use etch_os::metrics::{Counter, Page, label, process};
 
 pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Replica, Server};
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
 pub use self::peers::Peers;
-pub use etch_host::metrics::Grpc;
+pub use etch_os::metrics::Grpc;
 
 type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etch_api::Error;
 use etch_api::internal::RequestKind;
-use etch_host::metrics::{Histogram, Page};
+use etch_os::metrics::{Histogram, Page};
 
 macro_rules! ops {
     ($($name:ident $what:literal)*; $($read:ident $asks:literal)*) => {

@@ -2,8 +2,8 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use etch_host::metrics::Page;
-use etch_peer::{Histogram, PeerStats, Stats, Transfers};
+use etch_os::metrics::Page;
+use etch_raft_transport::{Histogram, PeerStats, Stats, Transfers};
 
 /// The latest statistics of the transport.
 #[derive(Default)]
@@ -175,7 +175,7 @@ fn has_begun(transfers: &Transfers) -> bool {
     transfers.in_flight + transfers.successes + transfers.failures > 0
 }
 
-fn times(family: &mut etch_host::metrics::Family<'_>, labels: &str, histogram: &Histogram) {
+fn times(family: &mut etch_os::metrics::Family<'_>, labels: &str, histogram: &Histogram) {
     let Histogram { buckets, count, sum } = histogram;
     let mut below = 0;
     let cumulative = buckets.iter().map(|(_, count)| {

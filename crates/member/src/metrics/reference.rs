@@ -6,8 +6,8 @@ use std::time::Duration;
 use std::{env, fs};
 
 use etch_config::Config;
-use etch_host::metrics::{Counter, Gauge, Histogram, Info, Labelled};
-use etch_peer::{PeerStats, Stats, Transfers};
+use etch_os::metrics::{Counter, Gauge, Histogram, Info, Labelled};
+use etch_raft_transport::{PeerStats, Stats, Transfers};
 
 use super::{Metrics, Op};
 
@@ -57,7 +57,7 @@ impl<const N: usize, const COUNTER: bool> AddSeries for Labelled<N, COUNTER> {
 }
 
 fn peer_with_every_series() -> PeerStats {
-    let seconds = etch_peer::Histogram { buckets: Vec::new(), count: 1, sum: 0.0 };
+    let seconds = etch_raft_transport::Histogram { buckets: Vec::new(), count: 1, sum: 0.0 };
     let transfers = Transfers { successes: 1, failures: 1, in_flight: 1, seconds: seconds.clone() };
     PeerStats {
         member: 1,

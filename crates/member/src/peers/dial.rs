@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use etch_config::tls::{event_logger, peer_options};
 use etch_config::{Config, urls};
-use etch_host::log_info;
-use etch_host::logging::Logger;
 use etch_net::DialOptions;
-use etch_peer::{Address, BoxFuture, Dialer, Plain, Stream};
+use etch_os::log_info;
+use etch_os::logging::Logger;
+use etch_raft_transport::{Address, BoxFuture, Dialer, Plain, Stream};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 
 use crate::files;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use etch_peer::Event;
+use etch_raft_transport::Event;
 
 /// The error of the last transfer to each member, this one included.
 #[derive(Default)]

@@ -3,8 +3,10 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etch_api::pb::raftpb::Message;
-use etch_host::logging::{self, Logger};
-use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
+use etch_os::logging::{self, Logger};
+use etch_raft_transport::{
+    Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value,
+};
 use etch_state::members::Members;
 
 use super::receive::Receiver;

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use etch_peer::Job;
+use etch_raft_transport::Job;
 use tokio::runtime::Builder;
 
 use crate::thread_group::ThreadGroup;
@@ -14,7 +14,7 @@ pub const NICE: i32 = 10;
 
 /// Lowers the priority of this thread.
 pub fn lower() {
-    etch_host::system::lower_thread_priority(NICE);
+    etch_os::system::lower_thread_priority(NICE);
 }
 
 /// Runs `work` on a new low-priority thread.

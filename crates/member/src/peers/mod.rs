@@ -14,7 +14,7 @@ mod send;
 
 use std::sync::Arc;
 
-use etch_peer::{Client, Transport};
+use etch_raft_transport::{Client, Transport};
 
 pub use self::dial::{MemberDialer, dialer};
 pub use self::failures::FailedSnapshots;

@@ -10,8 +10,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use etch_api::pb::raftpb::Message;
 use etch_disk::fs::Disk;
-use etch_node::driver::{Download, InstallStep, Installer};
-use etch_peer::{InstallError, SnapshotBody};
+use etch_raft_node::driver::{Download, InstallStep, Installer};
+use etch_raft_transport::{InstallError, SnapshotBody};
 use tokio::sync::{mpsc, oneshot};
 
 use super::low_priority;
@@ -140,7 +140,7 @@ mod tests {
     use etch_disk::backend::{Bolt, Options};
     use etch_disk::fs::RealDisk;
     use etch_disk::snap::Snapshotter;
-    use etch_peer::PlainBody;
+    use etch_raft_transport::PlainBody;
     use etch_state::StateConfig;
     use http_body_util::{BodyExt, Full, Limited};
     use rustix::process::{Pid, getpriority_process};
@@ -150,11 +150,12 @@ mod tests {
     use crate::peers::low_priority::NICE;
     use etch_config::Config;
 
-    type Answer = etch_node::driver::Answer<Result<bool, etch_node::Refusal>>;
+    type Answer = etch_raft_node::driver::Answer<Result<bool, etch_raft_node::Refusal>>;
 
     /// A body with a database in it.
     fn body(database: &[u8]) -> SnapshotBody {
-        let whole = Full::new(Bytes::copy_from_slice(database)).map_err(etch_peer::BoxError::from);
+        let whole = Full::new(Bytes::copy_from_slice(database))
+            .map_err(etch_raft_transport::BoxError::from);
         SnapshotBody::new(Box::pin(whole) as PlainBody, Duration::from_secs(60))
     }
 
@@ -185,7 +186,7 @@ mod tests {
         let dir = dir.path();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let state = StateConfig::default();
-        let origin = etch_node::comparison::Origin::open(Arc::clone(&disk), dir);
+        let origin = etch_raft_node::comparison::Origin::open(Arc::clone(&disk), dir);
         let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {
             snap_dir: dir.to_owned(),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_membership::health::Replica;
-use etch_node::replica::Message;
+use etch_auto_join::health::Replica;
+use etch_raft_node::replica::Message;
 use tokio::sync::mpsc;
 
 use crate::inbox::{Command, Inbox};

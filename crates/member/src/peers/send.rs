@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
-use etch_node::comparison::OUTVOTED_TEXT;
-use etch_peer::{SnapshotSource, Transport};
+use etch_raft_node::comparison::OUTVOTED_TEXT;
+use etch_raft_transport::{SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
-use etch_host::logging::Logger;
-use etch_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
-use etch_peer::Client;
+use etch_os::logging::Logger;
+use etch_raft_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
+use etch_raft_transport::Client;
 use etch_state::members::{Member as MemberRow, cluster_id};
 
 pub use self::running::{Running, Stopped};

@@ -3,13 +3,13 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
 
+use etch_auto_join::Integrity;
 use etch_disk::snap::{self, Snapshotter};
-use etch_host::log_warn;
-use etch_membership::Integrity;
-use etch_node::comparison::Origin;
-use etch_node::driver::{Committer, Installer, LogWriter};
-use etch_node::{Node, Recovered, Recovery};
-use etch_peer::{Client, Transport};
+use etch_os::log_warn;
+use etch_raft_node::comparison::Origin;
+use etch_raft_node::driver::{Committer, Installer, LogWriter};
+use etch_raft_node::{Node, Recovered, Recovery};
+use etch_raft_transport::{Client, Transport};
 
 use super::{Startup, settings};
 use crate::background::BackgroundPool;

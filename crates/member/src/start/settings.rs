@@ -8,7 +8,7 @@ use std::time::Duration;
 use etch_config::{Config, Mode};
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::{backend, wal};
-use etch_node::{Identity, MemoryShares, Recovery};
+use etch_raft_node::{Identity, MemoryShares, Recovery};
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
 use etch_state::members::Member as MemberRow;
@@ -64,22 +64,22 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
 }
 
 /// The node's configuration.
-pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config {
+pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_raft_node::Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    etch_node::Config {
+    etch_raft_node::Config {
         id,
         heartbeat_ms: config.heartbeat_interval,
         election_ms: config.election_timeout,
         pre_vote: config.pre_vote,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_catchup_entries,
-        peer_queue_bytes: etch_peer::Settings::APPEND_QUEUE_BYTES,
+        peer_queue_bytes: etch_raft_transport::Settings::APPEND_QUEUE_BYTES,
         log_bytes: memory.catch_up(),
         max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
         request_timeout_ms: config.request_timeout_ms(),
         compaction_batch: usize::try_from(config.compaction_batch_limit).unwrap_or(1000).max(1),
         compaction_pause_ms: ms(config.compaction_sleep_interval),
-        tail_bytes: etch_node::Config::TAIL_BYTES,
+        tail_bytes: etch_raft_node::Config::TAIL_BYTES,
         commit_interval_ms: match ms(config.backend_batch_interval) {
             0 => 100,
             given => given,
@@ -94,13 +94,16 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config
 }
 
 /// The transport's settings.
-pub fn transport(config: &Config, Identity { member, cluster }: Identity) -> etch_peer::Settings {
+pub fn transport(
+    config: &Config,
+    Identity { member, cluster }: Identity,
+) -> etch_raft_transport::Settings {
     let urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
-    etch_peer::Settings {
+    etch_raft_transport::Settings {
         version: ETCD.to_string(),
         election_timeout: Duration::from_millis(config.election_timeout),
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
-        ..etch_peer::Settings::new(member, cluster, urls)
+        ..etch_raft_transport::Settings::new(member, cluster, urls)
     }
 }

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
-use etch_host::{log_error, log_fatal, log_info};
-use etch_node::Commit;
-use etch_node::driver::{CommitStep, Committer};
+use etch_os::{log_error, log_fatal, log_info};
+use etch_raft_node::Commit;
+use etch_raft_node::driver::{CommitStep, Committer};
 
 use super::{Context, DiskThread};
 use crate::lifecycle::Fatal;

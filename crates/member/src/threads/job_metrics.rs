@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use etch_host::log_warn;
-use etch_node::{Note, Output};
+use etch_os::log_warn;
+use etch_raft_node::{Note, Output};
 
 use super::Context;
 use crate::clock::unix_ms;

@@ -1,4 +1,4 @@
-//! The node, apply, WAL and backend threads. They run the steps of `etch_node::driver`, and add
+//! The node, apply, WAL and backend threads. They run the steps of `etch_raft_node::driver`, and add
 //! queues, metrics and log lines.
 
 pub mod backend_thread;
@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use etch_host::log_error;
-use etch_host::logging::Logger;
-use etch_node::Identity;
+use etch_os::log_error;
+use etch_os::logging::Logger;
+use etch_raft_node::Identity;
 
 use crate::clock::Clock;
 use crate::inbox::Inbox;

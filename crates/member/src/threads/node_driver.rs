@@ -8,10 +8,10 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_host::{log_error, log_warn};
-use etch_node::driver::{self, Idle, TurnResult};
-use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
-use etch_peer::Transport;
+use etch_os::{log_error, log_warn};
+use etch_raft_node::driver::{self, Idle, TurnResult};
+use etch_raft_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
+use etch_raft_transport::Transport;
 use tokio::sync::Notify;
 
 use super::job_metrics::JobMetrics;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_host::logging::Logger;
-use etch_host::{log_error, log_info, log_warn};
-use etch_node::{Identity, MemberChange, Node, Note, Role};
+use etch_os::logging::Logger;
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::{Identity, MemberChange, Node, Note, Role};
 use etch_state::configuration::Difference;
 use etch_state::members::Member;
 use etch_state::version::Version;
@@ -219,7 +219,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use etch_host::logging::{Format, Level, Outputs};
+    use etch_os::logging::{Format, Level, Outputs};
 
     #[test]
     fn changes_of_leader_read_as_in_etcd() {

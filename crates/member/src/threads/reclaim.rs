@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etch_disk::fs::RealDisk;
 use etch_disk::wal::{self, WalError};
-use etch_node::driver::{LogStep, LogWriter};
+use etch_raft_node::driver::{LogStep, LogWriter};
 
 use crate::inbox::Command;
 use crate::thread_group::ThreadGroup;

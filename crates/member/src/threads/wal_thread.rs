@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use std::{io, iter};
 
 use etch_disk::wal::WalError;
-use etch_host::{log_error, log_fatal, log_warn};
-use etch_node::LogWrite;
-use etch_node::driver::{LogStep, LogWriter};
+use etch_os::{log_error, log_fatal, log_warn};
+use etch_raft_node::LogWrite;
+use etch_raft_node::driver::{LogStep, LogWriter};
 
 use super::reclaim::Reclaimer;
 use super::{Context, DiskThread, SLOW_SYNC_THRESHOLD};

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn, notify};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn, notify};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
-use etch_host::system::splice_pipe;
+use etch_os::system::splice_pipe;
 
 /// The requested capacity; more saves system calls. The kernel may grant less.
 const SIZE: usize = 256 * 1024;

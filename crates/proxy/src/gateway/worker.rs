@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::{KeyRange, Method};
-use etch_host::metrics::Counter;
+use etch_os::metrics::Counter;
 use prost::Message as _;
 
 use super::Shared;

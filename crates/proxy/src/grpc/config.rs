@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
 use etch_client::{Config as ClientConfig, Tls};
-use etch_host::logging::{Format, Level, Logger, Outputs};
-use etch_host::{log_info, log_warn};
 use etch_net::{Address, Url};
+use etch_os::logging::{Format, Level, Logger, Outputs};
+use etch_os::{log_info, log_warn};
 use etch_rpc::Limits;
 use etch_tls::{Options, Version};
 use http::uri::Authority;

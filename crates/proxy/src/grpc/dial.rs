@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_client::Tls;
-use etch_host::log_warn;
-use etch_host::logging::Logger;
 use etch_net::{Address, Target};
+use etch_os::log_warn;
+use etch_os::logging::Logger;
 use etch_tls::LastGood;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -78,7 +78,7 @@ impl Dialer {
                     let stream = etch_net::dial_as_client(host, *port).await?;
                     sockets::tune(&stream);
                     // Renewals and health checks must not wait behind megabytes in the send buffer.
-                    etch_host::system::limit_unsent(&stream);
+                    etch_os::system::limit_unsent(&stream);
                     Box::new(stream)
                 }
                 Target::Unix(path) => Box::new(UnixStream::connect(path).await?),

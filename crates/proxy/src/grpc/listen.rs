@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_host::{UnixSocket, log_warn, tcp};
+use etch_os::{UnixSocket, log_warn, tcp};
 use etch_rpc::{Peer, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, SanCheck};
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -1,7 +1,7 @@
 //! The proxy's own metrics as text, under etcd's names where etcd has one. Not here: the members' metrics
 //! (`relay`).
 
-use etch_host::metrics::{Family, Page, label, process};
+use etch_os::metrics::{Family, Page, label, process};
 use etch_tls::{Acceptor, AuthorityUse, Expiry};
 
 use super::Proxy;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use etch_host::{log_warn, profile};
+use etch_os::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::{JsonHandler, allow_origin, timed};
 use http::request::Parts;

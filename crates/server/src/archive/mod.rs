@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use etch_archive::{Archive, Maintainer, Member as _, Operation, Settings, Uploader};
 use etch_archive_store::{Access, Cancel};
+use etch_auto_join::health;
 use etch_config::Config;
 use etch_disk::fs::RealDisk;
-use etch_host::{log_error, log_info};
 use etch_member::peers::low_priority;
 use etch_member::start;
-use etch_membership::health;
-use etch_node::MemoryShares;
+use etch_os::{log_error, log_info};
+use etch_raft_node::MemoryShares;
 
 use self::source::Source;
 use crate::shared::Shared;

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use etch_archive::{Error, Note, Operation, Reason, Timeline, Trial};
 use etch_disk::backend::{Backend as _, Snapshot};
-use etch_host::logging::Level;
-use etch_host::{log_at, log_error, log_info, log_warn};
 use etch_member::Member;
 use etch_member::clock::{Clock, unix_ms};
 use etch_member::files::has_room;
-use etch_node::Position;
+use etch_os::logging::Level;
+use etch_os::{log_at, log_error, log_info, log_warn};
+use etch_raft_node::Position;
 use etch_state::raise::LastRaise;
 use tokio::runtime::{Builder, Runtime};
 

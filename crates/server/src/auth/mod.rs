@@ -9,9 +9,9 @@ mod throttle;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etch_config::Config;
-use etch_host::log_warn;
-use etch_host::logging::Logger;
 use etch_member::thread_group::ThreadGroup;
+use etch_os::log_warn;
+use etch_os::logging::Logger;
 
 use self::jwt::Jwt;
 use self::password::Passwords;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::{KeyRange, Status};
-use etch_node::requests::Step;
+use etch_raft_node::requests::Step;
 use etch_rpc::{Asked, CallInfo};
 
 use super::Net;

@@ -1,13 +1,13 @@
 //! Finds the user of a call: by its token, or by the certificate of its connection. Not here: the checks that follow
-//! (`etch_node::requests`), permissions (`etch_state::auth`).
+//! (`etch_raft_node::requests`), permissions (`etch_state::auth`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::{Error, Method};
-use etch_host::log_warn;
 use etch_member::clock::unix_ms;
-use etch_node::requests::Claim;
+use etch_os::log_warn;
+use etch_raft_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::auth::{AuthInfo, SimpleTokens};
 

@@ -30,7 +30,7 @@ use etch_member::Member;
 use etch_member::cluster::leader;
 use etch_member::defrag::ROOT_AGE;
 use etch_member::inbox::Command;
-use etch_node::requests::{Frontend, Read};
+use etch_raft_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
 use etch_state::mvcc::{RangeReply, read_status};

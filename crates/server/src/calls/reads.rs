@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use etch_api::{Error, Status};
 use etch_member::metrics::Op;
-use etch_node::requests::{Claim, Read};
+use etch_raft_node::requests::{Claim, Read};
 use etch_rpc::Responder;
 use etch_state::mvcc::{RangeReply, Search, Searched};
 use etch_state::{Reply, txn};

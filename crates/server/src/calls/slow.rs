@@ -9,9 +9,9 @@ use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
     ResponseHeader, TxnRequest, TxnResponse,
 };
-use etch_host::logging::Level;
-use etch_host::{log_at, log_warn};
 use etch_member::clock::unix_ms;
+use etch_os::logging::Level;
+use etch_os::{log_at, log_warn};
 use etch_rpc::{Asked, Payload, Status};
 use etch_state::Reply;
 use prost::Message;

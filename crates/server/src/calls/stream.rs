@@ -9,7 +9,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use etch_api::methods::Streaming;
 use etch_api::{Code, KeyRange, Method, Status};
-use etch_node::requests::{Claim, Subject};
+use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
 use super::{Net, claim};

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use etch_api::{Code, KeyRange, Status};
-use etch_node::requests::Claim;
+use etch_raft_node::requests::Claim;
 use etch_rpc::PlainBody;
 use etch_state::mvcc::{Budget, EventKind, Paging, ReadError, Revision, Store};
 use etch_values::{Decoded, View};

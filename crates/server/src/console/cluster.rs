@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etch_auto_join::health::{Replica, Vitals};
+use etch_auto_join::{Answer, Evidence, Integrity, Judgment, Row, State, Survey, judge};
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
-use etch_membership::health::{Replica, Vitals};
-use etch_membership::{Answer, Evidence, Integrity, Judgment, Row, State, Survey, judge};
-use etch_peer::CallLimits;
+use etch_raft_transport::CallLimits;
 use futures_util::future::join_all;
 use http::Request;
 use serde::de::DeserializeOwned;

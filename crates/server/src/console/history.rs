@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_host::metrics::Histogram;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::{Metrics, Op};
+use etch_os::metrics::Histogram;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 

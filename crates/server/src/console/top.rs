@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_api::Status;
 use etch_api::pb::etchpb as pb;
-use etch_node::requests::Claim;
+use etch_raft_node::requests::Claim;
 use serde::Serialize;
 
 use crate::calls::Net;

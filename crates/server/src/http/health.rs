@@ -1,9 +1,9 @@
 //! `/health`, `/livez` and `/readyz` with their checks and etcd's texts.
 
 use bytes::Bytes;
-use etch_host::logging::push_json_string;
-use etch_host::{log_debug, log_error, log_warn};
 use etch_member::serving::Serving;
+use etch_os::logging::push_json_string;
+use etch_os::{log_debug, log_error, log_warn};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_config::{Config, ETCD_VERSION, release};
-use etch_host::log_warn;
-use etch_host::logging::Logger;
-use etch_host::metrics::process::open_files;
 use etch_member::metrics::Metrics;
 use etch_member::serving::Serving;
-use etch_node::{Progress, RaftStatus};
+use etch_os::log_warn;
+use etch_os::logging::Logger;
+use etch_os::metrics::process::open_files;
+use etch_raft_node::{Progress, RaftStatus};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
@@ -454,7 +454,7 @@ pub fn error(status: StatusCode, message: &str) -> Response<Bytes> {
 #[cfg(feature = "pprof")]
 async fn profile(path: String, query: Option<String>) -> Response<Bytes> {
     let made =
-        tokio::task::spawn_blocking(move || etch_host::profile::answer(&path, query.as_deref()));
+        tokio::task::spawn_blocking(move || etch_os::profile::answer(&path, query.as_deref()));
     let Ok(made) = made.await else {
         return error(StatusCode::INTERNAL_SERVER_ERROR, "the server has stopped");
     };

@@ -7,7 +7,7 @@ use etch_api::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest};
 use etch_member::Member;
 use etch_member::inbox::{Command, answer_channel};
 use etch_member::serving::Serving;
-use etch_node::RaftStatus;
+use etch_raft_node::RaftStatus;
 
 use super::pages;
 

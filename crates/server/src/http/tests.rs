@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::ETCD_VERSION;
 use etch_config::Config;
-use etch_host::logging::Logger;
 use etch_member::metrics::Metrics;
-use etch_node::{Progress, RaftStatus};
+use etch_os::logging::Logger;
+use etch_raft_node::{Progress, RaftStatus};
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use etch_host::logging::Logger;
-use etch_host::{UnixSocket, log_warn, tcp};
+use etch_os::logging::Logger;
+use etch_os::{UnixSocket, log_warn, tcp};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use etch_archive::{Archive, Error, Mark, format_time};
 use etch_archive_store::{Access, Cancel};
+use etch_auto_join::{ArchiveEnd, ArchivedMoment};
 use etch_member::clock::unix_ms;
-use etch_membership::{ArchiveEnd, ArchivedMoment};
 use tokio::sync::oneshot;
 
 use crate::process::join_state::JoinState;

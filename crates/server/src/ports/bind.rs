@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use etch_config::{Config, Tls, Url, urls};
 use etch_gotext::os_error_text;
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_member::start::{StartError, StartFailure};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use etch_tls::Acceptor;
 
 use super::accept::Listener;

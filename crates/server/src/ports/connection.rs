@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_host::logging::Logger;
-use etch_host::tcp;
 use etch_member::serving::Serving;
-use etch_peer::Deadline;
+use etch_os::logging::Logger;
+use etch_os::tcp;
+use etch_raft_transport::Deadline;
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, Bounds, HandshakeLimiter, Refused};
 use http::Response;
@@ -256,7 +256,7 @@ async fn serve_protocol(
         // A peer that stops reading, or whose host is gone, would hold its streams for as long as TCP retransmits.
         let write = (kind == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
         if let (Some(_), Some(socket)) = (write, io.get_ref().tcp()) {
-            etch_host::system::limit_unsent(socket);
+            etch_os::system::limit_unsent(socket);
         }
         let io = Deadline::new(io, None, write);
         // Ignore errors: a failed connection affects only its client.

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_config::Config;
-use etch_host::tcp;
 use etch_member::Member;
 use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
 use etch_member::start::StartError;
+use etch_os::tcp;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};

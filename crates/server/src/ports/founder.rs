@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_config::{Config, Url};
-use etch_host::log_info;
-use etch_host::logging::Logger;
 use etch_member::cluster::outsider::{Caller, SoleFounder};
+use etch_os::log_info;
+use etch_os::logging::Logger;
 use http::Request;
 use tokio::sync::Notify;
 

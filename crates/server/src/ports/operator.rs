@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
-use etch_host::{log_info, log_warn};
-use etch_membership::{
+use etch_auto_join::{
     ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, Mode, RECOVER_PATH, RecoverRequest,
     STATUS_PATH, State,
 };
+use etch_os::{log_info, log_warn};
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};

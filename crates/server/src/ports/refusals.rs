@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::net::SocketAddr;
 
-use etch_host::logging::{Level, Logger};
-use etch_host::{log_at, log_warn};
 use etch_member::clock::Clock;
+use etch_os::logging::{Level, Logger};
+use etch_os::{log_at, log_warn};
 use etch_tls::Refused;
 
 /// The limit of lines per second and thread. Further ones are only counted.

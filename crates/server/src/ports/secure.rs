@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use etch_config::tls::{event_logger, options, peer_options, warn_of_checks};
 use etch_config::{Config, Tls, Url};
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use etch_tls::{Acceptor, Options, self_signed};
 
 /// The TLS acceptors for clients and for peers, where configured.

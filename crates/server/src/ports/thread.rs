@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use etch_host::log_warn;
-use etch_host::metrics::process::open_files;
 use etch_member::mailbox::Mailbox;
 use etch_member::tasks::panic_with;
+use etch_os::log_warn;
+use etch_os::metrics::process::open_files;
 use etch_rpc::{Limits, Stats};
 use etch_state::txn::STACK;
 use etch_state::watch::{Doorbell, Wake};

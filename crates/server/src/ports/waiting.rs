@@ -55,7 +55,7 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
         metrics
             .integrity
             .damaged
-            .set((report.borrow().state == etch_membership::State::Damaged).into());
+            .set((report.borrow().state == etch_auto_join::State::Damaged).into());
     });
     let (settings, opener) = (Settings::new(&join.config), Opener::new(&join.log));
     let (limits, stats, failover) = (Rc::new(limits), Stats::default(), Arc::default());

@@ -7,11 +7,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etch_config::Config;
-use etch_host::log_error;
-use etch_host::logging::Logger;
 use etch_member::Member;
 use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
 use etch_member::start::{StartError, Stopped};
+use etch_os::log_error;
+use etch_os::logging::Logger;
 use futures_util::future::OptionFuture;
 use tokio::time::sleep;
 

@@ -7,18 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_auto_join::health::Replica;
+use etch_auto_join::health::{Checks, FailedCopies, RepairTest};
+use etch_auto_join::{ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, State, Status};
 use etch_config::Config;
-use etch_host::logging::{Level, Logger};
-use etch_host::metrics::Counter;
-use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
-use etch_membership::health::Replica;
-use etch_membership::health::{Checks, FailedCopies, RepairTest};
-use etch_membership::{
-    ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, State, Status,
-};
+use etch_os::logging::{Level, Logger};
+use etch_os::metrics::Counter;
+use etch_os::{log_at, log_info, log_warn};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 

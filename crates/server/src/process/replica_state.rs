@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_auto_join::health::Replica;
 use etch_config::Config;
 use etch_config::urls::Url;
 use etch_member::peers::frames::{SEARCHER, Welcome};
-use etch_membership::health::Replica;
 use etch_tls::Acceptor;
 use http::HeaderMap;
 use tokio::sync::Semaphore;

@@ -1,5 +1,5 @@
 //! `etcdserverpb.Lease`: renewals and remaining times, which only the leader knows. Not here: the checks before that,
-//! grants and revocations (`etch_node::requests`), leases themselves (`etch_state::lease`).
+//! grants and revocations (`etch_raft_node::requests`), leases themselves (`etch_state::lease`).
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use etch_member::Member;
 use etch_member::cluster::leader;
 use etch_member::cluster::routes::RENEW_SINGLY;
 use etch_member::inbox::Command;
-use etch_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
+use etch_raft_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
 use etch_rpc::{MessageStream, StreamSender};
 use etch_state::watch::Wake;
 use futures_util::future::try_join_all;

@@ -11,7 +11,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::mvccpb::event::EventType;
 use etch_api::{Code, Error, KeyRange, Method, Status};
-use etch_node::requests::{Claim, Step, Subject};
+use etch_raft_node::requests::{Claim, Step, Subject};
 use etch_rpc::CallInfo;
 use etch_state::Reply;
 use etch_state::auth::{View, Who};

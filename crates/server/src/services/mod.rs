@@ -25,7 +25,7 @@ use etch_config::Mode;
 use etch_member::CALL;
 use etch_member::cluster::compare::SAME_TXNS_FROM;
 use etch_member::serving::Serving;
-use etch_node::requests::{Claim, Step};
+use etch_raft_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 use etch_state::auth::AuthInfo;
 use etch_state::txn;

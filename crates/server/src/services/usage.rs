@@ -10,7 +10,7 @@ use etch_api::decode::decode;
 use etch_api::levels::Levels;
 use etch_api::pb::etchpb as pb;
 use etch_api::{KeyRange, Status};
-use etch_node::requests::Claim;
+use etch_raft_node::requests::Claim;
 use etch_state::Reply;
 use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;

@@ -15,7 +15,7 @@ use etch_api::pb::etcdserverpb::WatchRequest;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_member::metrics::Metrics;
-use etch_node::requests::{Claim, Subject};
+use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender, auth_notice};
 use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};

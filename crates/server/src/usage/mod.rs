@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use etch_api::levels::Levels;
 use etch_api::{Code, Method};
 use etch_config::Config;
-use etch_host::logging::Logger;
 use etch_member::metrics::Metrics;
 use etch_member::thread_group::ThreadGroup;
-use etch_node::requests::{Claim, Subject};
+use etch_os::logging::Logger;
+use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
 use self::access_log::AccessLog;

@@ -265,7 +265,7 @@ mod tests {
     use std::time::Duration;
 
     use etch_api::Code;
-    use etch_node::requests::Subject;
+    use etch_raft_node::requests::Subject;
 
     use super::*;
 

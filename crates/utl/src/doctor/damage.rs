@@ -6,7 +6,7 @@ use std::path::Path;
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 
 use super::facts::{Input, Log};
 use super::finding::{Finding, Severity, Target};

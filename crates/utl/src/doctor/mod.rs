@@ -123,7 +123,7 @@ fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, F
 /// For example, Debian's etcd keeps its data in `/var/lib/etcd/default`.
 pub(crate) fn no_member(path: &Path) -> String {
     let why = format!("{} is no data directory: it has no directory `member`", path.display());
-    match etch_node::data_nearby(files::disk().as_ref(), path).first() {
+    match etch_raft_node::data_nearby(files::disk().as_ref(), path).first() {
         Some(found) => format!("{why}; {} has one", found.display()),
         None => why,
     }

@@ -12,7 +12,7 @@ use etch_disk::backend::{
 };
 use etch_disk::fs::File;
 use etch_disk::{snap, wal};
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 use etch_state::State;
 use prost::Message as _;
 

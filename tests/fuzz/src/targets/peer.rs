@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
-use etch_peer::codec::{
+use etch_raft_transport::codec::{
     AppendDecoder, AppendEncoder, Decoder, Encoder, Error, MessageDecoder, MessageEncoder,
 };
 

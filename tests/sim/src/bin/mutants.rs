@@ -36,7 +36,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::OpenWatchUnchecked, "etch-state", "auth"),
     (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
     // Simulated members, like the server, serve only after an entry of their own is applied.
-    (Mutant::ReadBeforeReplay, "etch-node", "r105"),
+    (Mutant::ReadBeforeReplay, "etch-raft-node", "r105"),
     // In the simulator, another check usually detects the same corruption first.
     (Mutant::ReadUnchecked, "etch-disk", "checksums"),
     (Mutant::StartUnchecked, "etch-disk", "checksums"),
@@ -48,16 +48,16 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::DuplicateEvents, "etch-sim", "i15248"),
     (Mutant::UnmarkedFragments, "etch-sim", "i9291"),
     (Mutant::EmptyHashCompared, "etch-sim", "i16047"),
-    (Mutant::DeposedLeaderRevokes, "etch-node", "i15247"),
+    (Mutant::DeposedLeaderRevokes, "etch-raft-node", "i15247"),
     // Few seeds have a snapshot at the right moment, or a late response to a read.
     (Mutant::OldTailAfterInstall, "etch-state", "i13922"),
     (Mutant::SnapshotRewindsWatches, "etch-state", "i15271"),
-    (Mutant::ReceivedDatabaseRemoved, "etch-node", "i18055"),
-    (Mutant::ReadIdReused, "etch-node", "i20418"),
+    (Mutant::ReceivedDatabaseRemoved, "etch-raft-node", "i18055"),
+    (Mutant::ReadIdReused, "etch-raft-node", "i20418"),
     // The race of `NewLeaderReadsEarly` is too short to hit. `ReadIndexNotRetried` only delays
     // readers.
-    (Mutant::NewLeaderReadsEarly, "etch-node", "i7331"),
-    (Mutant::ReadIndexNotRetried, "etch-node", "i9566"),
+    (Mutant::NewLeaderReadsEarly, "etch-raft-node", "i7331"),
+    (Mutant::ReadIndexNotRetried, "etch-raft-node", "i9566"),
     // Needs a renewal just when a leader resumes after a pause of seconds.
     (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
     // These need thousands of watchers.
@@ -81,29 +81,29 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SenderConfirmsCopy, "etch-sim", "a_wrong_member_and_its_copy"),
     (Mutant::CopyForgotten, "etch-sim", "a_wrong_member_and_its_copy"),
     (Mutant::DisputeRefusesClients, "etch-sim", "a_wrong_member_and_its_copy"),
-    (Mutant::LeasesOutvote, "etch-node", "comparison::"),
-    (Mutant::DigestWithoutUsers, "etch-node", "comparison::"),
-    (Mutant::DigestWithoutLeases, "etch-node", "comparison::"),
-    (Mutant::CopyVotesUncompared, "etch-node", "comparison::"),
-    (Mutant::MajorityReplaces, "etch-node", "comparison::"),
-    (Mutant::SilencePasses, "etch-node", "comparison::"),
-    (Mutant::LeaderIsRight, "etch-node", "blames_the_minority"),
+    (Mutant::LeasesOutvote, "etch-raft-node", "comparison::"),
+    (Mutant::DigestWithoutUsers, "etch-raft-node", "comparison::"),
+    (Mutant::DigestWithoutLeases, "etch-raft-node", "comparison::"),
+    (Mutant::CopyVotesUncompared, "etch-raft-node", "comparison::"),
+    (Mutant::MajorityReplaces, "etch-raft-node", "comparison::"),
+    (Mutant::SilencePasses, "etch-raft-node", "comparison::"),
+    (Mutant::LeaderIsRight, "etch-raft-node", "blames_the_minority"),
     // This mutant only breaks liveness, which the simulator cannot require while other faults are
     // active.
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
-    (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
+    (Mutant::RevokedLeaseRenewed, "etch-raft-node", "a_renewal_waits_only"),
     // It needs a compaction on another thread within one step of a read.
     (Mutant::ReadRestartsForever, "etch-state", "a_read_that_has_begun_ends"),
     // Only some worlds have replicas, and none checks the memory for them or the age of their proposals.
     (Mutant::ReplicaReadsUnconfirmed, "etch-sim", "replicas_serve_through"),
-    (Mutant::ResumedByIndexAndTerm, "etch-node", "replicas::"),
-    (Mutant::LateReplicaProposal, "etch-node", "replicas::"),
-    (Mutant::UnboundedFeed, "etch-node", "replicas::"),
+    (Mutant::ResumedByIndexAndTerm, "etch-raft-node", "replicas::"),
+    (Mutant::LateReplicaProposal, "etch-raft-node", "replicas::"),
+    (Mutant::UnboundedFeed, "etch-raft-node", "replicas::"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
-    (Mutant::RecoversFromLaggard, "etch-membership", "recovery_prefers_the_newer_term"),
+    (Mutant::RecoversFromLaggard, "etch-auto-join", "recovery_prefers_the_newer_term"),
     (Mutant::RaiseIgnoresEarlierRestores, "etch-sim", "watches_survive_repeated"),
     (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
     (Mutant::ForeignDirectoryUsed, "etch-sim", "auto_join_keeps"),
@@ -115,8 +115,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::DamageNotRepaired, "etch-sim", "auto_join_keeps"),
     (Mutant::UnreadableEntrySkipped, "etch-state", "damage"),
     (Mutant::MissingRowIgnored, "etch-state", "damage"),
-    (Mutant::LastCopyGivenUp, "etch-membership", "damage"),
-    (Mutant::RecoversFromDamaged, "etch-membership", "damage"),
+    (Mutant::LastCopyGivenUp, "etch-auto-join", "damage"),
+    (Mutant::RecoversFromDamaged, "etch-auto-join", "damage"),
     // These need the worlds with an archive.
     (Mutant::UncommittedEntryArchived, "etch-disk", "until_its_own_record_is_written"),
     (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),

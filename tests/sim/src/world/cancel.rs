@@ -8,8 +8,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::raftpb;
-use etch_node::Output;
-use etch_node::replica::Message;
+use etch_raft_node::Output;
+use etch_raft_node::replica::Message;
 use etch_state::auth::AuthInfo;
 
 use super::member::{Caller, Command};

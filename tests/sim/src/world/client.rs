@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use etch_node::requests::Claim;
+use etch_raft_node::requests::Claim;
 
 use super::network::Endpoint;
 use super::workload::Bulk;

@@ -1,7 +1,7 @@
-//! Drives the server's comparison of state digests (`etch_node::comparison`) with simulator events.
+//! Drives the server's comparison of state digests (`etch_raft_node::comparison`) with simulator events.
 //! Any difference is a violation, unless a test has forged a member's data.
 
-use etch_node::comparison::{Method, Round, Verdict, answer, question};
+use etch_raft_node::comparison::{Method, Round, Verdict, answer, question};
 use etch_state::digest::Digest;
 
 use super::member::Process;

@@ -1,9 +1,9 @@
-//! Drives the server's corruption checks (`etch_node::corruption`) with simulator events. No
+//! Drives the server's corruption checks (`etch_raft_node::corruption`) with simulator events. No
 //! simulated fault changes a member's keys, so each alarm is a violation.
 
 use std::collections::VecDeque;
 
-use etch_node::corruption::{self, Answer, Compared, PeerHash, Witnesses};
+use etch_raft_node::corruption::{self, Answer, Compared, PeerHash, Witnesses};
 use etch_state::mvcc::HashKv;
 
 use super::member::{Caller, Command, Process};

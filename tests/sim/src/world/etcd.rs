@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfChange, Entry, EntryType, Message, MessageType as Kind, Snapshot};
-use etch_node::RaftStatus;
+use etch_raft_node::RaftStatus;
 use prost::Message as _;
 
 use super::World;

@@ -7,7 +7,7 @@ use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_disk::fs::mem::Crash;
-use etch_node::RaftStatus;
+use etch_raft_node::RaftStatus;
 use etch_state::mvcc::Store;
 use prost::Message as _;
 

@@ -1,9 +1,9 @@
 //! Drives lease keep-alive and time-to-live requests through the server's code
-//! (`etch_node::requests`). Followers forward them to the leader, which alone tracks lease expiry.
+//! (`etch_raft_node::requests`). Followers forward them to the leader, which alone tracks lease expiry.
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
-use etch_node::requests::{LeaseStep, renewal_reply};
+use etch_raft_node::requests::{LeaseStep, renewal_reply};
 use etch_state::Reply;
 
 use super::member::{Caller, Command};

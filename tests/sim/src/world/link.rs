@@ -1,5 +1,5 @@
 //! The link between two members: its bandwidth, and send queues with the same bounds as in
-//! `etch_peer`.
+//! `etch_raft_transport`.
 
 use std::collections::VecDeque;
 

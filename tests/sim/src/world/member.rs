@@ -16,9 +16,9 @@ use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, Fault, MemDisk};
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
-use etch_node::comparison::{Judge, Origin};
-use etch_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
-use etch_node::{Config, Job, Node, Recovered, Recovery, View};
+use etch_raft_node::comparison::{Judge, Origin};
+use etch_raft_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
+use etch_raft_node::{Config, Job, Node, Recovered, Recovery, View};
 use etch_state::Reply;
 use etch_state::auth::CachedView;
 use etch_state::members::{Member as Row, cluster_id};
@@ -74,7 +74,7 @@ impl Caller {
     }
 }
 
-impl etch_node::Caller for Caller {
+impl etch_raft_node::Caller for Caller {
     fn has_ended(&self) -> bool {
         match self {
             Caller::Write(_, ended) => ended.get(),
@@ -85,7 +85,7 @@ impl etch_node::Caller for Caller {
 }
 
 /// An input of the node.
-pub type Command = etch_node::driver::Command<Caller>;
+pub type Command = etch_raft_node::driver::Command<Caller>;
 
 /// The fault that an injected storage error represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

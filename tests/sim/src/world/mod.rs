@@ -40,7 +40,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::raftpb::Message;
-use etch_node::requests::{Claim, Read};
+use etch_raft_node::requests::{Claim, Read};
 
 use crate::history::{History, Outcome};
 use crate::params::{MS, Options, Params};

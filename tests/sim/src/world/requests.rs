@@ -1,11 +1,11 @@
-//! Drives client requests through the server's code (`etch_node::requests`), with simulator events
+//! Drives client requests through the server's code (`etch_raft_node::requests`), with simulator events
 //! in place of futures.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Code, Error, Method, Status};
-use etch_node::requests::{self, Frontend, Read, Step};
+use etch_raft_node::requests::{self, Frontend, Read, Step};
 use etch_state::Reply;
 use etch_state::mvcc::RangeReply;
 use prost::Message;

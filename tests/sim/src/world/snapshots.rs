@@ -1,5 +1,5 @@
 //! Databases for members that are behind the log. The sender reads its file piece by piece, and the
-//! receiver runs the server's steps (`etch_node::driver::Installer`). Either may be cut short.
+//! receiver runs the server's steps (`etch_raft_node::driver::Installer`). Either may be cut short.
 
 use std::io;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use std::sync::mpsc::{self, Receiver};
 
 use etch_api::pb::raftpb::Message;
 use etch_disk::backend::DatabaseReader;
-use etch_node::Refusal;
-use etch_node::driver::{Download, InstallStep};
+use etch_raft_node::Refusal;
+use etch_raft_node::driver::{Download, InstallStep};
 
 use super::member::{Command, Doom, SNAP_DIR};
 use super::network::Endpoint;

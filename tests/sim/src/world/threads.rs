@@ -1,13 +1,13 @@
 //! The threads of a process: node, apply, WAL and backend. They run the server's steps
-//! (`etch_node::driver`). Each step takes virtual time, and the process may end between any two.
+//! (`etch_raft_node::driver`). Each step takes virtual time, and the process may end between any two.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::Error;
 use etch_disk::backend::Backend as _;
-use etch_node::driver::{self, CommitStep, Committer, LogStep, TurnResult};
-use etch_node::{Job, MemberChange, Note, Output, SaveSnapshot};
+use etch_raft_node::driver::{self, CommitStep, Committer, LogStep, TurnResult};
+use etch_raft_node::{Job, MemberChange, Note, Output, SaveSnapshot};
 use etch_state::Reply;
 use etch_state::version::ETCD;
 

@@ -6,7 +6,7 @@ use etch_api::internal::RequestKind as K;
 use etch_api::pb::authpb::{Permission, permission::Type};
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
-use etch_node::requests::Claim;
+use etch_raft_node::requests::Claim;
 use etch_state::auth::{Auth, AuthInfo, ROOT};
 use etch_state::version::ETCD;
 use prost::Message;

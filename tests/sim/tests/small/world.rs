@@ -16,8 +16,8 @@ use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
-use etch_node::driver::{self, Command, Committer, LogStep, LogWriter};
-use etch_node::{Commit, Config, Node, Output, Recovered, Recovery};
+use etch_raft_node::driver::{self, Command, Committer, LogStep, LogWriter};
+use etch_raft_node::{Commit, Config, Node, Output, Recovered, Recovery};
 use etch_state::members::Member;
 use etch_state::{Reply, SharedState};
 use prost::Message as _;
@@ -35,7 +35,7 @@ const SNAPSHOTS: usize = 2;
 /// Identifies the request that a reply belongs to.
 pub struct Caller(usize);
 
-impl etch_node::Caller for Caller {
+impl etch_raft_node::Caller for Caller {
     fn has_ended(&self) -> bool {
         false
     }

@@ -5,7 +5,7 @@ use std::any::Any;
 use std::process::{Child, Command, Stdio};
 
 use etch_client::{Client, Config, Tls};
-use etch_host::tcp::ReservedPort;
+use etch_os::tcp::ReservedPort;
 use tempfile::TempDir;
 
 /// The server implementation that a test runs against.

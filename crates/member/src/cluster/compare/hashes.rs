@@ -4,7 +4,7 @@
 use std::mem;
 use std::time::Duration;
 
-use etch_node::comparison::{Part, Round, Verdict};
+use etch_raft_node::comparison::{Part, Round, Verdict};
 use etch_state::version::Version;
 use tokio::time::Instant;
 

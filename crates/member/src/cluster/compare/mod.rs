@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etch_config::{Config, Mode};
-use etch_host::{log_error, log_info, log_warn};
-use etch_node::comparison::{Answer, Method, Round, Verdict, question};
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::comparison::{Answer, Method, Round, Verdict, question};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 

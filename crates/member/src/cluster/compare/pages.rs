@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_membership::{STATUS_PATH, Status};
-use etch_node::comparison::{self, Search};
-use etch_peer::CallLimits;
+use etch_auto_join::{STATUS_PATH, Status};
+use etch_raft_node::comparison::{self, Search};
+use etch_raft_transport::CallLimits;
 use etch_state::digest::{self, Digest, RowName};
 use http::{Request, StatusCode, Uri};
 use serde::de::DeserializeOwned;

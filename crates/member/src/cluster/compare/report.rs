@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use etch_host::{log_error, log_warn};
-use etch_node::comparison::{Compared, Part, Round};
+use etch_os::{log_error, log_warn};
+use etch_raft_node::comparison::{Compared, Part, Round};
 use etch_state::digest::RowName;
 use tokio::time::Instant;
 

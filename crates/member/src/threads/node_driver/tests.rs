@@ -11,8 +11,8 @@ use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::wal;
-use etch_host::logging::Logger;
-use etch_node::{Identity, Recovered, Recovery};
+use etch_os::logging::Logger;
+use etch_raft_node::{Identity, Recovered, Recovery};
 use etch_state::members::Member;
 use prost::Message as _;
 
@@ -35,7 +35,7 @@ fn recovery() -> Recovery {
 fn without_peers(identity: Identity) -> Arc<Transport> {
     struct Alone;
 
-    impl etch_peer::Owner for Alone {
+    impl etch_raft_transport::Owner for Alone {
         fn receive(&self, _message: Message) {}
         fn unreachable(&self, _member: u64) {}
         fn process_ended(&self, _member: u64) {}
@@ -47,16 +47,18 @@ fn without_peers(identity: Identity) -> Arc<Transport> {
         fn install<'a>(
             &'a self,
             _message: Message,
-            _body: &'a mut etch_peer::SnapshotBody,
-        ) -> etch_peer::LocalBoxFuture<'a, Result<(), etch_peer::InstallError>> {
+            _body: &'a mut etch_raft_transport::SnapshotBody,
+        ) -> etch_raft_transport::LocalBoxFuture<'a, Result<(), etch_raft_transport::InstallError>>
+        {
             Box::pin(async { Ok(()) })
         }
-        fn in_background(&self, _job: etch_peer::Job) {}
-        fn log(&self, _event: etch_peer::Event) {}
+        fn in_background(&self, _job: etch_raft_transport::Job) {}
+        fn log(&self, _event: etch_raft_transport::Event) {}
     }
 
-    let settings = etch_peer::Settings::new(identity.member, identity.cluster, Vec::new());
-    Transport::new(settings, Arc::new(Alone), Arc::new(etch_peer::Plain))
+    let settings =
+        etch_raft_transport::Settings::new(identity.member, identity.cluster, Vec::new());
+    Transport::new(settings, Arc::new(Alone), Arc::new(etch_raft_transport::Plain))
 }
 
 struct World {
@@ -74,7 +76,7 @@ impl World {
     fn new() -> World {
         let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
         let Recovered { identity, member, .. } = recovery().open(&disk).unwrap();
-        let config = etch_node::Config {
+        let config = etch_raft_node::Config {
             id: identity.member,
             heartbeat_ms: 100,
             election_ms: 1000,
@@ -82,12 +84,12 @@ impl World {
             snapshot_count: 10_000,
             catchup_entries: 5,
             peer_queue_bytes: 64 << 20,
-            log_bytes: etch_node::Config::LOG_BYTES,
+            log_bytes: etch_raft_node::Config::LOG_BYTES,
             max_request_bytes: 1 << 20,
             request_timeout_ms: 7000,
             compaction_batch: 10,
             compaction_pause_ms: 10,
-            tail_bytes: etch_node::Config::TAIL_BYTES,
+            tail_bytes: etch_raft_node::Config::TAIL_BYTES,
             is_observer: false,
             commit_interval_ms: LONG_MS,
             commit_changes: 10_000,

@@ -7,8 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use etch_host::logging::Logger;
 use etch_net::Address;
+use etch_os::logging::Logger;
 use etch_rpc::Status;
 use etch_rpc::client::Channel;
 use tokio::sync::Notify;

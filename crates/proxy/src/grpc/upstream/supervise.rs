@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
 use etch_net::Address;
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use etch_rpc::client::Channel;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_local};

@@ -16,7 +16,7 @@ use etch_api::Method;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use etch_host::metrics::Counter;
+use etch_os::metrics::Counter;
 use etch_rpc::client::check_length;
 use etch_rpc::{CallInfo, MessageStream, Payload, RunBuf, Status, StreamSender};
 use futures_util::FutureExt as _;

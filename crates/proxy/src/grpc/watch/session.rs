@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{WatchRequest, WatchResponse};
 use etch_api::{Error, Method};
-use etch_host::log_warn;
+use etch_os::log_warn;
 use etch_rpc::Status;
 use etch_rpc::client::{Call, Failed};
 use prost::Message as _;

@@ -1,18 +1,18 @@
-//! Operations on the data directory while the member is stopped. `etch_node` implements the changes
+//! Operations on the data directory while the member is stopped. `etch_raft_node` implements the changes
 //! to the files.
 
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use etch_auto_join::{Row, Stored};
 use etch_config::Config;
 use etch_disk::fs::Disk;
-use etch_host::logging::Logger;
-use etch_host::{log_error, log_info, log_warn};
 use etch_member::clock::unix_ms;
 use etch_member::start;
-use etch_membership::{Row, Stored};
-use etch_node::{Recovery, SnapshotFile};
+use etch_os::logging::Logger;
+use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::{Recovery, SnapshotFile};
 
 use crate::auth::password::Passwords;
 use crate::process::host::blocking;

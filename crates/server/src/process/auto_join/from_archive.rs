@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use etch_archive::{Archive, Error, Moment, Step, Workspace, format_time};
 use etch_archive_store::{Access, Cancel};
+use etch_auto_join::{ArchivedMoment, CommandError, ReasonKind, Report};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
-use etch_host::{log_info, log_warn};
 use etch_member::clock::unix_ms;
-use etch_membership::{ArchivedMoment, CommandError, ReasonKind, Report};
+use etch_os::{log_info, log_warn};
 
 use crate::ports::archive_end::{CancelOnDrop, archived_moment, look_up};
 use crate::process::host::blocking;

@@ -1,4 +1,4 @@
-//! Implements [`Machine`], through which the auto-join logic of `etch_membership` controls the
+//! Implements [`Machine`], through which the auto-join logic of `etch_auto_join` controls the
 //! server.
 
 use std::cell::RefCell;
@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_host::{log_error, log_warn};
+use etch_auto_join::{
+    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode,
+    Report, Roster, Row, Settings, Start, Stored,
+};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
 use etch_member::clock::Clock;
 use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
-use etch_membership::{
-    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode,
-    Report, Roster, Row, Settings, Start, Stored,
-};
+use etch_os::{log_error, log_warn};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -34,7 +34,7 @@ pub struct Process {
     settings: Settings,
     clock: Clock,
     directory: Arc<Directory>,
-    peers: etch_peer::Client,
+    peers: etch_raft_transport::Client,
     calls: Calls,
     passwords: Passwords,
     requests: Mutex<Requests>,
@@ -57,7 +57,7 @@ impl Role for Process {
             settings: Settings { name: config.name.clone(), url: url.to_string(), is_observer },
             clock: Clock::start(),
             directory: Directory::new(config, log)?,
-            peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
+            peers: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
             calls: Calls::new(config, log)?,
             passwords: Passwords::new(config.bcrypt_cost, &host.lifecycle.threads),
             requests: Mutex::new(requests),
@@ -83,7 +83,7 @@ impl Role for Process {
             std::future::pending().await
         };
         tokio::select! {
-            why = etch_membership::run(self) => why,
+            why = etch_auto_join::run(self) => why,
             why = beside => why,
         }
     }

@@ -1,4 +1,4 @@
-//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_membership`.
+//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_auto_join`.
 
 mod directory;
 #[cfg(feature = "archive")]

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_host::{log_info, log_warn};
+use etch_auto_join::{Answer, CallError, Row};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, probe};
-use etch_membership::{Answer, CallError, Row};
+use etch_os::{log_info, log_warn};
 
 use crate::process::host::blocking;
 use crate::process::join_state::{Admins, JoinState, Tested};
@@ -87,7 +87,7 @@ impl Login {
 /// A repair begins only if the process answers at its own peer URL.
 async fn reaches_itself(join: &JoinState) -> Result<(), String> {
     let dialer = join.current().member.as_ref().map(|member| Arc::clone(&member.peers.dialer));
-    let peers = etch_peer::Client::new(dialer.ok_or("no member runs")?);
+    let peers = etch_raft_transport::Client::new(dialer.ok_or("no member runs")?);
     let urls = etch_config::urls::strings(&join.config.initial_advertise_peer_urls);
     let answers = probe(&peers, &urls, &join.config).await;
     Answer::check_own(answers.first(), &urls.concat(), join.current().instance)

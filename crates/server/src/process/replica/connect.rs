@@ -1,15 +1,15 @@
-//! Connects a replica to one of its sources, in the order that `etch_node::replica::Sources`
+//! Connects a replica to one of its sources, in the order that `etch_raft_node::replica::Sources`
 //! chooses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_host::log_warn;
 use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, SEARCHER, UPSTREAM, Welcome};
-use etch_node::replica::End;
-use etch_peer::CallLimits;
-use etch_peer::duplex::{Receiver, Sender};
+use etch_os::log_warn;
+use etch_raft_node::replica::End;
+use etch_raft_transport::CallLimits;
+use etch_raft_transport::duplex::{Receiver, Sender};
 use etch_tls::DialFault;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;

@@ -10,9 +10,9 @@ use etch_member::Member;
 use etch_member::peers::frames::{self, Frame, Welcome};
 use etch_member::peers::replicas::REPORT_INTERVAL;
 use etch_member::start::Startup;
-use etch_node::Identity;
-use etch_node::replica::{End, Message};
-use etch_peer::duplex::{Receiver, Sender};
+use etch_raft_node::Identity;
+use etch_raft_node::replica::{End, Message};
+use etch_raft_transport::duplex::{Receiver, Sender};
 use tokio::time::sleep;
 
 use super::Replica;

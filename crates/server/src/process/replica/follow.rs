@@ -4,14 +4,14 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use etch_host::log_warn;
+use etch_auto_join::State;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::peers::frames::{self, Frame};
 use etch_member::peers::replicas::{OpenLink, Outbox, REPORT_INTERVAL};
-use etch_membership::State;
-use etch_node::replica::{End, Message};
-use etch_peer::duplex::{Receiver, Sender};
+use etch_os::log_warn;
+use etch_raft_node::replica::{End, Message};
+use etch_raft_transport::duplex::{Receiver, Sender};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

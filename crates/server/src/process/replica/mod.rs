@@ -11,11 +11,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_host::{log_error, log_warn};
+use etch_auto_join::{Report, State};
 use etch_member::Member;
 use etch_member::lifecycle::Fatal;
-use etch_membership::{Report, State};
-use etch_node::replica::Sources;
+use etch_os::{log_error, log_warn};
+use etch_raft_node::replica::Sources;
 use tokio::time::{sleep, timeout};
 
 use self::connect::Connection;
@@ -42,7 +42,7 @@ pub struct Replica {
     sources: RefCell<Sources>,
     /// The password with which a source last accepted this replica.
     accepted_password: RefCell<Option<String>>,
-    client: etch_peer::Client,
+    client: etch_raft_transport::Client,
     directory: Arc<Directory>,
 }
 
@@ -72,7 +72,7 @@ impl Role for Replica {
             sources: RefCell::new(Sources::new(urls.len(), random())),
             urls,
             accepted_password: RefCell::default(),
-            client: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
+            client: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
             directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
             host,
         })

@@ -8,8 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_api::methods::Streaming;
 use etch_api::{Code, KeyRange};
-use etch_host::logging::push_json_string;
-use etch_node::requests::Names;
+use etch_os::logging::push_json_string;
+use etch_raft_node::requests::Names;
 
 use crate::usage::Ended;
 
@@ -181,7 +181,7 @@ fn push_address(out: &mut String, address: SocketAddr) {
 mod tests {
     use bytes::Bytes;
     use etch_api::Method;
-    use etch_node::requests::Subject;
+    use etch_raft_node::requests::Subject;
 
     use super::super::super::Who;
     use super::*;

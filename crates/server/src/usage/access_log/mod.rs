@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
-use etch_host::log_warn;
-use etch_host::logging::{LineFile, Logger, Timestamps};
 use etch_member::metrics::Metrics;
 use etch_member::thread_group::ThreadGroup;
+use etch_os::log_warn;
+use etch_os::logging::{LineFile, Logger, Timestamps};
 
 use super::{Ended, traffic};
 
@@ -214,7 +214,7 @@ mod tests {
     use std::fs;
 
     use etch_api::{Code, Method};
-    use etch_node::requests::Subject;
+    use etch_raft_node::requests::Subject;
 
     use super::*;
     use crate::usage::Who;

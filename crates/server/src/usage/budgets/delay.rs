@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use etch_api::{Error, KeyRange, Method, Status};
-use etch_node::requests::Adds;
+use etch_raft_node::requests::Adds;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::bucket::SECOND;

@@ -2,7 +2,7 @@
 //! health probes, and those of administrators.
 
 use etch_api::{KeyRange, Method};
-use etch_node::requests::Subject;
+use etch_raft_node::requests::Subject;
 
 use crate::usage::RequestInfo;
 

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use etch_config::limits::{self, Limits, Rule};
-use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn};
+use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 
 /// The limits file of a member.
 pub struct LimitsFile {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use etch_api::KeyRange;
 use etch_config::Network;
 use etch_config::limits::Rule;
-use etch_node::requests::Subject;
+use etch_raft_node::requests::Subject;
 
 use crate::usage::Who;
 

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use etch_api::{Code, KeyRange, Method, Status};
 use etch_config::Network;
 use etch_config::limits::Rule;
-use etch_host::logging::Logger;
-use etch_node::requests::{Adds, Subject};
+use etch_os::logging::Logger;
+use etch_raft_node::requests::{Adds, Subject};
 
 use self::bucket::{Bucket, Rate, SECOND};
 pub use self::delay::{Delay, Paid};

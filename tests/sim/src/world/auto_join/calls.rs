@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::PutRequest;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_membership::{Added, Answer, CallError, Mode, Roster, Status};
+use etch_auto_join::{Added, Answer, CallError, Mode, Roster, Status};
 use etch_state::Reply;
 use etch_state::members::Admission;
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_membership::health::Evidence;
-use etch_membership::{Answer, Row, Survey, judge};
-use etch_node::Recovered;
+use etch_auto_join::health::Evidence;
+use etch_auto_join::{Answer, Row, Survey, judge};
+use etch_raft_node::Recovered;
 
 use super::{Health, NAMES, OBSERVER, World};
 use crate::history::Base;

@@ -4,9 +4,9 @@
 use std::io;
 use std::path::Path;
 
+use etch_auto_join::{List, Survey, substitute};
 use etch_disk::backend::{Scrub, open_read_only};
 use etch_disk::fs::{Disk as _, Open};
-use etch_membership::{List, Survey, substitute};
 
 use super::tasks::Sim;
 use super::{Health, NAMES, World};

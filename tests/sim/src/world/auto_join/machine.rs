@@ -3,12 +3,12 @@
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_disk::fs::mem::Crash;
-use etch_membership::{
+use etch_auto_join::{
     Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
     Roster, Row, Settings, Start, Stored,
 };
-use etch_node::{RecoverError, Recovery, SnapshotFile};
+use etch_disk::fs::mem::Crash;
+use etch_raft_node::{RecoverError, Recovery, SnapshotFile};
 
 use super::archive::{self, Backup};
 use super::tasks::Sim;
@@ -288,7 +288,7 @@ impl World {
         };
         let task = self.spawn(async move |sim| {
             let machine = Simulated { sim, host, settings };
-            let why = etch_membership::run(&machine).await;
+            let why = etch_auto_join::run(&machine).await;
             machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
         });
         let (instance, report) = (self.rng.number(), Report::default());

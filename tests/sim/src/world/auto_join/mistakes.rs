@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use etch_auto_join::Row;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, MemDisk};
-use etch_membership::Row;
 
 use super::tasks::Sim;
 use super::{Health, OBSERVER, World};

@@ -1,5 +1,5 @@
 //! Simulates clusters with `--auto-join`. Each simulated member is then a machine, on which an
-//! agent (`etch_membership::run`) starts, stops and replaces the member.
+//! agent (`etch_auto_join::run`) starts, stops and replaces the member.
 
 mod archive;
 mod calls;
@@ -17,10 +17,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::Message;
+use etch_auto_join::{Command, Ended, Entry, Integrity, List, MemberStatus, Report, Row};
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
-use etch_membership::{Command, Ended, Entry, Integrity, List, MemberStatus, Report, Row};
-use etch_node::{Identity, Note};
+use etch_raft_node::{Identity, Note};
 
 use self::archive::Backup;
 use self::checks::Truth;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use etch_membership::{Command, State, Survey, plan_recovery};
+use etch_auto_join::{Command, State, Survey, plan_recovery};
 
 use super::tasks::Sim;
 use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, mistakes};

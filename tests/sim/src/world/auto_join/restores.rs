@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use etch_disk::backend::Backend as _;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::fs::{Disk as _, Open, read_all};
-use etch_node::restore::digest;
+use etch_raft_node::restore::digest;
 
 use super::{NAMES, OBSERVER, OPERATOR, World};
 

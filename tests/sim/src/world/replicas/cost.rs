@@ -2,7 +2,7 @@
 
 use etch_api::internal::RequestKind;
 use etch_api::pb::{etcdserverpb as pb, raftpb};
-use etch_node::replica::Message;
+use etch_raft_node::replica::Message;
 use prost::Message as _;
 
 use super::Address;

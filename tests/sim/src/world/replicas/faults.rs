@@ -1,6 +1,6 @@
 //! The faults of replicas and their links.
 
-use etch_node::replica::{Message, Sources};
+use etch_raft_node::replica::{Message, Sources};
 
 use super::links::{Frame, Link, REPLICA, SOURCE};
 use crate::params::ReplicaFault;

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use etch_disk::backend::DatabaseReader;
-use etch_node::replica::{End, Message};
+use etch_raft_node::replica::{End, Message};
 
 use crate::params::{MS, SECOND};
 use crate::world::member::{Caller, Command, Process};

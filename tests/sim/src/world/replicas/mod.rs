@@ -1,6 +1,6 @@
 //! Read replicas. Each is a simulated member with the role `Replica`, so it shares the members'
 //! threads, clients and checks. This module finds a source, and copies or discards the replica's
-//! database. The decisions come from `etch_node::replica`.
+//! database. The decisions come from `etch_raft_node::replica`.
 
 pub mod cost;
 mod faults;
@@ -15,8 +15,8 @@ use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::fs::{Disk, Open};
-use etch_node::Identity;
-use etch_node::replica::{End, Message, Sources};
+use etch_raft_node::Identity;
+use etch_raft_node::replica::{End, Message, Sources};
 use etch_state::members::Member as Row;
 
 use self::links::{Frame, Link, REPLICA, SOURCE};

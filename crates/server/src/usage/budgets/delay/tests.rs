@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use etch_api::Code;
-use etch_node::requests::Subject;
+use etch_raft_node::requests::Subject;
 use tokio::task::{JoinHandle, LocalSet, spawn_local, yield_now};
 use tokio::time::sleep;
 

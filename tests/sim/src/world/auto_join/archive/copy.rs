@@ -6,7 +6,7 @@ use std::sync::Arc;
 use etch_archive::{Maintainer, Member, Moment, Note, Settings, Shared, Uploader, Workspace};
 use etch_disk::backend::{Backend as _, Bolt, Options, Snapshot};
 use etch_disk::fs::{Disk, MemDisk};
-use etch_node::{Position, SnapshotFile};
+use etch_raft_node::{Position, SnapshotFile};
 use etch_state::members::Member as Row;
 use etch_state::offline;
 use etch_state::raise::LastRaise;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use etch_node::Position;
+use etch_raft_node::Position;
 
 use crate::rng::Rng;
 use crate::world::World;

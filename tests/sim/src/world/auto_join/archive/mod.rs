@@ -22,7 +22,7 @@ use etch_archive::{
 };
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_disk::fs::Disk;
-use etch_node::{Identity, Position};
+use etch_raft_node::{Identity, Position};
 use etch_state::raise::LastRaise;
 use prost::Message as _;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_peer::{CallError, CallLimits, Client, Plain};
+use etch_raft_transport::{CallError, CallLimits, Client, Plain};
 use http::{Method, Request, Response};
 
 use crate::member::{CLUSTER, Closed, Heard, Member, run};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_peer::{Address, BoxFuture, CallError, CallLimits, Client, Dialer, Stream};
+use etch_raft_transport::{Address, BoxFuture, CallError, CallLimits, Client, Dialer, Stream};
 use http::Request;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, duplex};
 use tokio::task::JoinSet;

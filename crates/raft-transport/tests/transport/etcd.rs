@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
-use etch_peer::{CallLimits, Client, Plain};
+use etch_raft_transport::{CallLimits, Client, Plain};
 use http::Request;
 use sha1::{Digest, Sha1};
 use tokio::net::TcpListener;
@@ -173,7 +173,7 @@ fn an_etcd_refuses_the_same() {
         let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));
         let id = member_id(&their_url);
         let cluster = cluster_id(&mut [id]);
-        let change = |settings: &mut etch_peer::Settings| settings.cluster = cluster;
+        let change = |settings: &mut etch_raft_transport::Settings| settings.cluster = cluster;
         let member = Member::on(ours, our_url, id, change, false);
         drop((theirs, clients));
         let etcd = Etcd::start(&program, &client, &their_url, None);
@@ -209,7 +209,7 @@ fn an_etcd_takes_this_for_a_follower() {
         let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));
         let (us, them) = (member_id(&our_url), member_id(&their_url));
         let cluster = cluster_id(&mut [us, them]);
-        let change = |settings: &mut etch_peer::Settings| settings.cluster = cluster;
+        let change = |settings: &mut etch_raft_transport::Settings| settings.cluster = cluster;
         let mut member = Member::on(ours, our_url.clone(), us, change, false);
         drop((theirs, clients));
         let etcd = Etcd::start(&program, &client, &their_url, Some(&our_url));

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Message, MessageType, Snapshot};
-use etch_peer::{Event, SnapshotSource};
+use etch_raft_transport::{Event, SnapshotSource};
 
 use crate::member::{Closed, Heard, Member, Pieces, message, run};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
-use etch_peer::Event;
+use etch_raft_transport::Event;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -278,7 +278,8 @@ fn the_newest_stream_wins() {
 #[test]
 fn i22051_a_peer_that_stops_reading_disturbs_no_other() {
     run(async {
-        let change = |settings: &mut etch_peer::Settings| settings.append_queue_bytes = 1 << 20;
+        let change =
+            |settings: &mut etch_raft_transport::Settings| settings.append_queue_bytes = 1 << 20;
         let mut a = Member::with(0xa, change, false).await;
         let mut b = Member::new(0xb).await;
         a.knows(&b);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
-use etch_peer::{
+use etch_raft_transport::{
     BoxError, Deadline, Dialer, Event, InstallError, Job, LocalBoxFuture, Owner, Plain, PlainBody,
     Settings, SnapshotBody, SnapshotSource, Stream, Transport,
 };

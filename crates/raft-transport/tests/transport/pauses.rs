@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_peer::{Address, BoxFuture, Dialer, Event, SnapshotSource, Stream};
+use etch_raft_transport::{Address, BoxFuture, Dialer, Event, SnapshotSource, Stream};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
