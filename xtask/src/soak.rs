@@ -35,7 +35,8 @@ const BATCHES: &[(&str, &str)] = &[
 /// Runs batches until the time is over.
 pub fn run(root: &Path, mut args: impl Iterator<Item = String>) -> Result<(), String> {
     let target = target_dir(root);
-    let (mut minutes, mut etch) = (60_u32, target.join("debug/etch").display().to_string());
+    let mut minutes = 60_u32;
+    let mut etch = target.join("debug/etch").display().to_string();
     while let Some(arg) = args.next() {
         match (arg.as_str(), args.next()) {
             ("--minutes", Some(n)) => {
@@ -57,9 +58,12 @@ pub fn run(root: &Path, mut args: impl Iterator<Item = String>) -> Result<(), St
 }
 
 fn soak(target: &Path, etch: &str, time: Duration) -> Result<(), String> {
-    let (began, random, logs) = (Instant::now(), RandomState::new(), target.join("soak"));
+    let began = Instant::now();
+    let random = RandomState::new();
+    let logs = target.join("soak");
     fs::create_dir_all(&logs).map_err(|e| format!("{}: {e}", logs.display()))?;
-    let (mut count, mut failures) = (0, Vec::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
     while count < BATCHES.len() || began.elapsed() < time {
         let (chore, options) = BATCHES[count % BATCHES.len()];
         count += 1;

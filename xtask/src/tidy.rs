@@ -257,7 +257,8 @@ fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
 /// Each crate that the workspace depends on has its reason in [`DECISIONS`].
 fn check_dependencies(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let read = |name: &str| fs::read_to_string(root.join(name)).map_err(|e| format!("{name}: {e}"));
-    let (manifest, page) = (read("Cargo.toml")?, read(DECISIONS)?);
+    let manifest = read("Cargo.toml")?;
+    let page = read(DECISIONS)?;
     let section = manifest.split("[workspace.dependencies]").nth(1).unwrap_or_default();
     for line in section.lines().take_while(|line| !line.starts_with('[')) {
         let name = line.split([' ', '=']).next().unwrap_or_default();

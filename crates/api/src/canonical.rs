@@ -39,7 +39,8 @@ pub fn is_canonical<M: Name>(bytes: &[u8]) -> bool {
 }
 
 fn check(fields: Fields, mut rest: &[u8], depth: usize) -> Option<()> {
-    let (mut previous, mut has_oneof) = (0, false);
+    let mut previous = 0;
+    let mut has_oneof = false;
     while !rest.is_empty() {
         let key = take_shortest_varint(&mut rest)?;
         let &(number, kind, label) = fields.iter().find(|field| field.0 == key >> 3)?;
@@ -123,7 +124,8 @@ mod tests {
     }
 
     fn put() -> PutRequest {
-        let (key, value) = ("k".into(), "v".into());
+        let key = "k".into();
+        let value = "v".into();
         PutRequest { key, value, lease: -1, prev_kv: true, ..Default::default() }
     }
 
@@ -156,7 +158,8 @@ mod tests {
     fn check_neighbours<M: Message + Default + Name>(request: &M) {
         let sent = Bytes::from(request.encode_to_vec());
         assert_eq!(canonical(request, sent.clone()).as_ptr(), sent.as_ptr(), "it is not copied");
-        let (mut kept, mut rewritten) = (0, 0);
+        let mut kept = 0;
+        let mut rewritten = 0;
         for at in 0..sent.len() {
             for byte in 0..=u8::MAX {
                 let replaced = [&sent[..at], &[byte], &sent[at + 1..]].concat();
@@ -183,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_transaction_beyond_the_depth_of_the_check_is_encoded_again() {
-        let (mut received, mut wanted) = (b"\x0a\x02\x08\x00".to_vec(), b"\x0a\x00".to_vec());
+        let mut received = b"\x0a\x02\x08\x00".to_vec();
+        let mut wanted = b"\x0a\x00".to_vec();
         for tag in [4, 2].repeat(MAX_DEPTH / 2 + 5) {
             for bytes in [&mut received, &mut wanted] {
                 let inner = std::mem::take(bytes);

@@ -385,7 +385,8 @@ mod tests {
     #[test]
     fn a_known_field_of_another_wire_type_is_unknown() {
         let want = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
-        let (key, lease) = (field(1, b"k"), varint(3, 7));
+        let key = field(1, b"k");
+        let lease = varint(3, 7);
         let fixed64 = [&[3 << 3 | 1][..], &[0; 8]].concat();
         let fixed32 = [&[1 << 3 | 5][..], &[0; 4]].concat();
         let group = [1 << 3 | 3, 0x12, 1, b'x', 1 << 3 | 4];

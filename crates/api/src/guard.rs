@@ -22,7 +22,8 @@ const MARK: RequestOp = RequestOp { request: None };
 /// `None` in the usual case that no branch needs a guard.
 pub fn with_guards(request: &TxnRequest, has_user: bool) -> Option<TxnRequest> {
     let guard = |ops| guard(ops, &request.compare, has_user);
-    let (success, failure) = (guard(&request.success), guard(&request.failure));
+    let success = guard(&request.success);
+    let failure = guard(&request.failure);
     if success.is_none() && failure.is_none() {
         return None;
     }
@@ -50,7 +51,8 @@ pub fn without_guard(ops: &[RequestOp]) -> &[RequestOp] {
 /// only a permission check therefore goes into the guard's failure branch, which never runs.
 fn guard(ops: &[RequestOp], compares: &[Compare], has_user: bool) -> Option<RequestOp> {
     let writes = ops.iter().any(|op| !matches!(op.request, Some(Request::RequestRange(_))));
-    let (mut success, mut failure) = (Vec::new(), Vec::new());
+    let mut success = Vec::new();
+    let mut failure = Vec::new();
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
         // If the transaction compares the same keys, etcd already checks the read permission for
@@ -72,7 +74,9 @@ fn guard(ops: &[RequestOp], compares: &[Compare], has_user: bool) -> Option<Requ
 
 /// Returns a count-only copy of a range request: the cheapest read of the same keys and revision.
 fn count(range: &RangeRequest) -> RequestOp {
-    let (key, range_end, revision) = (range.key.clone(), range.range_end.clone(), range.revision);
+    let key = range.key.clone();
+    let range_end = range.range_end.clone();
+    let revision = range.revision;
     let count = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
     RequestOp { request: Some(Request::RequestRange(count)) }
 }

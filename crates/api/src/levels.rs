@@ -35,7 +35,9 @@ impl Levels {
         if self.depth == 0 {
             return Ok(from);
         }
-        let (mut end, mut levels, mut is_inside) = (from, 0, false);
+        let mut end = from;
+        let mut levels = 0;
+        let mut is_inside = false;
         for (i, byte) in key.iter().enumerate().skip(from) {
             if !self.is_separator[usize::from(*byte)] {
                 is_inside = true;

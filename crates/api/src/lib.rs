@@ -28,7 +28,8 @@ pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The etcd API version: [`ETCD_VERSION`] without the patch number.
 pub const API_VERSION: &str = {
-    let (bytes, mut end) = (ETCD_VERSION.as_bytes(), ETCD_VERSION.len());
+    let bytes = ETCD_VERSION.as_bytes();
+    let mut end = ETCD_VERSION.len();
     while bytes[end - 1] != b'.' {
         end -= 1;
     }

@@ -37,7 +37,8 @@ impl Bucket {
         }
         let prefix = Path::parse(prefix.replace("%3F", "?"));
         let prefix = prefix.map_err(|why| format!("--archive-url: {why}"))?.to_string();
-        let (mut builder, mut authorities) = (AmazonS3Builder::new(), None);
+        let mut builder = AmazonS3Builder::new();
+        let mut authorities = None;
         // Trim the values, because a Kubernetes Secret created with `echo` ends with a newline.
         let variables = variables.iter().map(|(name, value)| (name, value.trim()));
         for (name, value) in

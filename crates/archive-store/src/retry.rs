@@ -37,7 +37,8 @@ impl Retry {
         request: impl Fn() -> F,
     ) -> Result<T, Error> {
         let Some(report) = &self.report else { return request().await };
-        let (began, mut backoff) = (Instant::now(), BACKOFF_MIN);
+        let began = Instant::now();
+        let mut backoff = BACKOFF_MIN;
         loop {
             let result = request().await;
             let cause = result.as_ref().err().and_then(|error| self.temporary_cause(error));

@@ -130,10 +130,8 @@ fn absent_as_none<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
 
 impl Store for S3 {
     fn create(&self, name: &str, content: Bytes) -> io::Result<bool> {
-        let (path, mode) = (
-            self.path(name)?,
-            if self.is_conditional { PutMode::Create } else { PutMode::Overwrite },
-        );
+        let path = self.path(name)?;
+        let mode = if self.is_conditional { PutMode::Create } else { PutMode::Overwrite };
         let created = self.with_fallback(&CHECKSUMS, |client| {
             self.send(|| async {
                 match client.put_opts(&path, content.clone().into(), mode.clone().into()).await {
@@ -172,7 +170,9 @@ impl Store for S3 {
     }
 
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
-        let (dir, mut names, mut page_token) = (format!("{}{dir}/", self.prefix), Vec::new(), None);
+        let dir = format!("{}{dir}/", self.prefix);
+        let mut names = Vec::new();
+        let mut page_token = None;
         let client = self.client();
         while names.len() < limit {
             let options = PaginatedListOptions {
@@ -201,7 +201,8 @@ impl Store for S3 {
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {
-        let (root, client) = (self.path("")?, self.client());
+        let root = self.path("")?;
+        let client = self.client();
         let found = self.send(|| client.list_with_delimiter(Some(&root)))?.common_prefixes;
         Ok(found.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
@@ -218,7 +219,8 @@ impl Store for S3 {
     }
 
     fn upload(&self, name: &str, content: &mut dyn Read, size: u64) -> io::Result<()> {
-        let (path, part_bytes) = (self.path(name)?, PART_BYTES_MIN.max(size.div_ceil(PARTS_MAX)));
+        let path = self.path(name)?;
+        let part_bytes = PART_BYTES_MIN.max(size.div_ceil(PARTS_MAX));
         let mut read_part = || {
             let mut part = Vec::with_capacity(part_bytes.min(size) as usize);
             content.take(part_bytes).read_to_end(&mut part).map(|_| Bytes::from(part))
@@ -247,7 +249,8 @@ impl Store for S3 {
     }
 
     fn download(&self, name: &str) -> io::Result<Option<Box<dyn Read + '_>>> {
-        let (path, client) = (self.path(name)?, self.client());
+        let path = self.path(name)?;
+        let client = self.client();
         let head = self.send(|| async { absent_as_none(client.head(&path).await) })?;
         Ok(head.map(|head| {
             Box::new(Download {
@@ -276,7 +279,8 @@ impl Read for Download<'_> {
         self.ranges.pop_front_if(|range| range.is_empty());
         if self.ranges.is_empty() {
             let end = self.size.min(self.offset + RANGES * RANGE_BYTES);
-            let (client, path) = (&self.store.client(), &self.path);
+            let client = &self.store.client();
+            let path = &self.path;
             let get = |from: u64| {
                 self.store
                     .retry

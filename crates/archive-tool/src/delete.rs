@@ -7,8 +7,9 @@ use crate::tool::{Tool, fail, warn};
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
-    let (archive, failed, given) =
-        (&tool.archive, |error| tool.failed(error), matches.args[0].trim());
+    let archive = &tool.archive;
+    let failed = |error| tool.failed(error);
+    let given = matches.args[0].trim();
     let timelines = archive.timelines().map_err(failed)?;
     let number = given.parse().ok().filter(|number| timelines.has_had(*number));
     let number = number

@@ -50,12 +50,16 @@ impl History<'_> {
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
-    let (archive, failed) = (&tool.archive, |error| tool.failed(error));
-    let (from, to) = (tool.locate(&matches.args[0])?, tool.locate(&matches.args[1])?);
-    let (selection, with_values) = (Selection::new(matches), matches.is_on("values"));
+    let archive = &tool.archive;
+    let failed = |error| tool.failed(error);
+    let from = tool.locate(&matches.args[0])?;
+    let to = tool.locate(&matches.args[1])?;
+    let selection = Selection::new(matches);
+    let with_values = matches.is_on("values");
     let (_temporary, at) = tool.workspace()?;
     let mut replay = archive.replay(&from, &at, &mut tool.meter()).map_err(failed)?;
-    let (first, old) = (replay.mark().revision, selection.read(&tool, &replay, with_values)?);
+    let first = replay.mark().revision;
+    let old = selection.read(&tool, &replay, with_values)?;
     let mut history = History {
         selection: &selection,
         meter: tool.meter(),
@@ -69,7 +73,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     }
     // Dropping the old meter clears its progress line from the terminal.
     history.meter = tool.meter();
-    let (last, new) = (replay.mark().revision, selection.read(&tool, &replay, with_values)?);
+    let last = replay.mark().revision;
+    let new = selection.read(&tool, &replay, with_values)?;
     // Remove the temporary database before printing, because a closed pipe ends the process without
     // cleanup.
     drop((replay, _temporary));
@@ -77,7 +82,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
 
     let mut counts = [0; 3];
     for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-        let (old, new) = (old.get(key), new.get(key));
+        let old = old.get(key);
+        let new = new.get(key);
         let (kind, sign, verb) = match (old, new) {
             (Some(old), Some(new)) if (&old.value, old.lease) == (&new.value, new.lease) => {
                 continue;

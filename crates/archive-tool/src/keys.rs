@@ -86,7 +86,8 @@ impl Selection {
         replay: &Replay<'_>,
         with_values: bool,
     ) -> Result<BTreeMap<Bytes, Version>, Failure> {
-        let (mut keys, mut meter) = (BTreeMap::new(), tool.meter());
+        let mut keys = BTreeMap::new();
+        let mut meter = tool.meter();
         let read = offline::live_keys(&replay.database(), &mut |kv| {
             if self.select(kv.key) {
                 let value =

@@ -26,7 +26,8 @@ pub fn run(words: &[String]) -> u8 {
         .iter()
         .map(|word| if is_moment(word) { format!(" {word}") } else { word.clone() })
         .collect();
-    let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
+    let mut out = std::io::stdout();
+    let mut err = std::io::stderr();
     etch_cli::run(program(), &words, &mut Streams { out: &mut out, err: &mut err })
 }
 

@@ -89,7 +89,8 @@ impl Line {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (timeline, last) = (&self.range.timeline, self.range.last());
+        let timeline = &self.range.timeline;
+        let last = self.range.last();
         let [from, to, revisions] = match self.oldest {
             Some(base) => [
                 format_time(base.time_ms),

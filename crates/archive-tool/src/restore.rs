@@ -31,8 +31,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     File::open(&at.path).and_then(|file| file.sync_all()).map_err(failed)?;
     check_new()?;
     fs::rename(&at.path, &output).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
-    let (file, timeline, time) =
-        (given.display(), target.timeline.number, format_time(mark.time_ms));
+    let file = given.display();
+    let timeline = target.timeline.number;
+    let time = format_time(mark.time_ms);
     print_line(&format!(
         "{file} has revision {} of timeline {timeline}, written by {time}.",
         mark.revision

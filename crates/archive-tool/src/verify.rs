@@ -8,7 +8,8 @@ use crate::tool::{Tool, fail};
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
-    let (archive, failed) = (&tool.archive, |error| tool.failed(error));
+    let archive = &tool.archive;
+    let failed = |error| tool.failed(error);
     let timeline = tool.locate("latest")?.timeline;
     let timelines = archive.timelines().map_err(failed)?;
     if let Some(next) = timelines.iter().rfind(|next| next.parent == Some(timeline.number)) {
@@ -21,7 +22,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         (false, false) => Scope::New,
     };
     let plan = archive.plan(&timeline, scope).map_err(failed)?;
-    let (bases, (_temporary, at)) = (plan.bases(), tool.workspace()?);
+    let bases = plan.bases();
+    let (_temporary, at) = tool.workspace()?;
     let Outcome { trial, end, lacks_key } =
         archive.verify(&plan, tool.now_ms, &at, &mut tool.meter()).map_err(failed)?;
     let findings = trial.findings.clone().unwrap_or_default();
@@ -49,7 +51,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     if scope != Scope::Accept && !findings.all_holes().is_empty() {
         return Err(fail("the latest state can be restored, but not all earlier moments"));
     }
-    let (number, first, time) = (timeline.number, bases[0].revision, format_time(end.time_ms));
+    let number = timeline.number;
+    let first = bases[0].revision;
+    let time = format_time(end.time_ms);
     print_line(&format!(
         "Timeline {number} restores from revision {first} to {}, {time}. Bases tried: {}.",
         end.revision,

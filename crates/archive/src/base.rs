@@ -87,10 +87,12 @@ impl Archive {
         ages.take(base, member.now_ms());
         let mut go_on =
             |_| if member.is_stopping() { Err(io::Error::other("stopped")) } else { Ok(()) };
-        let (mut sum, mut out) =
-            (Sha256::new(), io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone())));
+        let mut sum = Sha256::new();
+        let mut out = io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone()));
         let written = self.codec.encrypt(&mut out, &mut |out| {
-            let (mut piece, mut frame, mut offset) = (vec![0; PIECE], Vec::new(), 0);
+            let mut piece = vec![0; PIECE];
+            let mut frame = Vec::new();
+            let mut offset = 0;
             while let read @ 1.. = database.read_at(offset, &mut piece)? {
                 go_on(0)?;
                 member.check_room(None).map_err(io::Error::other)?;
@@ -162,7 +164,9 @@ impl Archive {
             .decode(&name, Box::new(Recording { object, failure: &failure }))
             .map_err(blame)?;
         let damaged = |why| blame(Error::damaged(&name, why));
-        let (mut sum, mut piece, mut done) = (Sha256::new(), vec![0; PIECE], 0);
+        let mut sum = Sha256::new();
+        let mut piece = vec![0; PIECE];
+        let mut done = 0;
         while done < manifest.size {
             let piece = &mut piece[..(manifest.size - done).min(PIECE as u64) as usize];
             content.read_exact(piece).map_err(damaged)?;

@@ -54,14 +54,15 @@ pub struct End {
 
 impl End {
     pub(crate) fn of_empty(timeline: &Timeline) -> Self {
-        let (fingerprint, uploader) = (timeline.fingerprint.clone(), timeline.uploader);
+        let fingerprint = timeline.fingerprint.clone();
+        let uploader = timeline.uploader;
         Self { mark: timeline.start, fingerprint, uploader, ..Self::default() }
     }
 
     pub(crate) fn after(segment: &Segment) -> Self {
         let format::Header { first, uploader, log_bytes, count, .. } = segment.header;
-        let (fingerprint, jumps) =
-            (segment.header.fingerprint.clone(), segment.header.jumps.clone());
+        let fingerprint = segment.header.fingerprint.clone();
+        let jumps = segment.header.jumps.clone();
         Self {
             mark: segment.last_mark(),
             fingerprint,
@@ -156,7 +157,8 @@ impl Archive {
         timeline: &Timeline,
         firsts: std::ops::RangeInclusive<u64>,
     ) -> Result<(u64, Option<u64>), Error> {
-        let (mut count, mut last) = (0, None);
+        let mut count = 0;
+        let mut last = None;
         loop {
             let mut page =
                 self.segments(timeline, last.map_or(*firsts.start(), |at| at + 1), PAGE)?;

@@ -50,7 +50,8 @@ pub(crate) fn jumps_after(
 ) -> Vec<Jump> {
     let mut jumps = known.to_vec();
     for reading in readings {
-        let (after_ms, measured) = (reading.mark.time_ms, reading.offset_ms() - offset_ms);
+        let after_ms = reading.mark.time_ms;
+        let measured = reading.offset_ms() - offset_ms;
         // Across a restart or a change of uploader, only a backward jump can be detected.
         let by_ms = match before.time_ms.saturating_sub(after_ms) {
             _ if measured.unsigned_abs() > JUMP_MIN_MS => Some(measured),
@@ -128,8 +129,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_returns_leaves_the_other_periods_right() {
-        let (first, later) =
-            (reading(1, 0, 100), [reading(2, 5, 3705), reading(3, 6, 3706), reading(4, 8, 108)]);
+        let first = reading(1, 0, 100);
+        let later = [reading(2, 5, 3705), reading(3, 6, 3706), reading(4, 8, 108)];
         let jumps = jumps_after(&[], (first.mark, first.offset_ms()), &later);
         let periods = periods(&jumps, 0, 200_000).into_iter();
         assert_eq!(

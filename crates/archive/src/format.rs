@@ -314,7 +314,8 @@ impl Segment {
             }
             entries.push(entry);
         }
-        let (last, marks) = (entries.last().ok_or("it has no entry")?.index(), &header.marks);
+        let last = entries.last().ok_or("it has no entry")?.index();
+        let marks = &header.marks;
         let is_marked = marks.is_sorted_by(|a, b| a.index < b.index)
             && marks.first().is_some_and(|mark| mark.index >= header.first)
             && marks.last().is_some_and(|mark| mark.index == last);

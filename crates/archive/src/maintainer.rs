@@ -84,7 +84,8 @@ impl Maintainer {
     /// Runs at most one operation that is due, and returns the milliseconds until the next step.
     pub fn step(&mut self, member: &dyn Member) -> u64 {
         let Some(current) = self.shared.lock().current.clone() else { return PAUSE_MS };
-        let (now, timeline) = (member.now_ms(), &current.0);
+        let now = member.now_ms();
+        let timeline = &current.0;
         self.pending.take_if(|pending| pending.timeline != timeline.id);
         if self.listing.take_if(|listing| listing.timeline != timeline.id).is_some() {
             self.ages = Ages::default();
@@ -176,7 +177,8 @@ impl Maintainer {
 
     /// Returns the operation that is due according to the last listing of the archive.
     fn due(&self, member: &dyn Member, end: &End) -> Option<Operation> {
-        let (listing, now) = (self.listing()?, member.now_ms() as i64);
+        let listing = self.listing()?;
+        let now = member.now_ms() as i64;
         let Some((base, log_bytes)) = listing.newest else { return Some(Operation::Base) };
         if self.is_witness(member) || self.needs_base && member.check_data().is_ok() {
             return Some(Operation::Base);

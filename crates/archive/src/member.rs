@@ -229,9 +229,10 @@ impl Shared {
     /// Returns the member's applied position, and timestamps the position if it has advanced. The
     /// interval between calls determines the precision of a restore to a time.
     pub fn mark(&self, member: &dyn Member) -> Position {
-        let (is_behind, mut inner) = (member.is_behind(), self.lock());
-        let (position @ Position { index, revision, .. }, now) =
-            (member.position(), member.now_ms());
+        let is_behind = member.is_behind();
+        let mut inner = self.lock();
+        let position @ Position { index, revision, .. } = member.position();
+        let now = member.now_ms();
         if now > std::mem::replace(&mut inner.polled_ms, now) + FROZEN_MS || is_behind {
             inner.backlog_until_ms = now + BACKLOG_MS;
         }

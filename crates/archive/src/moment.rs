@@ -137,8 +137,8 @@ impl Range {
 
     /// Describes the timeline for an error message that asks the operator to choose one.
     fn describe(&self) -> String {
-        let (Timeline { number, cluster, parent, reason, start, .. }, last) =
-            (&self.timeline, self.last());
+        let Timeline { number, cluster, parent, reason, start, .. } = &self.timeline;
+        let last = self.last();
         let after = parent.map(|parent| format!(" after {parent}")).unwrap_or_default();
         format!(
             "--timeline {number}: cluster {cluster:x}, began as {}{after} at {}, ends at rev:{}, {}",
@@ -386,13 +386,17 @@ fn reused(revision: i64, range: &Range, lineage: &[Range]) -> Option<String> {
 fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
     let Some(at) = at else {
         let Base { revision, time_ms, .. } = lineage[lineage.len() - 1].bases[0];
-        let (moment, time) = (moment.text(), format_time(time_ms));
+        let moment = moment.text();
+        let time = format_time(time_ms);
         return Error::Refused(format!(
             "{moment} is before the oldest base, which has rev:{revision}, {time}"
         ));
     };
-    let (range, next) = (&lineage[at], lineage[..at].last());
-    let (moment, number, last) = (moment.text(), range.timeline.number, range.last());
+    let range = &lineage[at];
+    let next = lineage[..at].last();
+    let moment = moment.text();
+    let number = range.timeline.number;
+    let last = range.last();
     let end = format!("rev:{}, {}", last.revision, format_time(last.time_ms));
     Error::Refused(match next {
         // Do not assume that nothing changed after the end: an idle cluster cannot be told from a

@@ -53,8 +53,11 @@ impl Pruning<'_> {
         let Some((newest, mut age_ms)) = self.ages.newest(self.member.now_ms()) else {
             return Ok(0);
         };
-        let (timelines, limit_ms) = (self.archive.timelines()?, self.settings.retention_ms);
-        let (mut deleted, mut has_verified, mut child) = (0, false, None::<&Timeline>);
+        let timelines = self.archive.timelines()?;
+        let limit_ms = self.settings.retention_ms;
+        let mut deleted = 0;
+        let mut has_verified = false;
+        let mut child = None::<&Timeline>;
         for timeline in timelines.lineage(own) {
             let range @ Range { bases, end, .. } = &self.archive.range(timeline)?;
             if child.map_or(bases.is_empty(), |child| !child.owns_parent || range.outlives(child))
@@ -119,10 +122,12 @@ impl Pruning<'_> {
     }
 
     fn prune_history(&mut self, range: &Range, kept: &Kept) -> Result<usize, Error> {
-        let (archive, Range { timeline, bases, .. }) = (self.archive, range);
+        let archive = self.archive;
+        let Range { timeline, bases, .. } = range;
         // Read the bases to keep before deleting anything. If one is damaged or missing, the older
         // bases must stay.
-        let (names, mut needed) = (archive.base_names(timeline)?, u64::MAX);
+        let names = archive.base_names(timeline)?;
+        let mut needed = u64::MAX;
         for start in kept.starts.iter().flatten() {
             needed = needed.min(archive.manifest(timeline, start)?.segment);
         }
@@ -132,7 +137,8 @@ impl Pruning<'_> {
         let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
         let new_floor = kept.starts[0].filter(|floor| Some(*floor) > names.floor());
         if let Some(floor) = new_floor.filter(|floor| *floor > bases[0]) {
-            let (manifest, member) = (archive.manifest(timeline, &floor)?, self.member);
+            let manifest = archive.manifest(timeline, &floor)?;
+            let member = self.member;
             let mut watcher =
                 |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
             archive.read_base(timeline, &manifest, &mut |_, _| Ok(()), &mut watcher)?;
@@ -188,7 +194,8 @@ impl Pruning<'_> {
 impl Archive {
     /// Deletes the segments that begin before `needed`, oldest first.
     fn prune_segments(&self, timeline: &Timeline, needed: u64) -> Result<usize, Error> {
-        let (mut deleted, mut next) = (0, 0);
+        let mut deleted = 0;
+        let mut next = 0;
         loop {
             let mut page = self.segments(timeline, next, PAGE)?;
             page.retain(|first| *first < needed);
@@ -206,7 +213,8 @@ impl Archive {
             || self.store.create(&mark, Bytes::from_static(b"deleted\n")).map_err(Error::store);
         // A full store refuses the marker. In that case it is written after the deletions.
         let marked = create();
-        let (mut deleted, mut after) = (0, String::new());
+        let mut deleted = 0;
+        let mut after = String::new();
         loop {
             let names =
                 self.store.list(&format!("{number:08}"), &after, PAGE).map_err(Error::store)?;

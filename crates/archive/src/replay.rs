@@ -141,7 +141,8 @@ impl Archive {
     ) -> Result<Replay<'_>, Error> {
         let Target { timeline, findings, doubts, .. } = target;
         doubts.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
-        let (mut bases, mut has_suspect) = (target.bases.iter().rev().peekable(), false);
+        let mut bases = target.bases.iter().rev().peekable();
+        let mut has_suspect = false;
         while let Some(base) = bases.next() {
             let mut is_suspect = findings.is_suspect(base);
             mutant!(SuspectBaseRestored, is_suspect = false);
@@ -373,7 +374,8 @@ impl Replay<'_> {
         self.state.committed(revision);
         let Some(reported) = self.reported else { return Ok(()) };
         self.reported = Some(self.mark().revision);
-        let (database, local) = (self.database(), |error| self.local(error));
+        let database = self.database();
+        let local = |error| self.local(error);
         let mut rows = database.cursor(Bucket::Key).map_err(local)?;
         let mut row = rows.seek(&Revision::new(reported + 1, 0).encode()).map_err(local)?;
         while let Some((key, value)) = row {

@@ -71,8 +71,10 @@ impl Archive {
         watcher: &mut dyn Watcher,
     ) -> Result<Restored, Error> {
         let replay = self.replay(target, to, watcher)?;
-        let (mark, local) = (replay.mark(), Error::local(&to.path));
-        let (database, mut batch) = (replay.database(), Batch::new());
+        let mark = replay.mark();
+        let local = Error::local(&to.path);
+        let database = replay.database();
+        let mut batch = Batch::new();
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
         target.origin.write(&mut batch);
         let raised = raise_at_ms.map(|unix_ms| {
@@ -84,7 +86,9 @@ impl Archive {
 
         let file = to.disk.open(&to.path, Open::Write).map_err(&local)?;
         file.set_len(size).map_err(&local)?;
-        let (mut sum, mut piece, mut done) = (Sha256::new(), vec![0; PIECE], 0);
+        let mut sum = Sha256::new();
+        let mut piece = vec![0; PIECE];
+        let mut done = 0;
         while let read @ 1.. = file.read_at(&mut piece, done).map_err(&local)? {
             sum.update(&piece[..read]);
             done += read as u64;

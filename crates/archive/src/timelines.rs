@@ -59,7 +59,8 @@ impl Timelines {
 impl Archive {
     /// Lists the timelines. The encryption key is needed only to recover a lost description.
     pub fn timelines(&self) -> Result<Timelines, Error> {
-        let (mut found, mut numbers) = (Timelines::default(), BTreeSet::new());
+        let mut found = Timelines::default();
+        let mut numbers = BTreeSet::new();
         for name in self.list_all(TIMELINES, "")? {
             let Ok(number) = format::stem(&name).parse::<u32>() else { continue };
             let kind = if name.ends_with(DELETED) { &mut found.deleted } else { &mut numbers };

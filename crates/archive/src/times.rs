@@ -83,7 +83,8 @@ impl Archive {
             Err(_) => (self.search(&range.timeline, u64::MAX, |_| true)?.jumps, u64::MAX),
         };
         mutant!(ClockJumpIgnored, jumps.clear());
-        let (periods, mut choices) = (periods(&jumps, range.bases[0].index, end_ms), Vec::new());
+        let periods = periods(&jumps, range.bases[0].index, end_ms);
+        let mut choices = Vec::new();
         jumps.retain(|jump| jump.before.index >= range.bases[0].index);
         let other = |mark, reason| Choice { range, mark, is_shown: false, reason, doubt: None };
         for period in &periods {
@@ -166,7 +167,8 @@ impl Archive {
         mut high: u64,
         is_before: impl Fn(&Mark) -> bool,
     ) -> Result<Search, Error> {
-        let (mut low, mut found) = (1, Search::default());
+        let mut low = 1;
+        let mut found = Search::default();
         while low <= high {
             let middle = low + (high - low) / 2;
             let Some(header) = self.first_readable(timeline, middle, high)? else {

@@ -64,8 +64,9 @@ impl Archive {
         // listed.
         let mut trials = self.trials(timeline)?;
         let names = self.base_names(timeline)?;
-        let (mut findings, floor, mut bases) =
-            (Findings::of(&trials), names.floor(), names.complete);
+        let mut findings = Findings::of(&trials);
+        let floor = names.floor();
+        let mut bases = names.complete;
         let refused = |why: &str| Error::Refused(why.into());
         let newest = *bases.last().ok_or_else(|| refused("the timeline has no base yet"))?;
         findings.retain(&bases);
@@ -107,7 +108,8 @@ impl Archive {
         at: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Outcome, Error> {
-        let (timeline, findings) = (&plan.timeline, plan.findings.clone());
+        let timeline = &plan.timeline;
+        let findings = plan.findings.clone();
         let reads = &Reads::default();
         let mut run = Run { archive: self, plan, at, watcher, findings, failure: None, reads };
         let end = run.try_from(plan.first)?;
@@ -134,7 +136,8 @@ impl Archive {
                 return Err(Error::Store("the bases have changed during the trial restore".into()));
             }
         }
-        let (base, end) = (plan.bases[plan.bases.len() - 1], end.filter(|_| failure.is_none()));
+        let base = plan.bases[plan.bases.len() - 1];
+        let end = end.filter(|_| failure.is_none());
         Ok(Outcome {
             trial: Trial {
                 timeline: timeline.id,
@@ -175,7 +178,8 @@ impl<'a> Run<'a> {
         let Plan { timeline, bases, .. } = self.plan;
         // A hole in the log separates the bases before position `floor` from the base being
         // checked.
-        let (mut replay, mut floor) = (None::<Replay<'a>>, 0);
+        let mut replay = None::<Replay<'a>>;
+        let mut floor = 0;
         // A trial of all bases moves `good` back. Keep the earlier findings, so that verified bases
         // are not mistaken for unchecked ones.
         let before = self.findings.clone();
@@ -222,7 +226,8 @@ impl<'a> Run<'a> {
         let Some(manifest) = self.unless_damaged(base, manifest)? else { return Ok(false) };
         let is_equal = replay.digest(self.watcher)? == manifest.digest;
         if !is_equal {
-            let (from, Base { revision, member, .. }) = (replay.base().revision, base);
+            let from = replay.base().revision;
+            let Base { revision, member, .. } = base;
             self.suspect(base, format!(
                 "the replay from rev:{from} to rev:{revision} does not reach the state of the live member {member:x}"
             ));
@@ -276,7 +281,8 @@ impl<'a> Run<'a> {
     /// Returns the position of a suspect base from which a replay matches another member's disputed
     /// base. Those two members then outvote the single member that took the last verified base.
     fn find_confirmed(&mut self) -> Result<Option<usize>, Error> {
-        let (archive, Plan { timeline, bases, .. }) = (self.archive, self.plan);
+        let archive = self.archive;
+        let Plan { timeline, bases, .. } = self.plan;
         // A member whose data was never compared may just have a copy of the other member's
         // database, so it is not an independent witness.
         let witness = |base: &Base| -> Result<_, Error> {

@@ -120,7 +120,8 @@ impl Uploader {
             self.set_current(None);
             return Err(Error::Local("this member was outvoted, and uploads nothing".into()));
         }
-        let (now, idle) = (member.now_ms(), self.settings.interval_ms.min(PAUSE_MAX_MS));
+        let now = member.now_ms();
+        let idle = self.settings.interval_ms.min(PAUSE_MAX_MS);
         let due = self.due_ms().map(|due| if is_last { now } else { due });
         let is_due = due.is_some_and(|due| due <= now);
         // Each listing repeats a probe that has failed.
@@ -215,8 +216,10 @@ impl Uploader {
         end: &End,
         is_last: bool,
     ) -> Result<(), Error> {
-        let (began, position) = (member.now_ms(), self.shared.mark(member));
-        let (first, bytes) = (end.mark.index + 1, self.settings.segment_bytes);
+        let began = member.now_ms();
+        let position = self.shared.mark(member);
+        let first = end.mark.index + 1;
+        let bytes = self.settings.segment_bytes;
         if position.index < first {
             return Ok(());
         }
@@ -257,7 +260,8 @@ impl Uploader {
             jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };
         let segment = Segment { header, entries };
-        let (next, [content, compressed]) = (End::after(&segment), &mut self.buffers);
+        let next = End::after(&segment);
+        let [content, compressed] = &mut self.buffers;
         segment.encode(content);
         let object = self.archive.codec.encode_all(content, compressed);
         let size = object.len() as u64;

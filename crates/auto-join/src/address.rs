@@ -40,7 +40,8 @@ impl<M: Machine> Agent<'_, M> {
         self.find_moved(&survey, us);
         self.check_own_url(&survey).map_err(|why| format!("cannot {what}: {why}"))?;
         if let Some(other) = us.members.iter().find(|row| row.peer_urls.contains(own)) {
-            let (name, id) = (label(other), other.id);
+            let name = label(other);
+            let id = other.id;
             let advice = format!("give it another with `etchctl member update {id:x} --peer-urls`");
             return Err(format!("cannot {what}: {name} has that URL; {advice}").into());
         }
@@ -84,7 +85,8 @@ impl<M: Machine> Agent<'_, M> {
     /// Returns a message for the operator if this process's name or peer URL in the auto-join list
     /// has changed since the process started.
     pub fn changed_entry(&self) -> Option<String> {
-        let (own, list) = (self.machine.settings(), self.machine.list());
+        let own = self.machine.settings();
+        let list = self.machine.list();
         let new = list.entries().iter().find(|e| (e.name == own.name) != (e.url == own.url))?;
         Some(format!(
             "runs as {}={}, and becomes {}={} when it is restarted",

@@ -59,7 +59,8 @@ impl<M: Machine> Agent<'_, M> {
     /// Probes the listed members, and returns as soon as this process's own URL and a majority of
     /// the list have answered. A hanging machine therefore does not delay the start.
     async fn survey_majority(&self) -> Survey {
-        let (list, own) = (self.machine.list(), &self.machine.settings().url);
+        let list = self.machine.list();
+        let own = &self.machine.settings().url;
         let others = list.entries().iter().map(|entry| &entry.url).filter(|url| *url != own);
         let probe = |url| (url, Box::pin(self.machine.probe(std::slice::from_ref(url))));
         let mut probes: Vec<_> = others.chain([own]).map(probe).collect();

@@ -147,7 +147,8 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Publishes the state together with the reason why the process is waiting.
     pub fn report_wait(&mut self, state: State, wait: Wait) {
-        let (reason, reason_kind) = (Some(wait.reason), wait.kind);
+        let reason = Some(wait.reason);
+        let reason_kind = wait.kind;
         self.publish(Report { state, reason, reason_kind, ..Report::default() });
         if wait.is_denied {
             self.poll_ms = DENIED_POLL_MS;

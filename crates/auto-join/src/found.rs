@@ -102,7 +102,8 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Foun
         )));
     }
     if status.list != survey.list {
-        let (theirs, ours) = (&status.list, &survey.list);
+        let theirs = &status.list;
+        let ours = &survey.list;
         return Err(Refused(format!(
             "the lists differ: {name} has {theirs}, another member {ours}"
         )));

@@ -111,7 +111,8 @@ impl Judgment {
     }
 
     fn add(&mut self, level: Level, text: impl Into<String>) -> &mut Finding {
-        let (at, text) = (self.findings.len(), text.into());
+        let at = self.findings.len();
+        let text = text.into();
         self.findings.push(Finding { level, is_emergency: false, member: None, text, advice: "" });
         &mut self.findings[at]
     }
@@ -123,7 +124,8 @@ impl Judgment {
 
 /// Evaluates the cluster's health. The survey must be recent.
 pub fn judge(survey: &Survey, evidence: &Evidence) -> Judgment {
-    let (view, mut judgment) = (View::new(survey, evidence), Judgment { findings: Vec::new() });
+    let view = View::new(survey, evidence);
+    let mut judgment = Judgment { findings: Vec::new() };
     process::judge(&view, &mut judgment);
     cluster::judge(&view, &mut judgment);
     resources::judge(&view, &mut judgment);

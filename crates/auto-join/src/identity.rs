@@ -290,7 +290,8 @@ impl Check<'_> {
     /// its peers are unreachable. A recovered cluster is exempt, because the operator has confirmed
     /// that the other members are off.
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
-        let (entries, silent) = (self.survey.list.entries(), self.untold());
+        let entries = self.survey.list.entries();
+        let silent = self.untold();
         // The count also includes restores by older releases and by `etcdutl`. Unlike a recovery, a
         // restore leaves no removed members.
         let was_recovered = stored.member.was_recovered() && !stored.removed.is_empty();
@@ -335,7 +336,8 @@ fn cluster_of(answer: &Answer) -> Option<u64> {
 /// [`Claim`] is at least as strong as `ours`.
 fn competitor<'a>(answer: &'a Answer, ours: &Claim) -> Option<&'a MemberStatus> {
     let status = answer.status().filter(|s| matches!(s.state, State::Starting | State::Held))?;
-    let (them, is_observer) = (status.stored.as_ref()?, status.mode == Mode::Observer);
+    let them = status.stored.as_ref()?;
+    let is_observer = status.mode == Mode::Observer;
     let own = Settings { name: status.name.clone(), url: status.url.clone(), is_observer };
     let theirs = claim(them, them.row(), &own, &status.list);
     (theirs == Claim::Own || theirs == *ours).then_some(them)

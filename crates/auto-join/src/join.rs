@@ -135,7 +135,8 @@ impl<M: Machine> Agent<'_, M> {
             }
             mutant!(OldSelfKept, break);
             mutant!(OldIdTakenOver, break);
-            let (id, what) = (old.id, "remove the old member with this peer URL");
+            let id = old.id;
+            let what = "remove the old member with this peer URL";
             self.machine.remove(&via, id).await.map_err(|error| Wait::failed(what, error))?;
             roster.members.retain(|row| row.id != id);
         }
@@ -144,7 +145,8 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Checks the conditions for joining that need no call to the cluster. Returns the cluster ID.
     fn check_may_join(&self, survey: &Survey, absence: &mut Absence) -> Result<u64, Wait> {
-        let (machine, url) = (self.machine, &self.machine.settings().url);
+        let machine = self.machine;
+        let url = &self.machine.settings().url;
         if !machine.settings().is_observer && !survey.list.has_url(url) {
             // The member was removed for being unlisted, so it may rejoin without a delay once it
             // is listed again.
@@ -227,7 +229,8 @@ impl<M: Machine> Agent<'_, M> {
         let mut is_expected = false;
         for (url, status, _) in survey.managed_voters(roster.cluster) {
             if !status.list.has_url(&settings.url) {
-                let (name, list) = (survey.name(url), &status.list);
+                let name = survey.name(url);
+                let list = &status.list;
                 return Err(format!("the lists differ: that of {name} lacks this member ({list})"));
             }
             is_expected = true;

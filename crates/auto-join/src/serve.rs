@@ -74,7 +74,8 @@ impl<M: Machine> Agent<'_, M> {
         // learner's contact with a read index instead.
         let is_good =
             if before.is_voter() { before.leader != 0 } else { self.machine.is_up_to_date().await };
-        let (us, now) = (self.machine.member()?, self.machine.now_ms());
+        let us = self.machine.member()?;
+        let now = self.machine.now_ms();
         if is_good != contact.is_good {
             *contact = Contact { is_good, since: now };
         }

@@ -30,12 +30,15 @@ fn rows() -> Vec<Row> {
 }
 
 fn empty(name: &str) -> Status {
-    let (name, instance, list) = (name.into(), id(name), list(&NAMES).unwrap());
+    let instance = id(name);
+    let name = name.into();
+    let list = list(&NAMES).unwrap();
     Status { name, instance, list, mode: Mode::AutoJoin, state: State::Empty, ..Status::default() }
 }
 
 fn voter(name: &str, last_term: u64, last_index: u64) -> Status {
-    let (id, members) = (id(name), rows());
+    let id = id(name);
+    let members = rows();
     let member =
         MemberStatus { cluster: 7, id, last_term, last_index, members, ..MemberStatus::default() };
     Status { state: State::Voter, member: Some(member), ..empty(name) }
@@ -106,11 +109,13 @@ fn recovery_prefers_the_newer_term_to_the_longer_log() {
         }));
     };
     let plan = |a_index| {
-        let (a, b) = (with(voter("a", 3, a_index), grown), with(voter("b", 4, 10), grown));
+        let a = with(voter("a", 3, a_index), grown);
+        let b = with(voter("b", 4, 10), grown);
         plan_recovery(&survey([etch(a), etch(b), etch(empty("c"))])).unwrap()
     };
     assert_eq!((plan(20).url, plan(20).last), (url("b"), (4, 10)));
-    let (a, b) = (with(voter("a", 4, 11), grown), with(voter("b", 4, 10), grown));
+    let a = with(voter("a", 4, 11), grown);
+    let b = with(voter("b", 4, 10), grown);
     assert_eq!(plan_recovery(&survey([etch(a), etch(b), silent()])).unwrap().url, url("a"));
     assert_eq!(plan(20).lost, ["c", "x1", "x2"]);
     assert_ne!(plan(20).code, plan(21).code);

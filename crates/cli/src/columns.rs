@@ -56,7 +56,8 @@ pub fn short(name: &str) -> String {
 /// Shortens a name to at most `width` characters by replacing its middle with `…`. The end is kept,
 /// because names with a common prefix differ there.
 pub fn shorten(name: &str, width: usize) -> String {
-    let (count, end) = (name.chars().count(), width * 3 / 10);
+    let count = name.chars().count();
+    let end = width * 3 / 10;
     if count <= width {
         return name.to_owned();
     }

@@ -259,7 +259,9 @@ impl Matches {
     /// Returns a message if a flag is unknown, or has a missing or invalid value.
     pub fn again(&self, flags: Vec<Flag>, words: &[String]) -> Result<Self, String> {
         let parsed = crate::parse::parse(flags, words).map_err(|wrong| wrong.why)?;
-        let (flags, args, dash) = (parsed.flags, parsed.args, parsed.dash);
+        let flags = parsed.flags;
+        let args = parsed.args;
+        let dash = parsed.dash;
         let program = std::rc::Rc::clone(&self.program);
         Ok(Self { path: self.path.clone(), flags, args, dash, program })
     }

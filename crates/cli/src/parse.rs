@@ -189,7 +189,9 @@ pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wron
 
 /// Parses `words` into flag values and positional arguments.
 pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, Wrong> {
-    let (mut args, mut dash, mut warnings) = (Vec::new(), None, Vec::new());
+    let mut args = Vec::new();
+    let mut dash = None;
+    let mut warnings = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
         if word == "--" {

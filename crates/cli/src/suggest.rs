@@ -6,7 +6,8 @@ const NEAR: usize = 2;
 /// Returns whether `name` is a plausible correction of `word`: it is at most `NEAR` edits away, or
 /// begins with `word`. Case is ignored.
 pub fn is_near(word: &str, name: &str) -> bool {
-    let (word, name) = (word.to_lowercase(), name.to_lowercase());
+    let word = word.to_lowercase();
+    let name = name.to_lowercase();
     distance(&word, &name) <= NEAR || name.starts_with(&word)
 }
 

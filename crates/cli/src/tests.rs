@@ -51,7 +51,8 @@ fn program() -> Program {
 fn call_of(program: Program, line: &str) -> (u8, String, String) {
     let words: Vec<String> =
         line.split(' ').filter(|w| !w.is_empty()).map(|w| w.replace("''", "")).collect();
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let code = run(program, &words, &mut Streams { out: &mut out, err: &mut err });
     let text = |bytes| String::from_utf8(bytes).expect("text");
     (code, text(out), text(err))

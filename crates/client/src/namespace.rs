@@ -153,7 +153,8 @@ impl Kv for Namespaced<dyn Kv> {
         options: CallOptions,
         mut request: pb::RangeRequest,
     ) -> BoxFuture<Result<pb::RangeResponse>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             namespace.add_range(&mut request.key, &mut request.range_end)?;
             let mut answer = inner.range(options, request).await?;
@@ -163,7 +164,8 @@ impl Kv for Namespaced<dyn Kv> {
     }
 
     fn range_stream(&self, options: CallOptions, mut request: pb::RangeRequest) -> RangeStream {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         RangeStream::new(move |page| {
             if let Err(error) = namespace.add_range(&mut request.key, &mut request.range_end) {
                 return Box::pin(futures_util::stream::iter([Err(error)]));
@@ -182,7 +184,8 @@ impl Kv for Namespaced<dyn Kv> {
         options: CallOptions,
         mut request: pb::PutRequest,
     ) -> BoxFuture<Result<pb::PutResponse>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             namespace.add_put(&mut request)?;
             let mut answer = inner.put(options, request).await?;
@@ -196,7 +199,8 @@ impl Kv for Namespaced<dyn Kv> {
         options: CallOptions,
         mut request: pb::DeleteRangeRequest,
     ) -> BoxFuture<Result<pb::DeleteRangeResponse>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             namespace.add_range(&mut request.key, &mut request.range_end)?;
             let mut answer = inner.delete_range(options, request).await?;
@@ -210,7 +214,8 @@ impl Kv for Namespaced<dyn Kv> {
         options: CallOptions,
         mut request: pb::TxnRequest,
     ) -> BoxFuture<Result<pb::TxnResponse>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             namespace.add_txn(&mut request)?;
             let mut answer = inner.txn(options, request).await?;
@@ -230,7 +235,8 @@ impl Kv for Namespaced<dyn Kv> {
 
 impl Watcher for Namespaced<dyn Watcher> {
     fn watch(&self, options: CallOptions, mut spec: WatchSpec) -> BoxFuture<Result<WatchStream>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             namespace.add_range(&mut spec.create.key, &mut spec.create.range_end)?;
             let watch = inner.watch(options, spec).await?;
@@ -274,7 +280,8 @@ impl Lease for Namespaced<dyn Lease> {
         options: CallOptions,
         request: pb::LeaseTimeToLiveRequest,
     ) -> BoxFuture<Result<pb::LeaseTimeToLiveResponse>> {
-        let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
+        let namespace = self.namespace.clone();
+        let inner = self.inner.clone();
         Box::pin(async move {
             let mut answer = inner.time_to_live(options, request).await?;
             // Return only those keys of the lease that are in the namespace.
@@ -311,14 +318,17 @@ mod tests {
             ("\0", "\0", "p/\0", "p0"),
             ("", "b", "p/", "p/b"),
         ] {
-            let (mut key, mut end) = (key.into_bytes(), end.into_bytes());
+            let mut key = key.into_bytes();
+            let mut end = end.into_bytes();
             namespace.add_range(&mut key, &mut end).expect("a range");
             assert_eq!((&key[..], &end[..]), (want_key.as_bytes(), want_end.as_bytes()));
         }
-        let (mut key, mut end) = (Bytes::new(), Bytes::new());
+        let mut key = Bytes::new();
+        let mut end = Bytes::new();
         assert!(namespace.add_range(&mut key, &mut end).is_err());
         let last = Namespace { prefix: b"\xff".into_bytes() };
-        let (mut key, mut end) = ("a".into_bytes(), "\0".into_bytes());
+        let mut key = "a".into_bytes();
+        let mut end = "\0".into_bytes();
         last.add_range(&mut key, &mut end).expect("a range");
         assert_eq!(end, NO_END);
     }

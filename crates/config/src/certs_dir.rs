@@ -102,7 +102,8 @@ impl Config {
             self.initial_cluster = entries.join(",");
         }
 
-        let (dir, invalid) = (Path::new(&self.certs_dir), |why| format!("--certs-dir: {why}"));
+        let dir = Path::new(&self.certs_dir);
+        let invalid = |why| format!("--certs-dir: {why}");
         let (_, paths) = Paths::find(dir, &[Kind::Member]).map_err(invalid)?;
         let on_network = peers.iter().filter(|url| !url.is_unix());
         let hosts: Vec<_> = on_network.filter_map(|url| Some(url.split_host()?.0)).collect();

@@ -33,7 +33,8 @@ pub(super) fn require_read(
         return Err(format!("--{flag} is empty"));
     }
     let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
-    let (mut outside, file) = (of_env.chain([value(command_line)]), &config.config_file);
+    let mut outside = of_env.chain([value(command_line)]);
+    let file = &config.config_file;
     if !file.is_empty() && outside.any(|given| !given.is_empty() && given != value(config)) {
         return Err(format!(
             "--{flag} and {name} have no effect beside a configuration file: put {flag} into {file}"

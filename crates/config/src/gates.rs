@@ -45,7 +45,8 @@ impl FeatureGates {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {}", pair.trim()));
             };
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let open = parse_bool(value)
                 .map_err(|why| format!("invalid value of {name}={value}, err: {why}"))?;
             let Some(at) = GATES.iter().position(|gate| gate.name == name) else {

@@ -90,7 +90,8 @@ fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Inval
         Value::Keys(entries) => entries,
         _ => return Err(invalid(root.line, "expected the key `limits`")),
     };
-    let (mut rules, mut names) = (Vec::new(), HashSet::new());
+    let mut rules = Vec::new();
+    let mut names = HashSet::new();
     for (key, node) in entries {
         if key.text != "limits" {
             let why = format!("unknown key `{}`; there is `limits`", key.text);

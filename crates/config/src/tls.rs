@@ -50,7 +50,8 @@ pub fn peer_options(config: &Config) -> Result<Options, String> {
 /// Warns of TLS flag combinations that verify certificates differently than an operator would
 /// expect.
 pub fn warn_of_checks(config: &Config, log: &Logger) {
-    let (client, peer) = (&config.client_tls.options, &config.peer_tls.options);
+    let client = &config.client_tls.options;
+    let peer = &config.peer_tls.options;
     if config.peer_tls.is_self_signed() {
         let checks = [
             ("--peer-client-cert-auth", peer.client_cert_auth),

@@ -123,7 +123,8 @@ impl Config {
 
     fn check_times(&self) -> Result<(), String> {
         const MAX_ELECTION_MS: u64 = 50_000;
-        let (tick, election) = (self.heartbeat_interval, self.election_timeout);
+        let tick = self.heartbeat_interval;
+        let election = self.election_timeout;
         if tick == 0 {
             return Err(format!("--heartbeat-interval must be >0 (set to {tick}ms)"));
         }
@@ -211,8 +212,8 @@ impl Config {
     }
 
     fn check_tls_versions(&self) -> Result<(), String> {
-        let (min, max) =
-            (Version::parse(&self.tls_min_version)?, Version::parse(&self.tls_max_version)?);
+        let min = Version::parse(&self.tls_min_version)?;
+        let max = Version::parse(&self.tls_max_version)?;
         if max.is_some() && min > max {
             return Err(format!(
                 "min version ({}) is greater than max version ({})",

@@ -281,7 +281,8 @@ pub fn usable(endpoints: Vec<String>, secured: bool) -> Result<Vec<String>, Fail
     if endpoints.is_empty() {
         return Err(Failure::new(exit::BAD_CONNECTION, "etcdclient: no available endpoints"));
     }
-    let (mut good, mut whys) = (Vec::with_capacity(endpoints.len()), Vec::new());
+    let mut good = Vec::with_capacity(endpoints.len());
+    let mut whys = Vec::new();
     for endpoint in endpoints {
         let mut config = Config::new([endpoint.clone()]);
         config.tls = secured.then(|| Tls::new().dangerously_skip_verify());

@@ -40,7 +40,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// Builds the delete request. For a key range without `--range`, first prints a warning and sleeps,
 /// so that the user can cancel.
 pub fn request(matches: &Matches) -> Result<Delete, Failure> {
-    let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
+    let prefix = matches.is_on("prefix");
+    let from_key = matches.is_on("from-key");
     let (key, end) = match &matches.args[..] {
         [key] => (key, None),
         [key, end] => (key, Some(end)),

@@ -66,7 +66,9 @@ impl Part {
         stall_timeout: Duration,
     ) -> Result<u64, Broken> {
         let text = |e: io::Error| format!("could not write snapshot: {e}");
-        let (mut piece, mut size, mut checksum) = (vec![0; PIECE], 0, Checksum::default());
+        let mut piece = vec![0; PIECE];
+        let mut size = 0;
+        let mut checksum = Checksum::default();
         let mut progress: Option<Progress> = None;
         loop {
             let read = tokio::time::timeout(stall_timeout, from.read(&mut piece)).await;

@@ -98,7 +98,8 @@ async fn observe(ctl: &Ctl, election: &Election) -> Result<(), Failure> {
     while let Some(leader) = leaders.next().await {
         let Ok(leader) = leader else { break };
         let header = pb::ResponseHeader { revision: leader.mod_revision, ..header };
-        let (header, kvs) = (Some(header), vec![leader]);
+        let header = Some(header);
+        let kvs = vec![leader];
         ctl.display.get(&GetResponse { header, kvs, ..Default::default() })?;
     }
     Err(Failure::new(exit::ERROR, "elect: observer lost"))

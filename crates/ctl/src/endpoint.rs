@@ -132,7 +132,8 @@ fn verdict(all: &[Checked]) -> Result<(), Attempt> {
 /// success, since it is checked after the leader was asked.
 async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> Checked {
     let result = |took, why: String, status, error| {
-        let (endpoint, is_healthy) = (endpoint.to_owned(), why.is_empty());
+        let endpoint = endpoint.to_owned();
+        let is_healthy = why.is_empty();
         Checked { health: Health { endpoint, is_healthy, took, error: why }, status, error }
     };
     let client = match parts.client_of(endpoint).await {
@@ -196,7 +197,9 @@ fn each<M: Message>(
     what: &str,
     ask: impl AsyncFn(Client, String) -> etch_client::Result<M>,
 ) -> Result<Asked<M>, Failure> {
-    let (mut list, mut causes, mut failed) = (Vec::new(), Vec::new(), None);
+    let mut list = Vec::new();
+    let mut causes = Vec::new();
+    let mut failed = None;
     for endpoint in all(parts)? {
         let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);

@@ -35,7 +35,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             "export command needs one argument as prefix, or '' for all keys; it writes to standard output",
         ));
     };
-    let (prefix, asked) = (words::bytes(prefix), matches.number("rev"));
+    let prefix = words::bytes(prefix);
+    let asked = matches.number("rev");
     if asked < 0 {
         return Err(bad_args("--rev cannot be negative"));
     }
@@ -46,7 +47,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let counted =
         ctl.ask(async |client| client.get(prefix.clone()).prefix().rev(asked).count_only().await)?;
     let revision = if asked > 0 { asked } else { counted.header.unwrap_or_default().revision };
-    let (total, mut count) = (counted.count.unsigned_abs(), 0);
+    let total = counted.count.unsigned_abs();
+    let mut count = 0;
     print(export::header(&prefix, revision).as_bytes())?;
     let mut progress = (!stdout().is_terminal())
         .then(|| Progress::counting("exporting", "keys", Some(total)).or_lines());

@@ -177,7 +177,8 @@ pub fn request(matches: &Matches) -> Result<Get, Failure> {
         let why = "get command needs one argument as key and an optional argument as range_end";
         return Err(bad_args(why));
     };
-    let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
+    let prefix = matches.is_on("prefix");
+    let from_key = matches.is_on("from-key");
     check_range(prefix, from_key, false)?;
     if matches.is_on("keys-only") && matches.is_on("count-only") {
         let why = "`--keys-only` and `--count-only` cannot be set at the same time, choose one";
@@ -225,7 +226,8 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
 }
 
 fn sort(matches: &Matches) -> Result<(SortTarget, SortOrder), Failure> {
-    let (order, target) = (matches.text("order"), matches.text("sort-by"));
+    let order = matches.text("order");
+    let target = matches.text("sort-by");
     let by = match order.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,

@@ -141,7 +141,8 @@ async fn deletions(
         .header
         .unwrap_or_default()
         .revision;
-    let (mut deleted, mut next) = (BTreeMap::new(), 1);
+    let mut deleted = BTreeMap::new();
+    let mut next = 1;
     while next <= last {
         // Copy the key, because a `Bytes` slice would keep the whole response in memory.
         let mut note = |kv: KeyValue| {

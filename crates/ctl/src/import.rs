@@ -64,7 +64,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if ctl.display.format != Format::Simple {
         return Err(ctl.display.unsupported());
     }
-    let (is_dry, overwrites) = (matches.is_on("dry-run"), matches.is_on("overwrite"));
+    let is_dry = matches.is_on("dry-run");
+    let overwrites = matches.is_on("overwrite");
     let mut import = Import { ctl, is_dry, overwrites, counts: [0; 4], expiring: 0 };
     let result = import.write_file(&file, total, leases == "skip");
     let [created, replaced, equal, left] = import.counts;
@@ -129,7 +130,8 @@ fn read(mut file: &File, mut each: impl FnMut(Record) -> Result<(), String>) -> 
 fn check(file: &File) -> Result<(u64, u64), String> {
     let mut progress = Progress::counting("checking", "keys", None).or_lines();
     // Detect duplicate keys by their hashes, so that memory use does not depend on the key length.
-    let (mut seen, mut leased) = (BTreeSet::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut leased = 0;
     read(file, |record| {
         progress.add(1);
         leased += u64::from(record.has_lease);
@@ -164,7 +166,9 @@ impl Import {
     fn write_file(&mut self, file: &File, total: u64, skips_leased: bool) -> Result<(), Failure> {
         let what = if self.is_dry { "comparing" } else { "importing" };
         let mut progress = Progress::counting(what, "keys", Some(total)).or_lines();
-        let (mut batch, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut written = Ok(());
         let parsed = read(file, |record| {
             let size = 2 * record.key.len() + record.value.len();
             if batch.len() == TXN_OPS || bytes + size > TXN_BYTES {
@@ -227,8 +231,11 @@ impl Import {
             .try_ask(async |client| client.txn().then_all(reads).await)?
             .responses
             .into_iter();
-        let (mut outcomes, mut guards, mut puts) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut expiring, mut lease) = (0, 0);
+        let mut outcomes = Vec::new();
+        let mut guards = Vec::new();
+        let mut puts = Vec::new();
+        let mut expiring = 0;
+        let mut lease = 0;
         for Record { key, value, has_lease, .. } in batch {
             let present = match found.next().and_then(|op| op.response) {
                 Some(Response::ResponseRange(mut range)) => range.kvs.pop(),

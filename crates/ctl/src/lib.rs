@@ -85,7 +85,8 @@ mod exit {
 /// name.
 pub fn run(program: Program, words: impl IntoIterator<Item = OsString>) -> u8 {
     let words: Vec<String> = words.into_iter().map(words::from_os).collect();
-    let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
+    let mut out = std::io::stdout();
+    let mut err = std::io::stderr();
     etch_cli::run(program, &words, &mut Streams { out: &mut out, err: &mut err })
 }
 

@@ -28,7 +28,8 @@ pub fn line(level: &str, message: &str, fields: &[(&str, &str)]) {
 fn stamp(since: Duration) -> String {
     let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
     let utc = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
-    let (date, (hour, minute, second)) = (utc.date(), utc.as_hms());
+    let date = utc.date();
+    let (hour, minute, second) = utc.as_hms();
     format!("{date}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros())
 }
 

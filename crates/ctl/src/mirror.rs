@@ -79,7 +79,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     };
     let renaming = Renaming::new(matches)?;
     // etcdctl asks for this password before that of the source.
-    let (user, password) = (matches.text("dest-user"), matches.text("dest-password"));
+    let user = matches.text("dest-user");
+    let password = matches.text("dest-password");
     let login = Login::asking("Destination Password: ", user, password)?;
     if !matches.is_on("debug") {
         trace::connections("make-mirror");
@@ -133,7 +134,8 @@ struct Renaming {
 
 impl Renaming {
     fn new(matches: &Matches) -> Result<Self, Failure> {
-        let (to, at_root) = (matches.text("dest-prefix"), matches.is_on("no-dest-prefix"));
+        let to = matches.text("dest-prefix");
+        let at_root = matches.is_on("no-dest-prefix");
         if at_root && !to.is_empty() {
             let why =
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";

@@ -110,7 +110,8 @@ fn revoke(matches: &Matches) -> Result<(), Failure> {
     };
     let Some(key) = keys.first() else { return Err(bad_args(REVOKE_USAGE)) };
     let span = span(matches, keys)?;
-    let (key, end) = (words::bytes(key), span.range_end.clone());
+    let key = words::bytes(key);
+    let end = span.range_end.clone();
     let ctl = Ctl::new(matches)?;
     let answer = ctl.ask(async |client| client.role_revoke_permission(name, span).await)?;
     let what = match end.is_empty() {
@@ -128,7 +129,8 @@ const REVOKE_USAGE: &str =
 /// Builds a permission's key range from the key arguments, `--prefix` and `--from-key`. An empty
 /// key means the smallest possible key.
 fn span(matches: &Matches, keys: &[String]) -> Result<KeySpan, Failure> {
-    let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
+    let prefix = matches.is_on("prefix");
+    let from_key = matches.is_on("from-key");
     let key = words::bytes(&keys[0]);
     if prefix && from_key && (key.is_empty() || keys.len() == 1) {
         return Err(bad_args("--from-key and --prefix flags are mutually exclusive"));

@@ -106,7 +106,8 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, 
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
     let snapshot = client.snapshot().await.map_err(|e| refused(&e))?;
-    let (version, losses) = (snapshot.version().to_owned(), snapshot.losses().to_owned());
+    let version = snapshot.version().to_owned();
+    let losses = snapshot.losses().to_owned();
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
     let filled = part.fill(snapshot, Duration::MAX).await;
     let size = filled.map_err(|(Broken::Source(why) | Broken::Disk(why))| why)?;

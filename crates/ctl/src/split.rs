@@ -32,7 +32,8 @@ pub fn warn(parts: &Parts, seen: &[Seen]) {
     for (at, (a, a_row)) in seen.iter().enumerate() {
         for (b, b_row) in &seen[at + 1..] {
             if let Some(why) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
-                let (a, b) = (&a.endpoint, &b.endpoint);
+                let a = &a.endpoint;
+                let b = &b.endpoint;
                 return eprintln!("Warning: {a} and {b} are not one cluster: {why}");
             }
         }
@@ -46,7 +47,8 @@ async fn own_row(parts: &Parts, seen: &Seen) -> Option<Member> {
 }
 
 fn contradiction(a: &Seen, b: &Seen, rows: Option<(&Member, &Member)>) -> Option<String> {
-    let (ours, theirs) = (&a.header, &b.header);
+    let ours = &a.header;
+    let theirs = &b.header;
     if ours.cluster_id != theirs.cluster_id {
         return Some(format!(
             "their cluster IDs are {:x} and {:x}",

@@ -61,7 +61,8 @@ impl Subscriber for Notes {
         let line = match self.of {
             Some(command) => self.connection(command, &note),
             None => {
-                let (level, target) = (event.metadata().level(), event.metadata().target());
+                let level = event.metadata().level();
+                let target = event.metadata().target();
                 Some(format!("{level} {target}: {}{}", note.message, note.fields))
             }
         };
@@ -124,7 +125,8 @@ mod tests {
     fn each_loss_is_told_once_and_so_is_its_end() {
         let notes = Notes { of: Some("watch"), lost: Mutex::default() };
         let note = |message: &str| {
-            let (message, why) = (message.to_owned(), "refused".to_owned());
+            let message = message.to_owned();
+            let why = "refused".to_owned();
             let note = Note { message, endpoint: "a:1".into(), why, fields: String::new() };
             notes.connection("watch", &note)
         };

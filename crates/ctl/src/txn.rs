@@ -141,7 +141,8 @@ pub fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
     let scanned = Scanned::new(&line[open + 1..]);
     let Scanned { key, operator, value, complete } = scanned;
     if !complete {
-        let (key, value) = (go::quote(key), go::quote(value));
+        let key = go::quote(key);
+        let value = go::quote(value);
         let got = format!("{target}({key}) {operator} {value}");
         return Err(invalid(format!("malformed comparison: {text}; got {got}")));
     }

@@ -150,7 +150,8 @@ impl Counted {
         groups.sort_by_key(|group| std::cmp::Reverse(size(group)));
         let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
         let others = groups.split_off(limit.min(groups.len()));
-        let (named, others) = (sum(&groups), sum(&others));
+        let named = sum(&groups);
+        let others = sum(&others);
         let total = KeyUsage {
             keys: named.keys + others.keys,
             live_bytes: named.live_bytes + others.live_bytes,

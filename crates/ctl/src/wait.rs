@@ -48,7 +48,8 @@ impl Attempt {
 
     /// Creates a failed attempt from the error of a call.
     pub fn failed(error: Error) -> Self {
-        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error));
+        let failure = fail::of_call(&error);
+        let is_temporary = is_temporary(&error);
         Self { failure, is_temporary, error: Some(Box::new(error)) }
     }
 

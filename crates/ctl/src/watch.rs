@@ -186,7 +186,8 @@ async fn follow(
                 None => print(format!("progress notify: {revision}\n").as_bytes())?,
             }
         }
-        let (header, events) = (message.header, message.events);
+        let header = message.header;
+        let events = message.events;
         let watched = Watched { header, events, ..Watched::default() };
         display.watched(&watched)?;
         for event in watched.events.iter().filter(|_| !exec.is_empty()) {
@@ -296,7 +297,9 @@ async fn obey(
                 eprintln!("Invalid command {line} ({why})");
                 return Ok(());
             }
-            let (watch, display, tell) = (asked.spec.watch(&ctl.client), ctl.display, tell.clone());
+            let watch = asked.spec.watch(&ctl.client);
+            let display = ctl.display;
+            let tell = tell.clone();
             tokio::spawn(async move {
                 if let Err(failure) = follow(watch.await, display, &asked.exec).await {
                     // The receiver is gone if the command has ended.

@@ -65,7 +65,8 @@ pub mod tests {
         let words: Vec<String> =
             line.split(' ').filter(|w| !w.is_empty()).map(|w| w.replace("''", "")).collect();
         let program = std::rc::Rc::new(crate::program("etcdctl"));
-        let (path, args) = (String::new(), Vec::new());
+        let path = String::new();
+        let args = Vec::new();
         let none = Matches { path, flags: Vec::new(), args, dash: None, program };
         let flags = flags.into_iter().chain(crate::program::global_flags()).collect();
         none.again(flags, &words).map_err(|why| Failure::new(crate::exit::ERROR, why))

@@ -73,7 +73,8 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
 fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
     let Ok(mut received) = Signals::new([SIGINT, SIGTERM]) else { return };
     etch_cli::signals::answered();
-    let (lifecycle, log) = (Arc::clone(lifecycle), log.clone());
+    let lifecycle = Arc::clone(lifecycle);
+    let log = log.clone();
     let stop = move || {
         for signal in received.forever() {
             if STOPPED_BY.set(signal).is_ok() {

@@ -72,7 +72,8 @@ fn secrets_are_private_and_never_overwritten() {
     let dir = Dir::with_certs();
     let secrets =
         ["certs/ca.key", "certs/m1/member.key", "certs/m1/password", "certs/root/user.key"];
-    let (before, cert) = (secrets.map(|path| dir.read(path)), dir.read("certs/m1/member.crt"));
+    let before = secrets.map(|path| dir.read(path));
+    let cert = dir.read("certs/m1/member.crt");
     dir.fails("certs create", "is not empty");
     dir.write("members", "\u{feff}m1=https://127.0.0.11:1\r\nm3=https://DB3.example:1\r\n");
     dir.succeeds(
@@ -151,7 +152,9 @@ fn files_of_another_ca_are_refused() {
 fn a_certs_dir_is_never_ignored_or_weakened() {
     let dir = Dir::with_certs();
     // If `--certs-dir` passes validation, the start fails later, on this invalid election timeout.
-    let (flag, key, passed) = ("--election-timeout=0", "election-timeout: 0", "must be >0");
+    let flag = "--election-timeout=0";
+    let key = "election-timeout: 0";
+    let passed = "must be >0";
     for (more, error) in [
         ("--client-cert-auth", passed),
         ("ETCD_CERTS_DIR=missing", "open missing"),

@@ -82,7 +82,8 @@ fn push_digit(number: u64, digit: u8) -> Option<u64> {
 /// Returns the fraction `0.digits` of `unit`, in nanoseconds. Like Go, uses floating point only for
 /// the fraction, so that the rounding is the same.
 fn fraction_of(unit: u64, digits: &str) -> u128 {
-    let (mut number, mut scale) = (0, 1.0);
+    let mut number = 0;
+    let mut scale = 1.0;
     for digit in digits.bytes() {
         let Some(next) = push_digit(number, digit) else { break };
         (number, scale) = (next, scale * 10.0);
@@ -99,7 +100,8 @@ pub fn duration(duration: Duration) -> String {
         1_000..1_000_000 => format!("{}µs", decimal(nanos, 3)),
         1_000_000..1_000_000_000 => format!("{}ms", decimal(nanos, 6)),
         _ => {
-            let (minutes, seconds) = (nanos / 60_000_000_000, decimal(nanos % 60_000_000_000, 9));
+            let minutes = nanos / 60_000_000_000;
+            let seconds = decimal(nanos % 60_000_000_000, 9);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{seconds}s"),
                 (0, minutes) => format!("{minutes}m{seconds}s"),

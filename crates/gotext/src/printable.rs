@@ -152,7 +152,8 @@ mod tests {
     /// The expected count and checksum come from a loop over `strconv.IsPrint` in Go 1.26.
     #[test]
     fn the_printable_characters_are_gos() {
-        let (mut count, mut sum) = (0, 0_u64);
+        let mut count = 0;
+        let mut sum = 0_u64;
         for c in ('\0'..=char::MAX).filter(|c| is_printable(*c)) {
             count += 1;
             sum = sum.wrapping_mul(31).wrapping_add(u64::from(u32::from(c)));

@@ -44,8 +44,8 @@ pub fn document(gateway: &Gateway, version: &str) -> String {
 
 fn path(schema: &Schema, endpoint: &Endpoint) -> Value {
     let name = |at: usize| format!("#/components/schemas/{}", schema.messages[at].name);
-    let (input, output) =
-        (json!({"$ref": name(endpoint.input)}), json!({"$ref": name(endpoint.output)}));
+    let input = json!({"$ref": name(endpoint.input)});
+    let output = json!({"$ref": name(endpoint.output)});
     let answer = if endpoint.server_streams {
         json!({"type": "object", "properties": {
             "result": output,

@@ -102,7 +102,8 @@ impl Reader<'_> {
         if let Some(one) = field.oneof
             && std::mem::replace(&mut set[one], true)
         {
-            let (raw, one) = (token.text(), &kind.oneofs[one]);
+            let raw = token.text();
+            let one = &kind.oneofs[one];
             let text = format!("error parsing {raw}, oneof {one} is already set");
             return Err(self.tokens.fault(token, text));
         }
@@ -180,7 +181,9 @@ impl Reader<'_> {
             Kind::Message(_) => None,
         };
         found.ok_or_else(|| {
-            let (kind, name, raw) = (field.kind.name(), &field.json_name, token.text());
+            let kind = field.kind.name();
+            let name = &field.json_name;
+            let raw = token.text();
             self.tokens.fault(&token, format!("invalid value for {kind} field {name}: {raw}"))
         })
     }

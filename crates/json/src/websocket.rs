@@ -102,7 +102,8 @@ impl Reader {
 
     fn head(&self) -> Result<Option<Head>, Broken> {
         let [first, second, ..] = self.buffer[..] else { return Ok(None) };
-        let (last, opcode) = (first & 0x80 != 0, first & 0x0f);
+        let last = first & 0x80 != 0;
+        let opcode = first & 0x0f;
         let is_control = opcode >= CLOSE;
         // The reserved bits must be zero because no extension was negotiated, and client frames
         // must be masked.

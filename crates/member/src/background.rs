@@ -66,7 +66,8 @@ mod tests {
     #[tokio::test]
     async fn a_running_job_holds_one_permit() {
         let pool = BackgroundPool::new("test", &ThreadGroup::default());
-        let (permits, cores) = (Arc::clone(&pool.permits), pool.permits.available_permits());
+        let permits = Arc::clone(&pool.permits);
+        let cores = pool.permits.available_permits();
         assert_eq!(pool.run(move || permits.available_permits()).await.unwrap(), cores - 1);
     }
 

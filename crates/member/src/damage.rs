@@ -46,7 +46,8 @@ pub fn publish(member: &Member) -> Vec<Damage> {
 
 /// Watches for database damage and reacts to it, until the member stops.
 pub async fn monitor(member: Arc<Member>, config: Config) {
-    let (changed, mut known) = (Arc::new(Notify::new()), Vec::new());
+    let changed = Arc::new(Notify::new());
+    let mut known = Vec::new();
     let notify = Arc::clone(&changed);
     member.backend.on_damage(move || notify.notify_one());
     let mut named_pages = 0;

@@ -30,9 +30,11 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
 /// since the WAL's syncs wait for those of a step.
 pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
-    let (mut smallest, mut shrunk) = (backend.size(), Instant::now());
+    let mut smallest = backend.size();
+    let mut shrunk = Instant::now();
     // Steps since the file last shrank: all of them, and those that no reader blocked.
-    let (mut steps, mut idle) = (0, 0);
+    let mut steps = 0;
+    let mut idle = 0;
     loop {
         let began = Instant::now();
         let step = backend.shrink(PAGES_PER_STEP)?;
@@ -62,7 +64,8 @@ pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
 /// nothing if `megabytes` is 0.
 pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> io::Result<()> {
     let threshold = megabytes.saturating_mul(1 << 20);
-    let (size, used) = (backend.size(), backend.size_in_use());
+    let size = backend.size();
+    let used = backend.size_in_use();
     if megabytes == 0 {
         return Ok(());
     }

@@ -199,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_batch_wakes_the_sleeper_and_arrives_in_order() {
-        let (inbox, clock) = (Inbox::default(), Clock::start());
+        let inbox = Inbox::default();
+        let clock = Clock::start();
         let mut batch = vec![Command::LogWritten(1), Command::LogWritten(2)];
         assert_eq!(woken_to(&inbox, || inbox.extend(&mut batch)), 2);
         let mut out = Vec::new();

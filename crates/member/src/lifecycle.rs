@@ -202,7 +202,8 @@ impl Lifecycle {
         name: &str,
         body: impl FnOnce() -> T + Send + 'static,
     ) -> Result<Finished, String> {
-        let (lifecycle, thread) = (Arc::clone(self), name.to_owned());
+        let lifecycle = Arc::clone(self);
+        let thread = name.to_owned();
         let (running, finished) = mpsc::channel();
         // Deeply nested transactions are checked, applied and dropped recursively.
         let builder = thread::Builder::new().name(name.into()).stack_size(etch_state::txn::STACK);
@@ -261,7 +262,8 @@ mod tests {
 
     #[test]
     fn the_end_of_a_thread_is_fatal_unless_the_member_stops() {
-        let (running, stopping) = (lifecycle(), lifecycle());
+        let running = lifecycle();
+        let stopping = lifecycle();
         stopping.request_end(End::Stopped);
         for lifecycle in [&running, &stopping] {
             lifecycle.spawn("wal", || {}).unwrap().wait();

@@ -200,8 +200,8 @@ impl Member {
 
     /// The database file as of its last commit.
     pub fn read_database(&self) -> impl etch_raft_transport::SnapshotSource + use<> {
-        let (file, metrics) =
-            (DatabaseReader::new(Arc::clone(&self.backend)), Arc::clone(&self.metrics));
+        let file = DatabaseReader::new(Arc::clone(&self.backend));
+        let metrics = Arc::clone(&self.metrics);
         Source::new(file, self.snap_dir.clone(), metrics, &self.lifecycle.threads)
     }
 

@@ -50,7 +50,8 @@ impl Scrubber {
         let member = Arc::clone(&self.member);
         let is_on = member.integrity().is_on;
         let kinds: [(&str, Step); 2] = [("scrub", Self::scrub), ("add checksums", Self::backfill)];
-        let (mut due, mut pause) = ([Instant::now(); 2], STEP_PAUSE);
+        let mut due = [Instant::now(); 2];
+        let mut pause = STEP_PAUSE;
         while !member.lifecycle.wait(pause, Progress::is_ending).is_ending() {
             pause = IDLE_PAUSE;
             for ((what, step), due) in kinds.iter().zip(&mut due) {

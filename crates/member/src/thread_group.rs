@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn a_thread_that_another_one_starts_is_joined_too() {
-        let (group, (sender, received)) = (ThreadGroup::default(), mpsc::channel());
+        let group = ThreadGroup::default();
+        let (sender, received) = mpsc::channel();
         let inner = group.clone();
         let outer = move || drop(inner.spawn("inner", move || sender.send(7).unwrap()));
         group.spawn("outer", outer).unwrap();

@@ -67,7 +67,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_attempt_delays_the_next_a_little_and_may_still_win() {
-        let (silent, refused) = ((5000, Err(Error::timeout())), (1, Err(Error::other("refused"))));
+        let silent = (5000, Err(Error::timeout()));
+        let refused = (1, Err(Error::other("refused")));
         assert_eq!(run(&[silent.clone(), silent.clone(), (1, Ok(3))]).await, (Ok(3), 601));
         assert_eq!(run(&[refused.clone(), (1, Ok(2))]).await, (Ok(2), 2));
         assert_eq!(run(&[(1000, Ok(1)), silent.clone()]).await, (Ok(1), 1000));

@@ -202,7 +202,8 @@ impl Resolver {
         domain: &str,
         name: &str,
     ) -> Result<Vec<(&'static str, Service)>, String> {
-        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut errors = Vec::new();
         for (scheme, service) in service_names("client", name) {
             match self.services(&service, domain).await {
                 Ok(services) => found.extend(services.into_iter().map(|service| (scheme, service))),

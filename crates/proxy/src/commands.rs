@@ -8,7 +8,8 @@ use crate::{gateway, grpc};
 
 /// Runs `gateway` or `grpc-proxy` and returns the exit status. `words` are the arguments after the program's `name`.
 pub fn run(name: &'static str, words: &[String]) -> u8 {
-    let (mut out, mut err) = (io::stdout(), RecordedStderr::default());
+    let mut out = io::stdout();
+    let mut err = RecordedStderr::default();
     let code = etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err });
     if code != 0 {
         err.repeat();
@@ -99,7 +100,8 @@ mod tests {
 
     fn called(words: &[&str]) -> (u8, String, String) {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let code =
             etch_cli::run(program("etcd"), &words, &mut Streams { out: &mut out, err: &mut err });
         let text = |bytes| String::from_utf8(bytes).expect("UTF-8");

@@ -13,7 +13,8 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs the handlers.
     pub(crate) fn new() -> io::Result<Self> {
-        let (term, int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let term = signal(SignalKind::terminate())?;
+        let int = signal(SignalKind::interrupt())?;
         etch_cli::signals::answered();
         Ok(Self { term, int })
     }

@@ -201,7 +201,8 @@ impl<T: Caller> Node<T> {
         if self.applier.state.is_none() {
             return;
         }
-        let (task, committed) = (self.next_task(), self.applier.committed.take());
+        let task = self.next_task();
+        let committed = self.applier.committed.take();
         if task.is_some() || committed.is_some() {
             self.applier.tail = self.applier.tail();
             self.applier.has_compacted = matches!(task, Some(Task::Compact(_)));
@@ -234,7 +235,8 @@ impl<T: Caller> Node<T> {
     /// Takes the state back from the job that is done, and acts on its outcome.
     pub(crate) fn finish_job(&mut self, out: &mut Output<T>) {
         let Some(Done { state, committed, outcome }) = self.applier.done.take() else { return };
-        let (index, term) = (state.index(), state.term());
+        let index = state.index();
+        let term = state.term();
         self.applier.state = Some(state);
         self.view.set_stalled(self.applier.is_stalled() || self.applier.has_failed_commit);
         if let Some(index) = committed {

@@ -264,7 +264,8 @@ impl Raft {
     /// Takes raft's output and appends its entries to the log in memory, without waiting for the WAL.
     pub fn take_ready(&mut self) -> Ready {
         let mut ready = self.node.ready();
-        let (mut entries, mut committed) = (ready.take_entries(), ready.take_committed_entries());
+        let mut entries = ready.take_entries();
+        let mut committed = ready.take_committed_entries();
         entries.iter_mut().chain(&mut committed).for_each(convert::change_from_raft);
         let has_snapshot = !ready.snapshot().is_empty();
         if has_snapshot {
@@ -370,7 +371,8 @@ impl Raft {
 
     /// Committed entries, whether or not they are durable here: about `bytes_max` of them, and at least one.
     pub fn committed_entries(&self, indexes: Range<u64>, bytes_max: Option<u64>) -> Vec<Entry> {
-        let (log, Range { start, end }) = (&self.node.raft.raft_log, indexes);
+        let log = &self.node.raft.raft_log;
+        let Range { start, end } = indexes;
         log.slice(start, end, bytes_max, GetEntriesContext::empty(false))
             .unwrap_or_else(|e| panic!("committed entry {start} is not in the log: {e}"))
     }

@@ -282,7 +282,8 @@ mod tests {
 
     #[test]
     fn i16047_a_member_that_is_behind_is_not_corrupt() {
-        let (before, after) = (ours(1, 9, 5), ours(2, 12, 7));
+        let before = ours(1, 9, 5);
+        let after = ours(2, 12, 7);
         let judge = |answer| {
             corrupt_members(&three(&[]), &before, &after, &[answer, theirs(3, 1, 9, 5)]).pop()
         };

@@ -77,7 +77,8 @@ impl<T: Caller> Node<T> {
     /// A wrong report does no harm: members that still hear the leader refuse the pre-vote, and its next heartbeat
     /// makes this member follow it again.
     pub fn process_ended(&mut self, member: u64) {
-        let (us, voters) = (self.config.id, &self.conf_state.voters);
+        let us = self.config.id;
+        let voters = &self.conf_state.voters;
         let is_our_leader = member == self.raft.leader() && member != us;
         if !is_our_leader || !self.config.pre_vote || !voters.contains(&us) {
             return;
@@ -85,7 +86,8 @@ impl<T: Caller> Node<T> {
         let others = voters.iter().filter(|voter| **voter != member);
         let before = others.clone().filter(|voter| **voter < us).count() as u64;
         let rank = Rank { before, voters: others.count() as u64 };
-        let (term, silent_ticks) = (self.raft.term(), self.raft.silent_ticks());
+        let term = self.raft.term();
+        let silent_ticks = self.raft.silent_ticks();
         self.fast_election.start(self.clock.now_ms, term, rank, silent_ticks);
         self.raft.forget_leader();
     }
@@ -141,7 +143,8 @@ impl<T: Caller> Node<T> {
 
     /// Transfers the leadership to the most advanced live voter if this leader's disk delays the cluster.
     pub(crate) fn transfer_if_slow(&mut self) {
-        let (raft, now_ms) = (&self.raft, self.clock.now_ms);
+        let raft = &self.raft;
+        let now_ms = self.clock.now_ms;
         let lag = Lag {
             log: raft.is_leader() && raft.committed() > raft.persisted_index(),
             tree: raft.is_leader() && !self.has_room_for(self.applier.tail()),

@@ -17,7 +17,8 @@ impl<T: Caller> Node<T> {
     }
 
     fn assert_durability(&self) {
-        let (raft, written) = (&self.raft, &self.written);
+        let raft = &self.raft;
+        let written = &self.written;
         let is_unreported = |ready| ready == 0 || ready > written.persisted_ready;
         assert!(
             written.in_flight.front().is_none_or(|write| is_unreported(write.ready)),
@@ -32,7 +33,8 @@ impl<T: Caller> Node<T> {
     }
 
     fn assert_apply_order(&self) {
-        let (raft, applied) = (&self.raft, self.view.applied());
+        let raft = &self.raft;
+        let applied = self.view.applied();
         let indexes =
             [raft.applied(), applied, self.applier.queued_to, raft.committed(), raft.last_index()];
         assert!(

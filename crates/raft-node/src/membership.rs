@@ -53,7 +53,8 @@ impl<T: Caller> Node<T> {
         }
         // Raft gets a refused change as a no-op, so that it accepts the next one.
         self.conf_state = self.raft.apply_change(&to_raft);
-        let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
+        let voters = self.conf_state.voters.clone();
+        let learners = self.conf_state.learners.clone();
         state.set_conf_state(&voters, &learners);
         if !was_alone {
             self.shared_commit = self.raft.committed();
@@ -86,9 +87,12 @@ impl<T: Caller> Node<T> {
         if !self.raft.is_leader() {
             return;
         }
-        let (from, term, committed) = (self.config.id, self.raft.term(), self.raft.committed());
+        let from = self.config.id;
+        let term = self.raft.term();
+        let committed = self.raft.committed();
         for replica in self.raft.replicas() {
-            let (to, commit) = (replica.id, committed.min(replica.matched));
+            let to = replica.id;
+            let commit = committed.min(replica.matched);
             let mut heartbeat = Message { from, to, term, commit, ..Message::default() };
             heartbeat.set_msg_type(MessageType::MsgHeartbeat);
             heartbeat.set_context(REMOVED_CONTEXT.into());
@@ -120,7 +124,8 @@ impl<T: Caller> Node<T> {
     /// Responds to the request that removed this leader, once a majority knows of the commit, the
     /// deadline has passed or the node has stopped.
     pub(crate) fn finish_resignation(&mut self) {
-        let (now_ms, voters) = (self.clock.now_ms, &self.conf_state.voters);
+        let now_ms = self.clock.now_ms;
+        let voters = &self.conf_state.voters;
         let is_over = |r: &mut Resignation<T>| self.stopped || r.removal.may_answer(now_ms, voters);
         self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
     }

@@ -75,7 +75,8 @@ pub(crate) struct Loader {
 
 impl Loader {
     pub fn new(applied: u64, shares: MemoryShares) -> Self {
-        let (dropped, limit) = (Dropped::default(), shares.newest_entries());
+        let dropped = Dropped::default();
+        let limit = shares.newest_entries();
         Self { entries: Vec::new(), dropped, applied, bytes: 0, limit, next: 0 }
     }
 }

@@ -359,7 +359,8 @@ impl<T: Caller> Node<T> {
 
     /// Reports that the WAL is durable up to and including this write.
     pub fn log_written(&mut self, sequence: u64) {
-        let (mut ready, mut written) = (0, false);
+        let mut ready = 0;
+        let mut written = false;
         while self.written.in_flight.front().is_some_and(|w| w.sequence <= sequence) {
             let Some(write) = self.written.in_flight.pop_front() else { break };
             written = true;

@@ -34,7 +34,8 @@ impl<T: Caller> Node<T> {
             // etcd 3.7.0 to 3.7.2 send the messages of one batch in reverse, so appends are sorted in the next turn.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
-                let (from, id) = (Asker::Member(message.from), wire::read_id(&message));
+                let from = Asker::Member(message.from);
+                let id = wire::read_id(&message);
                 self.reads.push_peer(PeerRead { from, id });
             }
             // The sender retries with the current leader.
@@ -95,7 +96,8 @@ impl<T: Caller> Node<T> {
         if self.is_from_removed_leader(&append) {
             return;
         }
-        let (has_entries, now_ms) = (!append.entries.is_empty(), self.clock.now_ms);
+        let has_entries = !append.entries.is_empty();
+        let now_ms = self.clock.now_ms;
         self.raft.step_append(append, |response| {
             let is_ack =
                 response.get_msg_type() == MessageType::MsgAppendResponse && !response.reject;
@@ -169,7 +171,8 @@ impl<T: Caller> Node<T> {
     pub(crate) fn exchange_reads(&mut self) -> Vec<Message> {
         let mut answers = Vec::new();
         loop {
-            let (from, term) = (self.config.id, self.raft.term());
+            let from = self.config.id;
+            let term = self.raft.term();
             self.reads.answered(self.clock.now_ms, self.raft.take_read_indexes(), |peer, index| {
                 let to = match peer.from {
                     Asker::Member(to) => to,
@@ -192,7 +195,8 @@ impl<T: Caller> Node<T> {
         if !self.can_request_read_index() {
             return;
         }
-        let (raft, ids) = (&mut self.raft, &mut self.round_ids);
+        let raft = &mut self.raft;
+        let ids = &mut self.round_ids;
         self.reads.ask(self.clock.now_ms, || {
             let id = ids.next();
             raft.request_read_index(id);

@@ -153,8 +153,9 @@ impl<T: Caller> Node<T> {
         if self.proposals.is_empty() || !self.can_submit() || self.batch_waits_until().is_some() {
             return;
         }
-        let (mut entries, mut bytes, mut last_id) =
-            (Vec::with_capacity(self.proposals.len()), 0, None);
+        let mut entries = Vec::with_capacity(self.proposals.len());
+        let mut bytes = 0;
+        let mut last_id = None;
         // Raft would drop a change of the membership while the previous one is not applied here, although a follower
         // may have answered that one already.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
@@ -252,8 +253,10 @@ impl<T: Caller> Node<T> {
         proposals.retain(|queued| self.retain(queued.origin));
         self.forwarded_bytes = proposals.iter().map(Queued::forwarded_bytes).sum();
         self.proposals = proposals;
-        let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
-        let (mut late, mut due_ms) = (Vec::new(), now);
+        let now = self.clock.now_ms;
+        let timeout_ms = self.config.request_timeout_ms;
+        let mut late = Vec::new();
+        let mut due_ms = now;
         mutant!(NoProposalTimeout, due_ms = 0);
         self.pending.expire(due_ms, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
         for (id, deadline_ms, caller) in late {

@@ -167,7 +167,8 @@ impl<T> Reads<T> {
             }
         );
         if self.wake_at().map_or(self.has_waiting(), |due_ms| due_ms <= now_ms) {
-            let (readers, peers) = (mem::take(&mut self.waiting), mem::take(&mut self.peers));
+            let readers = mem::take(&mut self.waiting);
+            let peers = mem::take(&mut self.peers);
             self.rounds.push_back(Round { id: ask(), asked_ms: now_ms, readers, peers });
         }
     }
@@ -340,7 +341,8 @@ mod tests {
 
     #[test]
     fn i9566_i20418_the_answer_to_any_try_of_a_round_counts_and_no_other() {
-        let (mut reads, mut ids) = (Reads::default(), RoundIds::new(0x1234, u64::MAX - 1));
+        let mut reads = Reads::default();
+        let mut ids = RoundIds::new(0x1234, u64::MAX - 1);
         let mut asked = Vec::new();
         let mut ask = |reads: &mut Reads<u32>, now| {
             reads.ask(now, || {
@@ -370,7 +372,9 @@ mod tests {
 
     #[test]
     fn rounds_overlap_between_distant_members_and_no_reader_gets_an_earlier_one() {
-        let (mut reads, mut asked, mut longest) = (Reads::default(), VecDeque::new(), 0);
+        let mut reads = Reads::default();
+        let mut asked = VecDeque::new();
+        let mut longest = 0;
         for now in 0..1000 {
             let answer = asked.pop_front_if(|at: &mut u64| *at + 50 <= now);
             reads.answered(now, answer.map(|at| (Some(at), 0)), |_, _| {});

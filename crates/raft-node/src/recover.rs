@@ -447,7 +447,8 @@ impl Recovery {
         may_force: ForceCheck<'_>,
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk.as_ref(), state.index())?;
-        let (snapshot_index, snapshot_term) = (at.index(), at.term());
+        let snapshot_index = at.index();
+        let snapshot_term = at.term();
         // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
         // without a durable record of its snapshot.
         let mut loader = Loader::new(state.index(), self.memory);

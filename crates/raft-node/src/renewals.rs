@@ -40,7 +40,8 @@ impl<T: Caller> Node<T> {
     /// and for one poll after that. Other renewals may wait behind it, unread, in the stream of its
     /// client or at a follower.
     pub(crate) fn hold_expiry_for_renewals(&mut self) {
-        let (now_ms, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
+        let now_ms = self.clock.now_ms;
+        let timeout_ms = self.config.request_timeout_ms;
         let arrival = self.reads.oldest_renewal_deadline().map(|deadline| deadline - timeout_ms);
         let stalled = arrival.filter(|arrival| arrival + LEASE_POLL_INTERVAL_MS <= now_ms);
         let before = mem::replace(&mut self.clock.renewals_stalled_since, stalled);
@@ -67,7 +68,8 @@ impl<T: Caller> Node<T> {
 
     fn scan_lease_changes(&mut self, to: u64) {
         let changes = &mut self.lease_changes;
-        let (from, to) = (changes.scanned_to + 1, to.min(self.raft.committed()));
+        let from = changes.scanned_to + 1;
+        let to = to.min(self.raft.committed());
         if from > to {
             return;
         }

@@ -111,7 +111,8 @@ impl World {
         let Recovered { identity, member, wal, backend, .. } =
             recovery.open(&shared_disk).expect("the directory is whole");
         let node = Node::new(config(identity.member), member, 1_000_000);
-        let (out, answers) = (Output::default(), Vec::new());
+        let out = Output::default();
+        let answers = Vec::new();
         World {
             disk,
             node,
@@ -143,7 +144,8 @@ impl World {
     fn sync(&mut self) {
         for write in self.finished_writes() {
             if let Some(installed) = &write.install {
-                let (index, term) = (installed.index, installed.term);
+                let index = installed.index;
+                let term = installed.term;
                 let noted = self.wal.save_snapshot(index, term, &installed.conf_state);
                 noted.expect("the disk has room");
             }
@@ -428,7 +430,8 @@ fn i381_a_member_starts_under_another_name_and_url() {
     let mut world = World::open(MemDisk::new());
     world.put("kept", 1);
     world.settle();
-    let (id, revision) = (world.node.id(), world.revision());
+    let id = world.node.id();
+    let revision = world.revision();
     let moved = Member::new("moved", &["http://127.0.0.1:9".into()], "token", None);
     assert_ne!(moved.id, id);
     let moved = Recovery { new_member: moved, ..recovery() };

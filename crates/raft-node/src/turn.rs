@@ -33,7 +33,8 @@ impl<T: Caller> Node<T> {
         self.drive_raft(out);
         self.view.set_last_entry(self.raft.last_term(), self.raft.last_index());
         if self.raft.is_leader() {
-            let (last_index, committed) = (self.raft.last_index(), self.raft.committed());
+            let last_index = self.raft.last_index();
+            let committed = self.raft.committed();
             self.slow_disk.sample_commits(self.clock.now_ms, last_index, committed);
         }
         self.release_messages(out);
@@ -249,7 +250,8 @@ impl<T: Caller> Node<T> {
     /// Drops the applied entries that no other member is likely to need. A cluster of one keeps none: a new member
     /// begins with a snapshot.
     fn compact_log(&mut self) {
-        let (raft, us) = (&self.raft, self.config.id);
+        let raft = &self.raft;
+        let us = self.config.id;
         let followers = raft.replicas().filter(|replica| raft.is_leader() && replica.id != us);
         let usage = Usage {
             compacted: raft.log().compacted(),
@@ -279,7 +281,8 @@ impl<T: Caller> Node<T> {
         // Log the election before the role changes that it causes.
         out.notes.append(&mut self.notes);
         self.note_role(out);
-        let (leader, term) = (self.raft.leader(), self.raft.term());
+        let leader = self.raft.leader();
+        let term = self.raft.term();
         let before = self.view.leader();
         if (before, self.view.term()) == (leader, term) {
             return;
@@ -316,7 +319,8 @@ impl<T: Caller> Node<T> {
     }
 
     fn note_role(&mut self, out: &mut Output<T>) {
-        let (role, term) = (self.raft.role(), self.raft.term());
+        let role = self.raft.role();
+        let term = self.raft.term();
         let before = self.noted_role.replace((role, term));
         if before == self.noted_role {
             return;

@@ -137,7 +137,8 @@ fn drop_trailing_zeros(context: &mut Bytes) {
 /// Checks a message of another member, and converts it for raft-rs; `us` is this member.
 pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Message, Refusal> {
     let kind = message.r#type();
-    let (to, from) = (message.to(), message.from());
+    let to = message.to();
+    let from = message.from();
     // A forwarded proposal comes back if its sender has become the leader meanwhile.
     let may_be_ours = kind == Kind::MsgProp;
     if to != us || from == 0 || from == us && !may_be_ours {

@@ -96,7 +96,8 @@ impl Drop for AttachedStream {
         }
         // Count a lost stream as a send failure, because at least its next link heartbeat is lost.
         self.peer.counters.sent_failures.fetch_add(1, Relaxed);
-        let (member, stream) = (self.peer.id, self.kind.name());
+        let member = self.peer.id;
+        let stream = self.kind.name();
         let error = "the connection was closed".to_owned();
         self.transport.log(Event::StreamLost { member, stream, writes: true, error });
         self.transport.deactivate(&self.peer, "write", stream, "the connection was closed");

@@ -142,7 +142,8 @@ impl Client {
         path: &'static str,
         connect: Duration,
     ) -> Result<(duplex::Sender, duplex::Receiver), BoxError> {
-        let (url, (sender, body)) = (Address::of_url(url)?, duplex::outgoing());
+        let url = Address::of_url(url)?;
+        let (sender, body) = duplex::outgoing();
         let mut connection =
             Connection::open(&*self.dialer, &url, Timeouts { connect, read: None, write: None })
                 .await?;

@@ -10,7 +10,8 @@ pub(crate) fn write(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
     let utc = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
-    let (date, (hour, minute, second)) = (utc.date(), utc.as_hms());
+    let date = utc.date();
+    let (hour, minute, second) = utc.as_hms();
     format!("{date}T{hour:02}:{minute:02}:{second:02}.{:09}Z", since.subsec_nanos())
 }
 

@@ -211,7 +211,8 @@ impl Peer {
         bounds: Bounds,
     ) -> Option<Dropped> {
         let mut dropped: Option<Dropped> = None;
-        let (mut writers, mut has_posts) = ([None, None], false);
+        let mut writers = [None, None];
+        let mut has_posts = false;
         let mut channels = lock(&self.channels);
         for message in messages {
             let kind = message.r#type();

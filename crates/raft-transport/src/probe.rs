@@ -23,7 +23,8 @@ const PROBES_PER_LOG_LINE: u32 = 8;
 /// Probes a peer until it is removed.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
     let member = peer.id;
-    let (mut failures, mut drifts) = (0_u32, 0_u32);
+    let mut failures = 0_u32;
+    let mut drifts = 0_u32;
     loop {
         let began = Instant::now();
         match transport.probe(&peer).await {
@@ -82,7 +83,8 @@ mod tests {
     #[test]
     fn a_slow_answer_is_no_drift() {
         let now = SystemTime::now();
-        let (locked, fast) = (Duration::from_secs(10), Duration::from_millis(1));
+        let locked = Duration::from_secs(10);
+        let fast = Duration::from_millis(1);
         assert!(drift(now - locked, locked) < DRIFT_MAX);
         assert!(drift(now, locked) < DRIFT_MAX);
         assert!(drift(now - locked, fast) > DRIFT_MAX);

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_and_keeps_the_order() {
-        let (mut queue, mut batch) = (Queue::default(), VecDeque::new());
+        let mut queue = Queue::default();
+        let mut batch = VecDeque::new();
         for term in 0..10 {
             let append = Message { term: Some(term), ..message(MessageType::MsgApp, 500) };
             assert!(queue.push(append, BOUNDS), "there is room");

@@ -80,14 +80,16 @@ impl Transport {
         let known = header::id(from).unwrap_or_default();
         let text = |name| header::text(headers, name).to_owned();
         if !header::is_compatible(headers, &self.settings().version) {
-            let (version, minimum) = (text(header::VERSION), text(header::MIN_VERSION));
+            let version = text(header::VERSION);
+            let minimum = text(header::MIN_VERSION);
             let event = Event::VersionRefused { member: from.to_owned(), version, minimum };
             self.log_rate_limited(known, "version refused", event);
             return Some(precondition(header::INCOMPATIBLE));
         }
         let cluster = text(header::CLUSTER);
         if header::id(&cluster) != Some(self.settings().cluster) {
-            let (member, ours) = (from.to_owned(), self.settings().cluster);
+            let member = from.to_owned();
+            let ours = self.settings().cluster;
             let event = Event::ClusterRefused { member, cluster, ours };
             self.log_rate_limited(known, "cluster refused", event);
             return Some(precondition(header::OTHER_CLUSTER));
@@ -235,7 +237,8 @@ impl Transport {
     }
 
     async fn install(&self, message: Message, size: u64, body: &mut SnapshotBody) -> Answer {
-        let (member, began) = (message.from(), Instant::now());
+        let member = message.from();
+        let began = Instant::now();
         let index = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = index.map_or(0, |metadata| metadata.index());
         let Some(peer) = self.peer(member) else {

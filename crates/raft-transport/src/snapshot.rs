@@ -95,7 +95,8 @@ impl Outgoing {
     /// Sends the snapshot, and reports the outcome to the [`Owner`].
     pub(crate) async fn send(self, transport: Arc<Transport>, peer: Arc<Peer>) {
         let Outgoing { mut report, term, index, head, source } = self;
-        let (member, bytes) = (peer.id, head.len() as u64 + source.size());
+        let member = peer.id;
+        let bytes = head.len() as u64 + source.size();
         let flight = InFlight::new(&peer, Direction::Out);
         transport.log(Event::SnapshotSending { member, index, bytes });
         let sent = Arc::new(AtomicU64::new(0));
@@ -150,7 +151,8 @@ impl Transport {
         peer: &Arc<Peer>,
         body: Streamed,
     ) -> Result<(), Refused> {
-        let (transport, peer) = (Arc::clone(self), Arc::clone(peer));
+        let transport = Arc::clone(self);
+        let peer = Arc::clone(peer);
         let (mut tell, told) = oneshot::channel();
         self.owner().in_background(Box::new(move || {
             Box::pin(async move {

@@ -105,7 +105,8 @@ impl Transport {
             return Err(Refused::Removed);
         }
         if head.status == StatusCode::NOT_FOUND {
-            let (peer, own) = (peer.id, settings.member);
+            let peer = peer.id;
+            let own = settings.member;
             let why = format!("peer {peer:x} failed to find local node {own:x}");
             return Err(Refused::Other(why));
         }
@@ -120,7 +121,8 @@ impl Transport {
         connection: Connection,
         body: Incoming,
     ) {
-        let (member, stream) = (peer.id, kind.name());
+        let member = peer.id;
+        let stream = kind.name();
         self.activate(peer);
         self.log(Event::StreamOpened { member, stream, writes: false });
         let end = self.read(peer, kind, connection, body).await;

@@ -338,7 +338,8 @@ impl Transport {
                 self.log_rate_limited(member, "version", Event::RefusedForVersion { member });
             }
             Refused::Cluster(cluster) => {
-                let (cluster, ours) = (cluster.clone(), self.settings().cluster);
+                let cluster = cluster.clone();
+                let ours = self.settings().cluster;
                 let event = Event::RefusedForCluster { member, cluster, ours };
                 self.log_rate_limited(member, "cluster", event);
             }

@@ -127,7 +127,9 @@ async fn load(
         let (client, connection) = h2::client::handshake(socket).await.expect("handshake");
         spawn_local(async move { drop(connection.await) });
         for _ in 0..in_flight {
-            let (mut client, body, done) = (client.clone(), body.clone(), done.clone());
+            let mut client = client.clone();
+            let body = body.clone();
+            let done = done.clone();
             tasks.push(spawn_local(async move {
                 while Instant::now() < until {
                     call(&mut client, body.clone()).await;
@@ -144,7 +146,9 @@ async fn load(
 fn main() {
     let arg =
         |n: usize, or: usize| std::env::args().nth(n).and_then(|a| a.parse().ok()).unwrap_or(or);
-    let (connections, in_flight, seconds) = (arg(1, 50), arg(2, 20), arg(3, 5));
+    let connections = arg(1, 50);
+    let in_flight = arg(2, 20);
+    let seconds = arg(3, 5);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     listener.set_nonblocking(true).expect("nonblocking");
     let address = listener.local_addr().expect("address");

@@ -334,7 +334,8 @@ where
         for key in over.into_iter().filter_map(Overdue::end) {
             self.intake.gone(key);
         }
-        let (is_busy, limits) = (self.shared.is_busy(), &self.shared.limits);
+        let is_busy = self.shared.is_busy();
+        let limits = &self.shared.limits;
         let due = Due {
             blocked: self.wire.blocked_since(),
             drain_ends: self.ending.as_mut().map(|ending| ending.ends(now, is_busy, limits)),
@@ -352,7 +353,8 @@ where
     /// Flushes the output, shuts down the write side and waits for the client to close, so that the
     /// client receives the last bytes. The caller must apply a timeout.
     async fn linger(&mut self) -> io::Result<()> {
-        let (wire, shared) = (&mut self.wire, &self.shared);
+        let wire = &mut self.wire;
+        let shared = &self.shared;
         poll_fn(|cx| shared.mux_no_wake(|mux| wire.poll_write(&mut mux.out, cx))).await?;
         self.wire.linger().await
     }

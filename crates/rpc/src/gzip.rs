@@ -32,7 +32,8 @@ pub fn packed_page(request: &HeaderMap, page: &Bytes) -> Option<Bytes> {
 
 /// Whether `Accept-Encoding` rates gzip strictly above identity: the rule of Go's metrics library.
 fn prefers_gzip(request: &HeaderMap) -> bool {
-    let (mut plain, mut gzip) = (0.0_f32, 0.0_f32);
+    let mut plain = 0.0_f32;
+    let mut gzip = 0.0_f32;
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     for one in values.flat_map(|value| value.split(',')) {
         let (name, rating) = one.split_once(';').unwrap_or((one, ""));

@@ -132,7 +132,8 @@ impl Plain {
     /// body size.
     async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), Unread> {
         let most = self.shared.limits.max_recv_message.saturating_mul(INFLATION);
-        let (mut whole, mut held) = (BytesMut::new(), Held::new(self.shared.clone()));
+        let mut whole = BytesMut::new();
+        let mut held = Held::new(self.shared.clone());
         // Allow one byte more than `content-length`, because some clients need an open flow-control
         // window to end their stream.
         let mut admitted = length.map_or(SMALL, |length| length.min(most as u64) as usize + 1);

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn the_quantum_is_short_only_for_a_period_after_a_small_response() {
-        let (mut quantum, start) = (Quantum::default(), Instant::now());
+        let mut quantum = Quantum::default();
+        let start = Instant::now();
         assert_eq!(quantum.begin(start), LONG_QUANTUM_BYTES);
         quantum.small_sent();
         assert_eq!(quantum.begin(start), SHORT_QUANTUM_BYTES);

@@ -262,7 +262,9 @@ impl Inner {
     }
 
     fn send_later(mut self, item: Item) {
-        let (shared, key, head) = (self.shared.clone(), self.key, self.head.clone());
+        let shared = self.shared.clone();
+        let key = self.key;
+        let head = self.head.clone();
         if let Some(at) = self.deadline {
             let slot = shared.deadlines.borrow_mut().sending(at, shared.clone(), key);
             self.sending = Some(slot);

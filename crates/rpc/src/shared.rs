@@ -157,7 +157,8 @@ impl Shared {
 
     /// Whether incomplete messages exceed their memory limit.
     fn partial_is_full(&self) -> bool {
-        let (ours, limits) = (self.partial.get(), &self.limits);
+        let ours = self.partial.get();
+        let limits = &self.limits;
         let all = self.stats().partial_bytes.get() as usize;
         ours > limits.max_partial_bytes
             || (all > limits.max_partial_bytes_all && ours > limits.fair_partial_bytes)
@@ -182,7 +183,8 @@ impl Held {
         if bytes == self.bytes {
             return Ok(());
         }
-        let (before, grows) = (self.bytes, bytes > self.bytes);
+        let before = self.bytes;
+        let grows = bytes > self.bytes;
         self.bytes = bytes;
         self.shared.partial.set(self.shared.partial.get() - before + bytes);
         let stats = self.shared.stats();

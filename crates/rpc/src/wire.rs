@@ -159,7 +159,8 @@ mod tests {
     async fn small_requests_that_are_kept_share_a_buffer() {
         const LEN: usize = 1024;
         let (mut client, server) = tokio::io::duplex(LEN);
-        let (mut wire, mut kept) = (Wire::new(server), Vec::new());
+        let mut wire = Wire::new(server);
+        let mut kept = Vec::new();
         for byte in 0..34 {
             client.write_all(&[byte; LEN]).await.unwrap();
             assert_eq!(poll_fn(|cx| wire.poll_read(cx)).await.unwrap(), LEN);

@@ -34,10 +34,12 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
 
 /// Registers the callback for the results of the integrity checks.
 pub fn add_integrity(member: &Arc<Member>, scrub_interval: Duration) {
-    let (weak, started_s) = (Arc::downgrade(member), unix_ms() / 1000);
+    let weak = Arc::downgrade(member);
+    let started_s = unix_ms() / 1000;
     member.metrics.add_source(move |metrics| {
         let Some(member) = weak.upgrade() else { return };
-        let (to, data) = (&metrics.integrity, member.integrity().clone());
+        let to = &metrics.integrity;
+        let data = member.integrity().clone();
         let is_sole_voter = member.members().voters_and_learners().0 == [member.identity.member];
         let due_s = data.scrubbed_at.unwrap_or(started_s) + scrub_interval.as_secs();
         let scrubs = data.is_on && !scrub_interval.is_zero();
@@ -70,7 +72,8 @@ pub fn add_authorities(metrics: &Metrics, listeners: &[Arc<Listener>], dialer: &
     let sides = [("client", tls(false)), ("peer", tls(true))];
     metrics.add_source(move |metrics| tls_files(metrics, &sides));
     let clients = tls(false).filter(|tls| tls.options().demands_certificates());
-    let (peers, dialer) = (tls(true), Arc::clone(dialer));
+    let peers = tls(true);
+    let dialer = Arc::clone(dialer);
     metrics.add_source(move |metrics| {
         let mut sides = Vec::new();
         if let Some(clients) = &clients {
@@ -101,7 +104,8 @@ fn tls_files(metrics: &Metrics, sides: &[(&str, Option<Arc<Acceptor>>)]) {
 }
 
 fn authorities(metrics: &Metrics, sides: Vec<(&str, Vec<AuthorityUse>)>) {
-    let (mut all, mut untrusted) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut untrusted = Vec::new();
     for (endpoint, uses) in sides {
         untrusted.push(([endpoint.to_owned()], 0));
         for AuthorityUse { authority, serial, is_trusted, connections } in uses {
@@ -117,7 +121,8 @@ fn authorities(metrics: &Metrics, sides: Vec<(&str, Vec<AuthorityUse>)>) {
 }
 
 fn server(metrics: &Metrics, member: &Member) {
-    let (view, us) = (&member.view, member.identity.member);
+    let view = &member.view;
+    let us = member.identity.member;
     let to = &metrics.server;
     to.id.set(format!("{us:x}"));
     if let Some(version) = member.members().version() {
@@ -140,7 +145,9 @@ fn server(metrics: &Metrics, member: &Member) {
 }
 
 fn mvcc(metrics: &Metrics, member: &Member) {
-    let (store, watches, to) = (&member.store, member.hub.counters(), &metrics.mvcc);
+    let store = &member.store;
+    let watches = member.hub.counters();
+    let to = &metrics.mvcc;
     let stats = store.stats();
     to.puts.set(stats.puts.get());
     to.deletes.set(stats.deletes.get());
@@ -159,7 +166,8 @@ fn mvcc(metrics: &Metrics, member: &Member) {
 }
 
 fn limits(metrics: &Metrics, shared: &Shared) {
-    let (to, memory) = (&metrics.server, &shared.memory);
+    let to = &metrics.server;
+    let memory = &shared.memory;
     if memory.limit() == 0 {
         // Without a limit, the `limits` thread may not be running.
         memory.measure(0);

@@ -145,7 +145,8 @@ mod tests {
                 );
             };
             reports(ServingStatus::Serving);
-            let (first, second) = (health.defragment(), health.defragment());
+            let first = health.defragment();
+            let second = health.defragment();
             drop(first);
             reports(meanwhile);
             drop(second);

@@ -56,7 +56,8 @@ pub fn status(shared: &Shared) -> Status {
 /// Fetches the status of all members. This member's status is read locally, since it may be unable
 /// to reach its own peer URL.
 pub async fn survey(shared: &Shared, config: &Config) -> Survey {
-    let (member, ours) = (&shared.member, status(shared));
+    let member = &shared.member;
+    let ours = status(shared);
     let own: Vec<String> = match member.members().get(member.identity.member) {
         None if ours.mode == Mode::Replica => Vec::new(),
         Some(row) if ours.mode != Mode::AutoJoin => row.peer_urls.clone(),
@@ -80,7 +81,8 @@ pub async fn survey(shared: &Shared, config: &Config) -> Survey {
 
 /// The value of `etch_cluster_healthy`.
 pub fn is_healthy(shared: &Shared) -> bool {
-    let (member, judged_ms) = (&shared.member, shared.monitored().healthy_ms);
+    let member = &shared.member;
+    let judged_ms = shared.monitored().healthy_ms;
     let is_recent = judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS);
     member.view.leader() != 0 && (is_recent || member.mode == Mode::Replica)
 }
@@ -112,7 +114,8 @@ async fn keep_judging(shared: &Shared, config: &Config) {
     let member = &shared.member;
     let ids = || member.members().voters_and_learners();
     loop {
-        let (began_ms, surveyed) = (member.clock.now_ms(), ids());
+        let began_ms = member.clock.now_ms();
+        let surveyed = ids();
         let survey = survey(shared, config).await;
         let evidence = Evidence { now_ms: unix_ms(), ..Evidence::default() };
         let is_healthy = judge(&survey, &evidence).is_healthy();

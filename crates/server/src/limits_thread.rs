@@ -19,12 +19,14 @@ pub fn start(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
     if shared.memory.limit() == 0 && !shared.usage.budgets.have_a_file() {
         return Ok(());
     }
-    let (own, path) = (Arc::clone(shared), limits_file.to_owned());
+    let own = Arc::clone(shared);
+    let path = limits_file.to_owned();
     shared.member.lifecycle.spawn("limits", move || run(&own, &path)).map(drop)
 }
 
 fn run(shared: &Shared, limits_file: &str) {
-    let (mut file, memory) = (Instant::now(), &shared.memory);
+    let mut file = Instant::now();
+    let memory = &shared.memory;
     let mut was_auth_off = false;
     for number in 0.. {
         memory.measure(number);

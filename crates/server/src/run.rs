@@ -124,7 +124,8 @@ pub fn serve(
     limits_thread::start(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, &member.log);
     let served = Served::of(&listeners);
-    let (stop, network) = (watch::Sender::new(false), Vec::new());
+    let stop = watch::Sender::new(false);
+    let network = Vec::new();
     let mut supervisor = Supervisor {
         #[cfg(feature = "archive")]
         archiver: Archiver::start(config, &shared)?,
@@ -187,7 +188,8 @@ impl Supervisor {
             clients.push(handle);
         }
         let (thread, peers) = new_thread(clients.len());
-        let (shared, config) = (Arc::clone(&self.shared), config.clone());
+        let shared = Arc::clone(&self.shared);
+        let config = config.clone();
         let run_tasks = async move || {
             if !config.mode().is_member() {
                 // A replica needs neither monitor: it does not poll the members' health, and it
@@ -211,14 +213,17 @@ impl Supervisor {
         all: Vec<Arc<Listener>>,
         threads: NetThreads,
     ) -> Result<Sender<()>, String> {
-        let (member, threads) = (&self.shared.member, Arc::new(threads));
+        let member = &self.shared.member;
+        let threads = Arc::new(threads);
         let acceptor = |listeners| {
-            let (threads, log, stop) =
-                (Arc::clone(&threads), member.log.clone(), self.stop.subscribe());
+            let threads = Arc::clone(&threads);
+            let log = member.log.clone();
+            let stop = self.stop.subscribe();
             || accept::run(listeners, threads, log, stop)
         };
         let (early, clients) = all.into_iter().partition(|l| l.port.kind.opens_early());
-        let (early, clients) = (acceptor(early), acceptor(clients));
+        let early = acceptor(early);
+        let clients = acceptor(clients);
         let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-pages", early)?);
         let lifecycle = Arc::clone(&member.lifecycle);
@@ -242,7 +247,8 @@ impl Supervisor {
         let timeout = Duration::from_millis(member.request_timeout_ms);
         loop {
             let progress = member.lifecycle.wait(timeout, |p| p.is_published || p.is_ending());
-            let (is_published, is_ending) = (progress.is_published, progress.is_ending());
+            let is_published = progress.is_published;
+            let is_ending = progress.is_ending();
             drop(progress);
             if is_ending {
                 return false;
@@ -277,7 +283,8 @@ impl Supervisor {
 
     fn run(self, served: &[Served], open_ports: Sender<()>, mut on_event: impl FnMut(Event<'_>)) {
         let member = Arc::clone(&self.shared.member);
-        let (lifecycle, log) = (&member.lifecycle, &member.log);
+        let lifecycle = &member.lifecycle;
+        let log = &member.log;
         let is_serving = self.wait_until_published(open_ports);
         if is_serving {
             on_event(Event::Stoppable(lifecycle));

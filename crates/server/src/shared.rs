@@ -128,9 +128,11 @@ impl Shared {
         member: &Arc<Member>,
         join: Option<Arc<JoinState>>,
     ) -> Result<Self, String> {
-        let (log, threads) = (&member.log, &member.lifecycle.threads);
+        let log = &member.log;
+        let threads = &member.lifecycle.threads;
         let pool = |name| BackgroundPool::new(name, threads);
-        let (reading, copying) = (pool("snapshot"), pool("snapshot-copy"));
+        let reading = pool("snapshot");
+        let copying = pool("snapshot-copy");
         Ok(Self {
             member: Arc::clone(member),
             join,

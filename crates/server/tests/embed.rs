@@ -61,7 +61,8 @@ fn wrong_flags_are_errors_and_store_nothing() {
 
 #[test]
 fn a_port_in_use_is_an_error() {
-    let (dir, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let flags = flags(&dir, &[&format!("--listen-client-urls=http://{address}")]);
     let text = format!("listen tcp {address}: bind: address already in use");
@@ -85,7 +86,8 @@ fn damaged_data_is_told_from_other_failures() {
 
 #[test]
 fn the_host_receives_the_whole_log_even_if_its_callback_panics() {
-    let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let output = format!("--log-outputs={}", file.path().display());
     let (sender, lines) = mpsc::channel();
     let builder = Server::builder(flags(&dir, &["--log-level=info", &output]));
@@ -96,7 +98,8 @@ fn the_host_receives_the_whole_log_even_if_its_callback_panics() {
     let server = builder.start().unwrap();
     server.wait_ready(LONG).unwrap();
     assert_eq!(server.stop(), Ok(End::Stopped));
-    let (lines, written) = (Vec::from_iter(lines.try_iter()), fs::read_to_string(file).unwrap());
+    let lines = Vec::from_iter(lines.try_iter());
+    let written = fs::read_to_string(file).unwrap();
     assert_eq!(lines.len(), written.lines().count());
     assert!(lines.contains(&(LogLevel::Info, written.lines().last().unwrap().into())));
 }
@@ -116,7 +119,8 @@ fn a_member_without_a_quorum_is_not_ready_and_can_be_stopped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_the_storage_is_a_value_and_ends_the_service() {
     let cluster = Cluster::with_flags(1, ["--log-level=fatal"]).unwrap();
-    let (member, client) = (cluster.member(0).unwrap(), cluster.client().await.unwrap());
+    let member = cluster.member(0).unwrap();
+    let client = cluster.client().await.unwrap();
     client.put("color", "blue").await.unwrap();
     fs::remove_file(cluster.dir().join("m0/member/snap/db")).unwrap();
     let fatal = member.wait().unwrap_err();

@@ -70,7 +70,8 @@ fn auto_join_leaves_nothing() {
     // Borrow a port from a cluster, which keeps the ports of its stopped member reserved.
     let mut lender = Cluster::start(1).unwrap();
     lender.stop_member(0).unwrap();
-    let (before, peer) = (resources(), &lender.client_urls()[0]);
+    let before = resources();
+    let peer = &lender.client_urls()[0];
     let flags = [
         "--auto-join",
         "--name=a",
@@ -105,7 +106,8 @@ fn nothing_is_left() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     // The first runtime of a process opens a pipe for signals, which stays.
     drop(runtime());
-    let (before, logs) = (resources(), tempfile::tempdir().unwrap());
+    let before = resources();
+    let logs = tempfile::tempdir().unwrap();
     let access_log = format!("--access-log={}/access", logs.path().display());
     let flags = [
         &access_log,

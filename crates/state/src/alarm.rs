@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn an_alarm_is_up_until_its_own_member_takes_it_down() {
-        let (mut alarms, mut batch) = (Alarms::default(), Batch::default());
+        let mut alarms = Alarms::default();
+        let mut batch = Batch::default();
         // A client's alarm stays a client's, in whichever order the two are raised.
         for (origin, stored) in [
             (Origin::Quota, Origin::Quota),

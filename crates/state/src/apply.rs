@@ -222,7 +222,8 @@ impl Applying<'_> {
     fn checkpoint(&mut self, request: &LeaseCheckpointRequest) -> Outcome {
         let persist = self.tables.persists_checkpoints();
         for checkpoint in &request.checkpoints {
-            let (id, remaining) = (checkpoint.id, checkpoint.remaining_ttl);
+            let id = checkpoint.id;
+            let remaining = checkpoint.remaining_ttl;
             self.tables.lessor.checkpoint(id, remaining, persist, self.batch.pending_mut());
         }
         Ok((self.reply(Bytes::new()), Effect::None))
@@ -367,7 +368,8 @@ mod tests {
 
     #[test]
     fn an_alarm_of_an_unknown_kind_is_stored() {
-        let (file, mut done) = (file(), Vec::new());
+        let file = file();
+        let mut done = Vec::new();
         let request = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 3, alarm: 5 };
         let entry = encode_entry(1, RequestKind::Alarm, &request.encode_to_vec());
         let mut state = open(&file).unwrap();
@@ -380,7 +382,8 @@ mod tests {
     #[test]
     fn no_key_is_read_for_a_response_without_a_caller() {
         let op = |request| RequestOp { request: Some(request) };
-        let (key, value) = (Bytes::from("k"), Bytes::from(vec![b'v'; 1000]));
+        let key = Bytes::from("k");
+        let value = Bytes::from(vec![b'v'; 1000]);
         let put = PutRequest { key: key.clone(), value, prev_kv: true, ..Default::default() };
         let delete = DeleteRangeRequest { key: key.clone(), prev_kv: true, ..Default::default() };
         let txn = |success| TxnRequest { success, ..Default::default() };
@@ -412,7 +415,8 @@ mod tests {
     #[test]
     fn the_file_of_a_newer_cluster_is_refused() {
         for (version, is_ours) in [("3.6.0", true), ("3.7.0", true), ("3.8.0", false)] {
-            let (file, mut batch) = (file(), Batch::new());
+            let file = file();
+            let mut batch = Batch::new();
             batch.put(Bucket::Cluster, &b"clusterVersion"[..], Bytes::from(version));
             file.commit(&mut batch).unwrap();
             let refused = open(&file).err().map(|e| e.to_string());

@@ -168,7 +168,9 @@ impl Recorder {
         if self.users_at != users_at {
             (self.users_at, self.users) = (users_at, auth.digest());
         }
-        let (leases, users, members) = (tables.lessor.digest(), self.users, self.members);
+        let leases = tables.lessor.digest();
+        let users = self.users;
+        let members = self.members;
         self.unpublished.push(Digest { index, revision, keys, leases, users, members });
     }
 

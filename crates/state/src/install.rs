@@ -88,7 +88,8 @@ impl State {
         let replacement = backend.replace(&received)?;
         let Content { index, term, members, alarms, auth, lessor, keys } = content;
         self.replace_tables(members, alarms);
-        let (leases, users) = (Arc::clone(self.lessor()), Arc::clone(self.auth()));
+        let leases = Arc::clone(self.lessor());
+        let users = Arc::clone(self.auth());
         let revision = keys.revision();
         // Readers are excluded: keys, leases and permissions change together (invariant I6).
         let keys = self.replace_keys(keys, || {
@@ -102,7 +103,8 @@ impl State {
     }
 
     fn check_newer(&self, content: &Content) -> io::Result<()> {
-        let (index, revision) = (content.index, content.keys.revision());
+        let index = content.index;
+        let revision = content.keys.revision();
         if index <= self.index() {
             let why =
                 format!("the snapshot ends at index {index}, and {} is applied", self.index());

@@ -512,7 +512,8 @@ mod tests {
 
     #[test]
     fn what_is_added_and_removed_in_one_second_may_be_added_again() {
-        let (mut table, at) = (Members::default(), urls(&["http://a:1"]));
+        let mut table = Members::default();
+        let at = urls(&["http://a:1"]);
         let first = table.newcomer(&at, 100);
         assert_eq!(first, Member::new("", &at, "", Some(100)));
         table.removed.insert(first.id);

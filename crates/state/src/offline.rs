@@ -70,7 +70,8 @@ pub fn live_keys(
     snapshot: &Snapshot,
     visit: &mut dyn FnMut(mvcc::KeyValue<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut rows, mut seen) = (snapshot.cursor(Bucket::Key)?, HashSet::new());
+    let mut rows = snapshot.cursor(Bucket::Key)?;
+    let mut seen = HashSet::new();
     let mut row = rows.last()?;
     while let Some((key, value)) = row {
         let decoded = Revision::decode(key).zip(mvcc::KeyValue::decode(value));

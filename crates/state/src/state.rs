@@ -292,7 +292,8 @@ impl State {
         budget: u64,
         done: &mut Vec<Applied>,
     ) -> (Vec<Arc<Event>>, u64) {
-        let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
+        let tables = &*self.shared.tables;
+        let auth = self.tables.auth.view();
         // A sole voter does not stall on the unknown metadata of a damaged version. A learner may
         // then diverge and be replaced, which is better than stopping the cluster.
         let must_be_exact = self.store.unknown.has_any()
@@ -420,7 +421,8 @@ impl State {
 
     /// Takes the pending changes and the applied index as one batch (invariant I2). Also returns its newest revision.
     pub fn take_commit(&mut self) -> (Batch, i64) {
-        let (index, term) = (self.index, self.term);
+        let index = self.index;
+        let term = self.term;
         let storage = self.members().storage_version();
         let batch = self.writer.pending_mut();
         let mut saves_index = true;

@@ -36,7 +36,10 @@ pub struct Version {
 impl Version {
     /// Parses `3.7.0` at compile time.
     const fn of_release(text: &str) -> Self {
-        let (bytes, mut numbers, mut at, mut place) = (text.as_bytes(), [0; 3], 0, 0);
+        let bytes = text.as_bytes();
+        let mut numbers = [0; 3];
+        let mut at = 0;
+        let mut place = 0;
         while at < bytes.len() {
             match bytes[at] {
                 b'.' => place += 1,

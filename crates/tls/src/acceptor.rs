@@ -109,10 +109,12 @@ impl Acceptor {
 /// Builds a configuration from the files' contents.
 fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, String> {
     let provider = provider(&options.cipher_suites);
-    let (cert, key) = (texts.of(&options.cert_file), texts.of(&options.key_file));
+    let cert = texts.of(&options.cert_file);
+    let key = texts.of(&options.key_file);
     let own = identity(cert, key, &provider, tell)?;
     if !options.client_cert_file.is_empty() {
-        let (cert, key) = (texts.of(&options.client_cert_file), texts.of(&options.client_key_file));
+        let cert = texts.of(&options.client_cert_file);
+        let key = texts.of(&options.client_key_file);
         identity(cert, key, &provider, tell)?;
     }
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -121,7 +123,8 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
     let resolver = Arc::new(SingleCertAndKey::from(own));
     let mut trusted = Arc::default();
     let mut config = if options.demands_certificates() {
-        let (file, list) = (options.trusted_ca_file.as_str(), options.crl_file.as_str());
+        let file = options.trusted_ca_file.as_str();
+        let list = options.crl_file.as_str();
         trusted = Arc::new(if file.is_empty() {
             files::trusted_by_system()
         } else {
@@ -138,7 +141,8 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
         } else {
             Revoked::parse(texts.of(list).text).map_err(|why| format!("{list}: {why}"))?
         };
-        let (trusted, allowed) = (Arc::clone(&trusted), Allowed::of(options));
+        let trusted = Arc::clone(&trusted);
+        let allowed = Allowed::of(options);
         let clients = Clients::new(trusted, !file.is_empty(), revoked, allowed, provider);
         let mut config =
             builder.with_client_cert_verifier(Arc::new(clients)).with_cert_resolver(resolver);

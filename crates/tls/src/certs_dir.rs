@@ -78,7 +78,9 @@ impl Paths {
         let read = |path: &str| {
             fs::read(path).map_err(|e| etch_gotext::io_error("open", Path::new(path), &e))
         };
-        let (ca, cert, key) = (read(&self.ca)?, read(&self.cert)?, read(&self.key)?);
+        let ca = read(&self.ca)?;
+        let cert = read(&self.cert)?;
+        let key = read(&self.key)?;
         let identity =
             (Named { name: &self.cert, text: &cert }, Named { name: &self.key, text: &key });
         let trust = Trust::Only(Named { name: &self.ca, text: &ca });

@@ -46,7 +46,8 @@ impl From<&fs::Metadata> for Stamp {
             ((meta.dev(), meta.ino()), UNIX_EPOCH + time)
         };
         #[cfg(not(unix))]
-        let (inode, changed) = ((0, 0), modified.unwrap_or(UNIX_EPOCH));
+        let inode = (0, 0);
+        let changed = modified.unwrap_or(UNIX_EPOCH);
         Stamp { size: meta.len(), modified, inode, changed }
     }
 }

@@ -25,7 +25,8 @@ pub enum Role<'a> {
 pub fn verify(root: &[u8], chain: &[Vec<u8>], role: Role<'_>, now: Duration) -> Result<(), String> {
     let mut trusted = Trusted::default();
     trusted.add(root.to_vec().into())?;
-    let (trusted, now) = (Arc::new(trusted), UnixTime::since_unix_epoch(now));
+    let trusted = Arc::new(trusted);
+    let now = UnixTime::since_unix_epoch(now);
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
     let (leaf, others) = chain.split_first().ok_or("no certificate")?;

@@ -23,7 +23,8 @@ pub(crate) fn identity(
     provider: &CryptoProvider,
     tell: &dyn Fn(Event),
 ) -> Result<CertifiedKey, String> {
-    let (cert_file, key_file) = (cert.name, key.name);
+    let cert_file = cert.name;
+    let key_file = key.name;
     let chain = files::chain(cert)?;
     let key = files::key(key)?;
     let key = provider

@@ -32,7 +32,8 @@ impl<T: Clone> LastGood<T> {
                 }
                 (Err(error), None) => return Err(error),
                 (Err(error), Some(last)) => {
-                    let (last, why) = (last.clone(), error.to_string());
+                    let last = last.clone();
+                    let why = error.to_string();
                     if state.why == why {
                         return Ok(last);
                     }

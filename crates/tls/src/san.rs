@@ -16,7 +16,8 @@ const CONCURRENT_LOOKUPS: usize = 16;
 
 /// Checks the SANs against `remote`. The error has etcd's text.
 pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
-    let (names, addresses) = (&leaf.dns_names, &leaf.addresses);
+    let names = &leaf.dns_names;
+    let addresses = &leaf.addresses;
     let host = remote.to_canonical().to_string();
     if names.is_empty() && addresses.is_empty() {
         return Ok(());

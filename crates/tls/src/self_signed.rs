@@ -52,7 +52,8 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigne
         .create(dir)
         .map_err(|e| failed(&format!("cannot create {}", dir.display()), &e))?;
     let dir = fs::canonicalize(dir).map_err(|e| failed(&dir.display().to_string(), &e))?;
-    let (cert_file, key_file) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert_file = dir.join("cert.pem");
+    let key_file = dir.join("key.pem");
     if cert_file.exists() && key_file.exists() {
         return Ok(SelfSigned { cert_file, key_file, made_until: None });
     }

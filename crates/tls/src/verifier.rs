@@ -47,7 +47,8 @@ impl Allowed {
             Ok(())
         } else {
             // Use etcd's error message, followed by the names that the certificate actually has.
-            let (name, hosts) = (&leaf.common_name, leaf.dns_names.join(", "));
+            let name = &leaf.common_name;
+            let hosts = leaf.dns_names.join(", ");
             Err(refusal(format!(
                 "client certificate authentication failed: common name {name:?}, host names {hosts:?}"
             )))

@@ -374,7 +374,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_begins_when_its_request_has_ended() {
-        let ((json, _stop), mut head) = (gateway(1), range());
+        let (json, _stop) = gateway(1);
+        let mut head = range();
         let (sender, receiver) = mpsc::channel(1);
         sender.try_send(Bytes::from_static(b"{}")).expect("room");
         let mut answer = pin!(json.respond(&mut head, Box::pin(Channel(receiver))));
@@ -387,7 +388,8 @@ mod tests {
     #[tokio::test]
     async fn the_thread_goes_on_while_a_large_answer_is_converted() {
         for (kvs, is_at_once) in [(2, true), (LARGE, false)] {
-            let ((json, _stop), mut head) = (gateway(kvs), range());
+            let (json, _stop) = gateway(kvs);
+            let mut head = range();
             let mut answer = pin!(json.respond(&mut head, whole("{}")));
             // Take all conversion permits. Otherwise the blocking thread could finish before the
             // first poll returns.
@@ -412,7 +414,8 @@ mod tests {
         let runtime = runtime.enable_time().max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(async {
             let others = CONVERTING.acquire_many(AT_A_TIME as u32).await.expect("open");
-            let ((json, _stop), mut head) = (gateway(LARGE), range());
+            let (json, _stop) = gateway(LARGE);
+            let mut head = range();
             let mut answer = pin!(json.respond(&mut head, whole("{}")));
             for _ in 0..2 {
                 let polled = poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await;

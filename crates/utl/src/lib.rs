@@ -87,7 +87,8 @@ pub fn program(name: &'static str) -> Program {
 /// Runs the program and returns the exit status. `words` are the arguments, without the program
 /// name.
 pub fn run(name: &'static str, words: &[String]) -> u8 {
-    let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
+    let mut out = std::io::stdout();
+    let mut err = std::io::stderr();
     etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err })
 }
 

@@ -72,7 +72,8 @@ fn flags() -> Vec<Flag> {
 
 /// The members of the new cluster, checked as the server checks them.
 fn members(matches: &Matches) -> Result<Vec<Member>, String> {
-    let (name, token) = (matches.text("name"), matches.text("initial-cluster-token"));
+    let name = matches.text("name");
+    let token = matches.text("initial-cluster-token");
     let advertised = urls::parse_list(matches.text("initial-advertise-peer-urls"))?;
     let initial = InitialCluster::parse(matches.text("initial-cluster")).map_err(|e| e.text)?;
     initial.urls_of(name).map_err(|e| e.text)?;
@@ -163,7 +164,8 @@ impl Restore {
 
     /// Runs the restore, and removes the partial result on failure.
     fn run(&self) -> Result<(), String> {
-        let (had_dir, disk) = (self.data_dir.exists(), files::disk());
+        let had_dir = self.data_dir.exists();
+        let disk = files::disk();
         let source = disk.open(&self.source, Open::Read);
         let source = source.map_err(|e| go::io_error("open", &self.source, &e))?;
         let _held = self.take_work(disk.as_ref())?;
@@ -335,7 +337,9 @@ mod tests {
     fn a_log_that_was_not_made_here_stays() {
         let temp = tempfile::tempdir().expect("a directory");
         let dir = temp.path();
-        let (source, data_dir, log) = (dir.join("db"), dir.join("data"), dir.join("log"));
+        let source = dir.join("db");
+        let data_dir = dir.join("data");
+        let log = dir.join("log");
         fs::create_dir_all(&log).expect("a directory");
         fs::write(log.join("0.wal"), "").expect("a file");
         let made = Bolt::open(files::disk(), &source, backend::Options::default());

@@ -40,7 +40,8 @@ pub fn command() -> Command {
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let failed = |why: String| Failure::new(exit::ERROR, why);
-    let (dir, target) = (Path::new(&matches.args[0]), &matches.args[1]);
+    let dir = Path::new(&matches.args[0]);
+    let target = &matches.args[1];
     if fs::symlink_metadata(target).is_ok() {
         return Err(failed(format!("{target} exists already")));
     }
@@ -113,7 +114,8 @@ pub fn state_config() -> StateConfig {
 }
 
 fn save(root: &Snapshot, entries: &[Entry], work: &Path, target: &Path) -> io::Result<Losses> {
-    let (disk, path) = (files::disk(), work.join("snapshot"));
+    let disk = files::disk();
+    let path = work.join("snapshot");
     let create = |path: &Path| Bolt::open(Arc::clone(&disk), path, backend::Options::default());
     let (history, copy): (Arc<dyn Backend>, _) = (create(&work.join("history"))?, create(&path)?);
     let losses = salvage::from_files(root, entries, &state_config(), &history, copy.as_ref())?;

@@ -48,7 +48,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 pub fn read(snapshot: &Snapshot) -> io::Result<Status> {
     let mut crc = 0;
     let mut add = |bytes: &[u8]| crc = crc32c::crc32c_append(crc, bytes);
-    let (mut revision, mut live) = (0, LiveKeys::new(KEYS_PER_PASS));
+    let mut revision = 0;
+    let mut live = LiveKeys::new(KEYS_PER_PASS);
     for name in snapshot.bucket_names()? {
         add(&name);
         let Some(mut rows) = snapshot.cursor_of(&name)? else { continue };

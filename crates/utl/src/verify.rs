@@ -180,7 +180,8 @@ impl Entries for Entered<'_, '_> {
     fn truncate(&mut self, count: u64) {
         self.last = self.start + count;
         if self.last < self.commit {
-            let (from, commit) = (self.last + 1, self.commit);
+            let from = self.last + 1;
+            let commit = self.commit;
             self.findings.add(format!(
                 "log: entries from {from} on are replaced, but committed up to {commit}"
             ));
@@ -192,7 +193,8 @@ impl Entries for Entered<'_, '_> {
     }
 
     fn push(&mut self, entry: Entry) {
-        let (index, term) = (entry.index(), entry.term());
+        let index = entry.index();
+        let term = entry.term();
         let before = self.terms.last().map_or(0, |(_, term)| *term);
         if term < before {
             self.findings.add(format!("log: the term falls from {before} at entry {index}"));
@@ -201,7 +203,8 @@ impl Entries for Entered<'_, '_> {
             self.terms.push((index, term));
         }
         self.last = index;
-        let (kind, data) = (entry.r#type(), entry.data.unwrap_or_default());
+        let kind = entry.r#type();
+        let data = entry.data.unwrap_or_default();
         if kind != EntryType::EntryNormal {
             let change = ConfChange::decode(data).unwrap_or_default();
             if change.r#type() != ConfChangeType::ConfChangeRemoveNode {
@@ -224,12 +227,14 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
     let disk = files::disk();
     let newest = findings.take("log", wal::newest_snapshot(disk.as_ref(), dir))?;
     let at = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
-    let (start, terms) = (at.index(), vec![(at.index(), at.term())]);
+    let start = at.index();
+    let terms = vec![(at.index(), at.term())];
     let added = Vec::new();
     let mut entered =
         Entered { findings: &mut *findings, terms, commit: 0, start, last: start, added };
     let found = wal::replay(disk.as_ref(), dir, &at, &mut entered);
-    let (last, added) = (entered.last, entered.added);
+    let last = entered.last;
+    let added = entered.added;
     let found = findings.take("log", found)?;
     let commit = found.hard_state.commit();
     if commit > last {
@@ -388,7 +393,8 @@ fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Resu
         ));
     }
     file_scan.lost_leases(|row| {
-        let (key, lease) = (go::quote(row.kv.key), row.kv.lease);
+        let key = go::quote(row.kv.key);
+        let lease = row.kv.lease;
         let what = format!("db: key {key} is attached to lease {lease:x}, which is not there");
         findings.add_as(Kind::LostLease, &what);
         Ok(())
@@ -441,7 +447,9 @@ mod tests {
     fn a_log_whose_terms_fall_or_that_replaces_what_is_committed_is_found() {
         let mut findings = Findings { count: 0, say: &mut |_, _| {} };
         let terms = vec![(10, 2)];
-        let (start, last, added) = (10, 10, Vec::new());
+        let start = 10;
+        let last = 10;
+        let added = Vec::new();
         let mut log = Entered { findings: &mut findings, terms, commit: 0, start, last, added };
         let data = encode_entry(1, RequestKind::Put, &[]);
         let entries = |log: &mut Entered<'_, '_>, list: &[(u64, u64)]| {
@@ -484,7 +492,8 @@ mod tests {
         let stored_key = Revision::new(7, 0).encode();
         let found = |created, modified, version, stored_value: &[u8]| {
             let kv = KeyValue { key: b"k", created, modified, version, value: b"", lease: 0 };
-            let (revision, stored_key) = (Revision::new(7, 0), &stored_key[..]);
+            let revision = Revision::new(7, 0);
+            let stored_key = &stored_key[..];
             wrong(&Row { revision, tombstone: false, kv, stored_key, stored_value }).is_some()
         };
         assert!(!found(5, 7, 2, b"x"));

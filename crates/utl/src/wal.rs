@@ -123,7 +123,9 @@ fn details(kind: RequestKind, body: &[u8]) -> String {
             format!(" key={} range_end={}", text(&r.key), text(&r.range_end))
         }),
         RequestKind::Txn => read::<TxnRequest>(" txn", body, |r| {
-            let (compare, success, failure) = (r.compare.len(), r.success.len(), r.failure.len());
+            let compare = r.compare.len();
+            let success = r.success.len();
+            let failure = r.failure.len();
             format!(" compare={compare} success={success} failure={failure}")
         }),
         RequestKind::Compaction => {

@@ -68,7 +68,8 @@ fn database(disk: &Arc<dyn Disk>, path: &Path, keys: i64, entries: u64) {
             lease: 9,
             ..KeyValue::default()
         };
-        let (row, value) = (Revision::new(main, 0).encode(), Bytes::from(kv.encode_to_vec()));
+        let row = Revision::new(main, 0).encode();
+        let value = Bytes::from(kv.encode_to_vec());
         batch.put(Bucket::Key, &row[..], value);
         if main == keys + 1 {
             let row = Revision::new(main + 1, 0).encode_tombstone();
@@ -107,19 +108,23 @@ fn command(words: &[&str], dir: &TempDir) -> usize {
 /// This is a single test, because the allocator counts the memory of the whole process.
 #[test]
 fn memory_does_not_grow_with_the_file() {
-    let (short, long) = (directory(10, 300), directory(10, 3_000));
+    let short = directory(10, 300);
+    let long = directory(10, 3_000);
     for words in
         [&["verify", "DIR"][..], &["migrate", "--data-dir", "DIR", "--target-version", "3.6"]]
     {
-        let (one, ten) = (command(words, &short), command(words, &long));
+        let one = command(words, &short);
+        let ten = command(words, &long);
         assert!(ten < one + (SEGMENT / 4) as usize, "{words:?}: {one} and {ten} bytes");
     }
 
     // Up to the limit for one pass, a command keeps one hash per key, which is far smaller than a
     // server's key index.
-    let (few, many) = (directory(10_000, 1), directory(100_000, 1));
+    let few = directory(10_000, 1);
+    let many = directory(100_000, 1);
     for words in [&["snapshot", "status", "DB"][..], &["hashkv", "DB"], &["verify", "DIR"]] {
-        let (one, ten) = (command(words, &few), command(words, &many));
+        let one = command(words, &few);
+        let ten = command(words, &many);
         assert!(ten < one + 90_000 * 50, "{words:?}: {one} and {ten} bytes");
     }
     let file_scan = |dir: &TempDir| {
@@ -139,7 +144,8 @@ fn memory_does_not_grow_with_the_file() {
         let hash = || file_scan.hash_kv(0).is_ok();
         [taken(|| assert!(hash())), taken(|| assert!(live() > 9_000))]
     };
-    let (one, ten) = (file_scan(&few), file_scan(&many));
+    let one = file_scan(&few);
+    let ten = file_scan(&many);
     for (one, ten) in one.into_iter().zip(ten) {
         assert!(ten < one + 4_096, "{one} and {ten} bytes");
     }

@@ -34,7 +34,8 @@ impl View {
             }
             text
         };
-        let (from, to) = (text(old, None), text(new, old));
+        let from = text(old, None);
+        let to = text(new, old);
         if from == to && old != new {
             let has_same_fields = old.and_then(fields) == new.and_then(fields);
             let part = if has_same_fields { "their encoding" } else { "managedFields" };
@@ -57,7 +58,8 @@ fn compare(old: Option<&Node>, new: Option<&Node>, path: &[&str], paths: &mut Ve
     match (old, new) {
         _ if old == new || path == ["metadata", "managedFields"] => {}
         (Some(old @ Node::Map(_)), Some(new @ Node::Map(_))) if path.len() < 2 => {
-            let (old, new) = (old.by_name(), new.by_name());
+            let old = old.by_name();
+            let new = new.by_name();
             for name in new.keys().chain(old.keys().filter(|name| !new.contains_key(*name))) {
                 compare(
                     old.get(name).copied(),

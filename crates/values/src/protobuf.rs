@@ -57,7 +57,8 @@ pub(crate) fn object(bytes: &[u8]) -> Option<Node> {
     let mut decoder = Decoder { budget: 2 * NODES_MAX, is_strict: false };
     let envelope = decoder.split(bytes)?;
     let meta = decoder.split(envelope.bytes(1))?;
-    let (version, kind) = (meta.text(1)?, meta.text(2)?);
+    let version = meta.text(1)?;
+    let kind = meta.text(2)?;
     decoder.is_strict = version == "v1" && kind == "Secret";
     let fields = decoder.message(schema::message(&version, &kind), envelope.bytes(2), 0)?;
     let head = [("apiVersion".into(), Node::Text(version)), ("kind".into(), Node::Text(kind))];
@@ -88,8 +89,8 @@ impl Decoder {
     }
 
     fn message(&mut self, name: &str, bytes: &[u8], depth: usize) -> Option<Vec<(String, Node)>> {
-        let (Fields(mut found), mut entries) =
-            (self.split(bytes).filter(|_| depth < DEPTH_MAX)?, Vec::new());
+        let Fields(mut found) = self.split(bytes).filter(|_| depth < DEPTH_MAX)?;
+        let mut entries = Vec::new();
         for field in schema::fields(name) {
             let node = match found.remove(&field.number) {
                 Some(values) => self.field(field.kind, &values, depth + 1)?,

@@ -26,7 +26,8 @@ struct Schema {
 }
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-    let (mut schema, mut message) = (Schema::default(), "");
+    let mut schema = Schema::default();
+    let mut message = "";
     for line in
         include_str!("../schema/kubernetes.txt").lines().filter(|line| !line.starts_with('#'))
     {

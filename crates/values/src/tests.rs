@@ -119,7 +119,8 @@ fn no_flipped_bit_reveals_a_secret_below_any_prefix() {
                 .concat(),
         )
     }));
-    let (fields, mut cbor) = (view::fields(&values[0]).unwrap(), CBOR.to_vec());
+    let fields = view::fields(&values[0]).unwrap();
+    let mut cbor = CBOR.to_vec();
     ciborium::into_writer(&fields, &mut cbor).unwrap();
     values.extend([cbor, serde_json::to_vec(&fields).unwrap()]);
     for value in values {

@@ -208,7 +208,8 @@ impl Builder {
     }
 
     fn begin(&mut self, anchor: usize, node: Node) {
-        let (extent, positions) = (Extent::leaf(0), Positions::new());
+        let extent = Extent::leaf(0);
+        let positions = Positions::new();
         self.open.push(Open { anchor, node, extent, key: None, positions });
     }
 

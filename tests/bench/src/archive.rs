@@ -106,7 +106,8 @@ fn puts(
 /// Makes the directory and the key file of an archive, and returns the variables that name them.
 fn variables(server: &Server) -> Result<Vec<(&'static str, String)>, String> {
     let dir = std::path::absolute(server.dir()).map_err(|e| e.to_string())?;
-    let (archive, key) = (dir.join("archive"), dir.join("archive.key"));
+    let archive = dir.join("archive");
+    let key = dir.join("archive.key");
     fs::create_dir(&archive).and_then(|()| fs::write(&key, KEY)).map_err(|e| e.to_string())?;
     Ok(vec![
         ("ETCD_ARCHIVE_URL", format!("file://{}", archive.display())),

@@ -69,7 +69,8 @@ fn small(server: &Server, time: Duration) -> Result<[f64; 2], String> {
 /// Runs `small` while another client lists the large values in a loop. Also returns the bytes
 /// listed.
 fn beside(server: &Server, scale: &Scale) -> Result<([f64; 2], u64), String> {
-    let (ended, listed) = (AtomicBool::new(false), AtomicU64::new(0));
+    let ended = AtomicBool::new(false);
+    let listed = AtomicU64::new(0);
     let request = pb::RangeRequest {
         key: requests::key_of(0).into(),
         range_end: requests::end().into(),

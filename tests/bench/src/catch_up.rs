@@ -30,7 +30,8 @@ pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     thread::sleep(scale.after_backlog);
     let leader = server.addr();
     let mut engine = Engine::connect(leader, 20)?;
-    let (mut seed, mut refused) = (0, 0);
+    let mut seed = 0;
+    let mut refused = 0;
     let mut puts = |time| {
         seed += 1;
         let requests = requests::puts(100_000, 256, seed);
@@ -83,7 +84,8 @@ impl Seen {
             eprintln!("bench: etcd: {fault}; its figures count all the same");
         }
         self.rests.sort_by(f64::total_cmp);
-        let (rest, took) = (self.rests[RESTS / 2], self.took.as_secs_f64() * 1e3);
+        let rest = self.rests[RESTS / 2];
+        let took = self.took.as_secs_f64() * 1e3;
         Ok(vec![(P99, rest), (CaughtUp, took), (CatchingUp, self.meanwhile / rest)])
     }
 }

@@ -165,7 +165,8 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
     let flush = Flushes::measure(server.dir())?.median();
     let disk = SlowDisk::new(server.dir(), flush * 19)?;
-    let (mut follower, mut leader) = (server.another("follower")?, server.another("leader")?);
+    let mut follower = server.another("follower")?;
+    let mut leader = server.another("leader")?;
     follower.slow_follower_down(&disk)?;
     leader.slow_leader_down(&disk)?;
     let clusters = [&*server, &follower, &leader];

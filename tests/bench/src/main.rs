@@ -94,7 +94,8 @@ fn run(options: &Options) -> Result<(), String> {
         print!("{}", table::summary(all.clone()));
     }
     if let Some(dir) = &options.page {
-        let (page, path) = (page::Page::new(&all.collect::<Vec<_>>()), dir.join("benchmarks.svg"));
+        let page = page::Page::new(&all.collect::<Vec<_>>());
+        let path = dir.join("benchmarks.svg");
         print!("{}", page.tables());
         std::fs::write(&path, page.chart()).map_err(|e| format!("{}: {e}", path.display()))?;
     }

@@ -79,7 +79,8 @@ fn beside_bursts(server: &Server, scale: &Scale) -> Result<Sample, String> {
     let addrs = server.addrs();
     let bursts = || {
         let pace = Pace { rate: 2000.0, burst: 250, time: scale.time };
-        let (requests, stop) = (requests::puts(100_000, 256, 4), AtomicBool::new(false));
+        let requests = requests::puts(100_000, 256, 4);
+        let stop = AtomicBool::new(false);
         closed::offer_paced(&mut Engine::connect_all(&addrs, 21)?, PUT, requests, pace, &stop)
     };
     let mut engine = Engine::connect_all(&addrs, 3)?;
@@ -109,7 +110,8 @@ fn idle(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     thread::sleep(scale.time);
     server.peak();
     // Measure for longer, because the kernel counts CPU time in ticks of 10 ms.
-    let (before, time) = (server.usage()?, scale.time * 3);
+    let before = server.usage()?;
+    let time = scale.time * 3;
     thread::sleep(time);
     let cpu = server.usage()?.since(before).cpu;
     let memory = server.peak_of_asked().anonymous as f64 / 1e6;

@@ -93,18 +93,21 @@ impl Page {
             bottom + 8
         );
         for factor in [1.0, 2.0, 4.0, 8.0, 16.0, 32.0] {
-            let (x, y) = (x(factor), TOP - 6);
+            let x = x(factor);
+            let y = TOP - 6;
             let _ = writeln!(
                 out,
                 "<path d='M{x} {y}V{bottom}' stroke='#d0d7de'/><text x='{x}' y='40' text-anchor='middle'>{factor}</text>"
             );
         }
         for (at, Line { words, factor, .. }) in self.0.iter().enumerate() {
-            let (y, [left, right]) =
-                (TOP + LINE_HEIGHT * at, [factor.min(1.0), factor.max(1.0)].map(x));
+            let y = TOP + LINE_HEIGHT * at;
+            let [left, right] = [factor.min(1.0), factor.max(1.0)].map(x);
             let color = if *factor >= BETTER { "#0969da" } else { "#8c959f" };
-            let (text_y, width, label_x, label) =
-                (y + 12, (right - left).max(1.0), right + 6.0, digits(*factor));
+            let text_y = y + 12;
+            let width = (right - left).max(1.0);
+            let label_x = right + 6.0;
+            let label = digits(*factor);
             let _ = writeln!(out, "<text x='335' y='{text_y}' text-anchor='end'>{words}</text>");
             let _ = writeln!(
                 out,
@@ -149,7 +152,8 @@ mod tests {
     #[test]
     fn a_line_goes_to_the_table_that_its_factor_says() {
         let row = |name| rows().find(|row| row.name == name).unwrap();
-        let (put, lock) = ([vec![(Rate, 8918.0, 52_758.0)]], [vec![(P50, 1900.0, 2000.0)]]);
+        let put = [vec![(Rate, 8918.0, 52_758.0)]];
+        let lock = [vec![(P50, 1900.0, 2000.0)]];
         let page = Page::new(&[(row("cluster-put"), &put), (row("steady-lock"), &lock)]);
         let tables = page.tables();
         let (better, not) = tables.split_once("Where it is not").unwrap();

@@ -54,7 +54,8 @@ impl Drop for Relay {
 
 /// One thread reads and another one writes, so that the delay does not limit the rate.
 fn forward(from: &TcpStream, to: &TcpStream, delay: Duration) -> io::Result<()> {
-    let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+    let mut from = from.try_clone()?;
+    let mut to = to.try_clone()?;
     to.set_nodelay(true)?;
     let (sender, in_flight) = sync_channel(IN_FLIGHT_MAX);
     thread::spawn(move || {
@@ -83,7 +84,8 @@ mod tests {
         let delay = Duration::from_millis(20);
         let relay = Relay::start(listener.local_addr().unwrap().port(), delay).unwrap();
         let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).unwrap();
-        let (mut server, began) = (listener.accept().unwrap().0, Instant::now());
+        let mut server = listener.accept().unwrap().0;
+        let began = Instant::now();
         client.write_all(b"ping").unwrap();
         io::copy(&mut server.try_clone().unwrap().take(4), &mut server).unwrap();
         drop(server);

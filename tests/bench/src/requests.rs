@@ -61,7 +61,8 @@ impl Template {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         for place in &self.places {
-            let (mut rest, at) = (number(), start + place);
+            let mut rest = number();
+            let at = start + place;
             for digit in out[at..at + DIGITS.len()].iter_mut().rev() {
                 *digit = b'0' + (rest % 10) as u8;
                 rest /= 10;
@@ -72,7 +73,8 @@ impl Template {
 
 /// Generates copies of `message` with random key numbers below `keys`.
 fn drawn(message: &impl Message, keys: u64, seed: u64) -> Requests {
-    let (template, mut random) = (Template::new(message), Random::new(seed));
+    let template = Template::new(message);
+    let mut random = Random::new(seed);
     Box::new(move |out| template.write(out, || random.below(keys)))
 }
 
@@ -110,7 +112,8 @@ pub fn with_random_values(mut requests: Requests) -> Requests {
     let mut random = Random::new(1);
     let digits: Vec<u8> =
         (0..16 << 20).map(|_| b"0123456789abcdef"[random.below(16) as usize]).collect();
-    let (mut values, mut next) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut next = 0;
     Box::new(move |out| {
         let start = out.len();
         requests(out);
@@ -142,7 +145,8 @@ fn txn(puts: usize, size: usize) -> pb::TxnRequest {
 /// Generates transactions of `puts` puts. The keys are consecutive, because a transaction must not
 /// repeat a key.
 pub fn txns(keys: u64, puts: usize, size: usize) -> Requests {
-    let (template, mut next) = (Template::new(&txn(puts, size)), 0);
+    let template = Template::new(&txn(puts, size));
+    let mut next = 0;
     Box::new(move |out| {
         template.write(out, || {
             next += 1;
@@ -163,7 +167,8 @@ pub fn updates(keys: u64, size: usize, seed: u64) -> Requests {
     let get = pb::RangeRequest { key: key().into(), ..Default::default() };
     let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get)) };
     let update = pb::TxnRequest { compare: vec![compare], failure: vec![get], ..txn(1, size) };
-    let (template, mut random) = (Template::new(&update), Random::new(seed));
+    let template = Template::new(&update);
+    let mut random = Random::new(seed);
     Box::new(move |out| {
         let number = random.below(keys);
         template.write(out, || number);
@@ -184,7 +189,8 @@ pub fn pages(keys: u64, page: u64) -> Requests {
         limit: page as i64,
         ..Default::default()
     };
-    let (template, mut next) = (Template::new(&request), 0);
+    let template = Template::new(&request);
+    let mut next = 0;
     Box::new(move |out| {
         template.write(out, || next);
         next = if next + page < keys { next + page } else { 0 };

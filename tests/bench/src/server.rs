@@ -149,7 +149,9 @@ impl Server {
     }
 
     fn launch(&mut self) -> Result<(), String> {
-        let (cluster, program, flags) = (self.cluster(), &self.program, &self.flags);
+        let cluster = self.cluster();
+        let program = &self.program;
+        let flags = &self.flags;
         self.members
             .iter_mut()
             .try_for_each(|member| member.launch(Command::new(program), &cluster, flags))
@@ -212,7 +214,8 @@ impl Server {
     /// Restarts a follower with slow disk syncs.
     pub fn slow_follower_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
         let at = self.follower();
-        let (command, cluster) = (disk.run(&self.program), self.cluster());
+        let command = disk.run(&self.program);
+        let cluster = self.cluster();
         self.members[at].end();
         self.members[at].launch(command, &cluster, &self.flags)?;
         self.wait_serving()
@@ -261,7 +264,8 @@ impl Server {
         }
         self.members.push(member);
         drop(held);
-        let (mut command, cluster) = (Command::new(&self.program), self.cluster());
+        let mut command = Command::new(&self.program);
+        let cluster = self.cluster();
         command.args(["--initial-cluster-state", "existing"]);
         let added = self.members.last_mut().ok_or("no member")?;
         added.launch(command, &cluster, &self.flags)?;
@@ -302,7 +306,8 @@ impl Server {
     }
 
     fn wait_serving_for(&mut self, timeout: Duration) -> Result<(), String> {
-        let (began, until) = (Instant::now(), Instant::now() + timeout);
+        let began = Instant::now();
+        let until = Instant::now() + timeout;
         let probe = pb::RangeRequest { key: b"probe".as_slice().into(), ..Default::default() };
         for addr in self.addrs() {
             while let Err(why) =
@@ -341,7 +346,8 @@ impl Server {
 
     /// Starts the only member again on its data, with these variables and no others.
     pub fn restart_with(&mut self, variables: Vec<(&str, String)>) -> Result<(), String> {
-        let (mut command, cluster) = (Command::new(&self.program), self.cluster());
+        let mut command = Command::new(&self.program);
+        let cluster = self.cluster();
         command.env_clear().envs(variables);
         self.members[0].end();
         self.members[0].launch(command, &cluster, &self.flags)?;

@@ -16,7 +16,8 @@ pub struct SlowDisk {
 impl SlowDisk {
     /// Builds the launcher in `dir`. It adds `delay` to each sync.
     pub fn new(dir: &Path, delay: Duration) -> Result<SlowDisk, String> {
-        let (source, launcher) = (dir.join("slow_disk.c"), dir.join("slow-disk"));
+        let source = dir.join("slow_disk.c");
+        let launcher = dir.join("slow-disk");
         fs::write(&source, SOURCE).map_err(|e| format!("{}: {e}", source.display()))?;
         let built =
             Command::new("cc").args(["-O2", "-o"]).args([&launcher, &source]).output().map_err(

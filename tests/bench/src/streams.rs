@@ -362,7 +362,8 @@ mod tests {
     fn messages_are_put_together_from_any_pieces() {
         let whole = [0, 0, 0, 0, 3, b'a', b'b', b'c', 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, b'd'];
         for size in 1..=whole.len() {
-            let (mut messages, mut got) = (Messages::default(), Vec::new());
+            let mut messages = Messages::default();
+            let mut got = Vec::new();
             whole.chunks(size).for_each(|p| messages.push(p, |m| got.push(m.to_vec())));
             assert_eq!(got, [b"abc".to_vec(), Vec::new(), b"d".to_vec()], "pieces of {size}");
         }

@@ -74,7 +74,8 @@ pub fn summary<'r>(rows: impl Iterator<Item = (&'r Row, &'r [Round])>) -> String
     for (row, rounds) in rows {
         let of = |measure| Figures::of(rounds, measure);
         let ratio = |measure| number(of(measure).ratio());
-        let (rate, cpu) = (of(Measure::Rate), of(Measure::Cpu));
+        let rate = of(Measure::Rate);
+        let cpu = of(Measure::Cpu);
         let aims = row.aims.iter().map(|(measure, aim)| {
             let figures = of(*measure);
             let is = aim.judges(figures.etch, figures.ratio());

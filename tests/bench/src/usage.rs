@@ -120,7 +120,8 @@ impl Memory {
     pub fn watch(pid: u32) -> Memory {
         let peaks: Arc<[AtomicU64; 2]> = Arc::default();
         let stop: Arc<AtomicBool> = Arc::default();
-        let (seen, ended) = (Arc::clone(&peaks), Arc::clone(&stop));
+        let seen = Arc::clone(&peaks);
+        let ended = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             while !ended.load(Ordering::Relaxed) {
                 for (peak, name) in seen.iter().zip(["RssAnon:", "RssFile:"]) {

@@ -79,9 +79,11 @@ fn record_panics() {
 /// Runs one input. An error says what went wrong.
 pub fn one(target: &Target, input: &[u8]) -> Result<(), String> {
     record_panics();
-    let (before, began) = (memory::begin(), Instant::now());
+    let before = memory::begin();
+    let began = Instant::now();
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(input)));
-    let (held, took) = (memory::peak().saturating_sub(before), began.elapsed());
+    let held = memory::peak().saturating_sub(before);
+    let took = began.elapsed();
     PANIC.take().map_or(Ok(()), Err)?;
     outcome.map_err(|_| "another thread panicked")?;
     if held > target.memory + TIMES * input.len() {
@@ -100,7 +102,9 @@ pub fn run(target: &Target, plan: Plan) -> Result<u64, Failure> {
     for input in &corpus {
         one(target, input).map_err(|why| told(input, why))?;
     }
-    let (mut chance, began, mut count) = (Chance(plan.seed), Instant::now(), 0);
+    let mut chance = Chance(plan.seed);
+    let began = Instant::now();
+    let mut count = 0;
     while count < plan.inputs && began.elapsed() < plan.time {
         let input = mutate::input(&mut chance, &corpus);
         one(target, &input).map_err(|why| told(&input, why))?;

@@ -88,7 +88,8 @@ fn fuzz(asked: &Asked) -> Result<(), String> {
             }
             Err(failure) => {
                 let path = corpus::keep(target, &failure.input).map_err(|e| e.to_string())?;
-                let (why, bytes) = (failure.why, failure.input.len());
+                let why = failure.why;
+                let bytes = failure.input.len();
                 let path = path.display();
                 return Err(format!("{}: {why}\n  {bytes} bytes, kept in {path}", target.name));
             }

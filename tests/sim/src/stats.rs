@@ -92,7 +92,8 @@ mod tests {
     fn the_table_shows_the_share_of_each_size_and_fault() {
         let mut all = Stats::default();
         for (members, fault) in [(1, ("killed", 1)), (3, ("paused", 5)), (3, ("killed", 2))] {
-            let (sizes, faults) = ([(members, 1)].into(), [fault].into());
+            let sizes = [(members, 1)].into();
+            let faults = [fault].into();
             all.merge(&Stats { worlds: 1, sizes, faults, ..Stats::default() });
         }
         let table = all.to_string().split_whitespace().collect::<Vec<_>>().join(" ");

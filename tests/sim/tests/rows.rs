@@ -63,7 +63,8 @@ impl Machine {
         let data = encode_entry(index, kind, &request.encode_to_vec());
         let mut done = Vec::new();
         self.state.apply(std::iter::once((index, 1, &data)), &mut done);
-        let (term, applied_ns) = (1, Some(self.now_ns));
+        let term = 1;
+        let applied_ns = Some(self.now_ns);
         self.history.log.push(etch_sim::history::LogEntry { index, term, applied_ns, data });
         done.remove(0).result
     }
@@ -197,7 +198,8 @@ fn op(request: pb::request_op::Request) -> pb::RequestOp {
 }
 
 fn everything_from(start_revision: i64) -> pb::WatchCreateRequest {
-    let (key, range_end) = (bytes("\0"), bytes("\0"));
+    let key = bytes("\0");
+    let range_end = bytes("\0");
     pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() }
 }
 

@@ -14,7 +14,8 @@ fn short(seed: u64) -> Options {
 #[test]
 fn a_seed_repeats() {
     for seed in 1..=4 {
-        let (one, two) = (run(&short(seed)), run(&short(seed)));
+        let one = run(&short(seed));
+        let two = run(&short(seed));
         assert_eq!(one.violations, Vec::<String>::new(), "seed {seed}");
         assert!(one.history.operations.len() > 100);
         assert_eq!(one.stats, two.stats);

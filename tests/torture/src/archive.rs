@@ -37,7 +37,8 @@ pub async fn restore(
     revision: i64,
 ) -> Result<Observation, String> {
     let [url, key] = location(dirs);
-    let (moment, file) = (format!("rev:{revision}"), format!("{}/restored.db", dirs.dir.display()));
+    let moment = format!("rev:{revision}");
+    let file = format!("{}/restored.db", dirs.dir.display());
     let restore = ["archive", "restore", &moment, "--keep-revision", "--output", &file, &url, &key];
     let deadline = Instant::now() + UPLOAD_TIMEOUT;
     while let Err(why) = bench.tool(&restore).await {

@@ -45,7 +45,8 @@ impl<'a> Cluster<'a> {
         network: &'a mut Network,
         world: &Arc<World>,
     ) -> Result<Self, String> {
-        let (members, former) = (Vec::new(), Vec::new());
+        let members = Vec::new();
+        let former = Vec::new();
         let world = Arc::clone(world);
         let mut cluster =
             Self { bench, plan, dirs, network, world, members, replicas: Vec::new(), former };
@@ -59,7 +60,8 @@ impl<'a> Cluster<'a> {
     }
 
     fn make(&self, host: usize, name: String, all: String, joins: bool) -> Result<Server, String> {
-        let (bench, plan) = (self.bench, self.plan);
+        let bench = self.bench;
+        let plan = self.plan;
         let home = self.dirs.home(&name)?;
         let is_etcd = plan.etcds.contains(&host);
         let full = plan.has(Kind::FullDisk) && !self.dirs.is_small() && host == plan.victim;

@@ -152,7 +152,8 @@ impl ClusterFaults<'_, '_> {
             }
         }
         // Each revision takes at least one log entry, so revisions are a lower bound on the lag.
-        let (from, until) = (self.cluster.world.newest(), Instant::now() + Duration::from_secs(4));
+        let from = self.cluster.world.newest();
+        let until = Instant::now() + Duration::from_secs(4);
         let ahead = |newest: i64| newest - from;
         while ahead(self.cluster.world.newest()) < SHORT_LOG * 2 && Instant::now() < until {
             sleep(Duration::from_millis(10)).await;

@@ -270,7 +270,8 @@ impl Saboteur<'_> {
 
     async fn clock(&mut self) -> Result<(), String> {
         self.restart_if_down().await?;
-        let (mut wall, mut steady) = (0, 0);
+        let mut wall = 0;
+        let mut steady = 0;
         // Half of the runs move only the wall clock, which must have no effect.
         let kinds = if self.rng.percent(50) { 1 } else { 3 };
         for _ in 0..self.rng.between(2, 5) {
@@ -285,7 +286,8 @@ impl Saboteur<'_> {
                 }
             }
             self.leapt = Duration::from_secs(steady.unsigned_abs());
-            let (wall_ns, steady_ns) = (wall * 1_000_000_000, steady * 1_000_000_000);
+            let wall_ns = wall * 1_000_000_000;
+            let steady_ns = steady * 1_000_000_000;
             self.shim()?.clocks(wall_ns, steady_ns).map_err(|e| e.to_string())?;
             self.note(format!("clocks at {wall:+} s and {steady:+} s"));
             self.ms(200, 600).await;

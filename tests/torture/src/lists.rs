@@ -54,7 +54,8 @@ async fn append(client: &mut Client) {
     let Some(Response::Txn(told)) = client.ask(Request::Txn(read)).await else { return };
     let found: Vec<Option<&KeyValue>> =
         told.responses.iter().map(|op| values(op).first()).collect();
-    let (mut compare, mut ops) = (Vec::new(), Vec::new());
+    let mut compare = Vec::new();
+    let mut ops = Vec::new();
     for list in 0..LISTS {
         let kv = found.get(list).copied().flatten();
         if chosen.contains(&list) {
@@ -127,7 +128,8 @@ pub fn judge(history: &History) -> Vec<String> {
         }
         for value in values {
             if !last.starts_with(&split(value)) {
-                let (value, last) = (value.escape_ascii(), last.concat().len());
+                let value = value.escape_ascii();
+                let last = last.concat().len();
                 wrong.push(format!(
                     "{key} was `{value}`, which is no beginning of its last state of {last} digits"
                 ));

@@ -99,7 +99,8 @@ impl Shared {
 
     /// Summarizes how often the lock was held, and how many updates were lost without fencing.
     pub fn note(&self) -> Option<String> {
-        let (held, lost) = (lock(&self.tokens).len(), lock(&self.bare).lost());
+        let held = lock(&self.tokens).len();
+        let lost = lock(&self.bare).lost();
         let written = lock(&self.fenced).written.len();
         (held > 0).then(|| {
             format!(

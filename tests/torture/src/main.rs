@@ -140,7 +140,8 @@ async fn work(
     next: Arc<AtomicU64>,
     began: Instant,
 ) -> Result<Summary, String> {
-    let (members, replicas) = (options.wish.members, options.wish.replicas);
+    let members = options.wish.members;
+    let replicas = options.wish.replicas;
     let mut summary = Summary::default();
     let mut network = Network::new(members, replicas).await?;
     loop {

@@ -99,7 +99,8 @@ impl Network {
         let mut hosts = Vec::new();
         for number in 0..members {
             let url = || free_port().map(|port| format!("http://127.0.0.1:{port}"));
-            let (client_url, peer_url) = (url()?, url()?);
+            let client_url = url()?;
+            let peer_url = url()?;
             let advertised = peer_url.clone();
             hosts.push(Host { number, namespace: None, client_url, peer_url, advertised });
         }
@@ -116,8 +117,10 @@ impl Network {
         let mut hosts = Vec::new();
         let mut here = String::new();
         for number in 0..members {
-            let (space, device) = (format!("etch-{nth}-{number}"), device(nth, number));
-            let (ours, theirs) = (address(nth, number, false), address(nth, number, true));
+            let space = format!("etch-{nth}-{number}");
+            let device = device(nth, number);
+            let ours = address(nth, number, false);
+            let theirs = address(nth, number, true);
             // Writing to a string does not fail.
             let _ = writeln!(
                 here,
@@ -135,7 +138,8 @@ impl Network {
         }
         batch("ip", &["-batch", "-"], &here).await?;
         for (number, host) in hosts.iter().enumerate() {
-            let (ours, theirs) = (address(nth, number, false), address(nth, number, true));
+            let ours = address(nth, number, false);
+            let theirs = address(nth, number, true);
             let there = format!(
                 "link set lo up\naddr add {theirs}/30 dev eth0\nlink set eth0 up\nroute add default via {ours}\n"
             );

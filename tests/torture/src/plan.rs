@@ -278,7 +278,8 @@ impl Plan {
             cluster_flags(&mut rng, &faults, wish.auto_join, &mut flags);
         }
         let victim = if own.is_empty() { 0 } else { rng.pick(&own) };
-        let (clients, watchers) = (rng.between(6, 8), rng.between(4, 7));
+        let clients = rng.between(6, 8);
+        let watchers = rng.between(4, 7);
         let in_memory = rng.percent(60);
         Plan {
             seed,

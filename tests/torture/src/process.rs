@@ -87,7 +87,8 @@ impl Server {
     /// Creates a server without starting it.
     pub fn new(setup: Setup, world: &Arc<World>) -> Self {
         let world = Arc::clone(world);
-        let (child, complaints) = (None, Vec::new());
+        let child = None;
+        let complaints = Vec::new();
         Self { setup, world, child, starts: 0, is_troubled: false, complaints }
     }
 

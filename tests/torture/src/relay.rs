@@ -96,11 +96,13 @@ impl Relay {
         let sender = sender(&head).and_then(|url| self.known.get(url).copied());
         let way =
             |from: Option<usize>, to: Option<usize>| Direction { from, to, cut: self.cut.clone() };
-        let (mut there, back) = (way(sender, Some(self.to)), way(Some(self.to), sender));
+        let mut there = way(sender, Some(self.to));
+        let back = way(Some(self.to), sender);
         there.pass().await;
         let mut to = TcpStream::connect(&self.target).await?;
         to.write_all(&head).await?;
-        let ((from_read, from_write), (to_read, to_write)) = (from.into_split(), to.into_split());
+        let (from_read, from_write) = from.into_split();
+        let (to_read, to_write) = to.into_split();
         // When either side closes, close both connections.
         tokio::select! {
             done = copy(from_read, to_write, there) => done,
@@ -127,7 +129,8 @@ struct Direction {
 
 impl Direction {
     async fn pass(&mut self) {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         let open = |cut: &Vec<Route>| match (from, to) {
             (Some(from), Some(to)) => !cut.contains(&Route { from, to }),
             _ => true,
@@ -174,7 +177,8 @@ mod tests {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("is free");
             listener.set_nonblocking(true).expect("is set");
             let url = format!("http://{}", listener.local_addr().expect("has one"));
-            let (client_url, advertised) = (String::new(), url.clone());
+            let client_url = String::new();
+            let advertised = url.clone();
             let host = Host { number, namespace: None, client_url, peer_url: url, advertised };
             (TcpListener::from_std(listener).expect("is a listener"), host)
         });

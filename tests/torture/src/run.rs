@@ -161,7 +161,8 @@ async fn live(
     let proxy = cluster.proxy().await?;
     cluster.start_replicas().await?;
     report.reached("load", &world);
-    let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
+    let mut clients = JoinSet::new();
+    let mut watchers = JoinSet::new();
     let shared = populate(plan, &world, rng, &mut clients, &mut watchers);
     let began = Instant::now();
     let warm_up = if plan.members == 1 { WARM_UP } else { WARM_UP / 2 };
@@ -214,7 +215,8 @@ async fn sabotage(
     rng: Rng,
     report: &mut Report,
 ) -> Result<(), String> {
-    let (mut replicas, is_over) = (std::mem::take(&mut cluster.replicas), AtomicBool::new(false));
+    let mut replicas = std::mem::take(&mut cluster.replicas);
+    let is_over = AtomicBool::new(false);
     let mut faults = ReplicaFaults {
         hosts: plan.members + replicas.len(),
         replicas: &mut replicas,
@@ -241,7 +243,8 @@ async fn sabotage_members(
     rng: Rng,
     report: &mut Report,
 ) -> Result<(), String> {
-    let (notes, leapt) = (std::mem::take(&mut report.notes), Duration::ZERO);
+    let notes = std::mem::take(&mut report.notes);
+    let leapt = Duration::ZERO;
     if plan.members > 1 {
         let victim = (plan.victim, dirs.is_small());
         let mut faults = ClusterFaults { cluster, rng, notes, victim, leapt };
@@ -249,7 +252,8 @@ async fn sabotage_members(
         (report.notes, report.leapt) = (faults.notes, faults.leapt);
         return made;
     }
-    let (server, small_disk) = (&mut cluster.members[0], dirs.is_small());
+    let server = &mut cluster.members[0];
+    let small_disk = dirs.is_small();
     let mut saboteur = Saboteur { server, rng, notes, small_disk, leapt, pace: 100 };
     let made = saboteur.all(&plan.faults).await;
     (report.notes, report.leapt) = (saboteur.notes, saboteur.leapt);

@@ -165,7 +165,8 @@ pub struct Shim {
 
 /// Builds the shim once for all runs.
 pub fn build(dir: &Path) -> Result<PathBuf, String> {
-    let (source, library) = (dir.join("shim.c"), dir.join("shim.so"));
+    let source = dir.join("shim.c");
+    let library = dir.join("shim.so");
     fs::write(&source, SOURCE).map_err(|e| format!("{}: {e}", source.display()))?;
     let built = Command::new("cc")
         .args(["-O2", "-Wall", "-shared", "-fPIC", "-o"])

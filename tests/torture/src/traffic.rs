@@ -323,7 +323,8 @@ fn nested(rng: &mut Rng, value: &impl Fn() -> Bytes, depth: u64) -> pb::TxnReque
         }
         ops
     };
-    let (then, otherwise) = (branch(), branch());
+    let then = branch();
+    let otherwise = branch();
     ask::txn(vec![compare], then, otherwise)
 }
 

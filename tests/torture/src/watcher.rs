@@ -163,7 +163,8 @@ impl Watcher {
             let Ok(message) = message else { continue };
             let Ok(Some(response)) = message else { return End::Again };
             let revision = response.header.as_ref().map_or(0, |h| h.revision);
-            let (canceled, compacted) = (response.canceled, response.compact_revision);
+            let canceled = response.canceled;
+            let compacted = response.compact_revision;
             let is_progress = response.events.is_empty() && !response.created && !canceled;
             self.advance(&response);
             watch.responses.push((self.world.now_ns(), response));

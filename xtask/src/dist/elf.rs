@@ -48,7 +48,8 @@ fn parse(file: &[u8]) -> Option<Elf> {
     let machine = number(file, 18, 2)?;
     let processor = PROCESSORS.into_iter().find(|known| usize::from(known.number) == machine)?;
     let mut elf = Elf { processor, loader: None, build_id: None };
-    let (size, count) = (number(file, 54, 2)?, number(file, 56, 2)?);
+    let size = number(file, 54, 2)?;
+    let count = number(file, 56, 2)?;
     let headers = file.get(number(file, 32, 8)?..)?.get(..size * count)?;
     for header in headers.chunks(size.max(1)) {
         let content = file.get(number(header, 8, 8)?..)?.get(..number(header, 32, 8)?)?;
@@ -66,8 +67,10 @@ fn parse(file: &[u8]) -> Option<Elf> {
 
 fn build_id(mut notes: &[u8]) -> Option<String> {
     loop {
-        let (name, value) = (number(notes, 0, 4)?, number(notes, 4, 4)?);
-        let (kind, rest) = (number(notes, 8, 4)?, notes.get(12..)?);
+        let name = number(notes, 0, 4)?;
+        let value = number(notes, 4, 4)?;
+        let kind = number(notes, 8, 4)?;
+        let rest = notes.get(12..)?;
         let begins = name.next_multiple_of(4);
         if kind == BUILD_ID && rest.starts_with(b"GNU\0") {
             let id = rest.get(begins..)?.get(..value)?;

@@ -186,7 +186,8 @@ impl Images<'_> {
 
 /// Merges OCI layout directories into one archive, in which each tag is a multi-architecture index.
 pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
-    let (mut files, mut tags) = (BTreeMap::new(), BTreeMap::<String, (Value, Vec<Value>)>::new());
+    let mut files = BTreeMap::new();
+    let mut tags = BTreeMap::<String, (Value, Vec<Value>)>::new();
     for layout in layouts {
         for (name, path) in entries(&layout.join("blobs/sha256"))? {
             files.insert(format!("blobs/sha256/{name}"), read(&path)?);
@@ -362,7 +363,8 @@ mod tests {
     fn a_tag_has_the_images_of_all_processors() {
         let temp = tempfile::tempdir().expect("a directory");
         let layouts = ["amd64", "arm64"].map(|processor| {
-            let (layout, manifest) = (temp.path().join(processor), Blob::new(processor.into()));
+            let layout = temp.path().join(processor);
+            let manifest = Blob::new(processor.into());
             let mut entry = manifest.descriptor(MANIFEST);
             (entry["platform"], entry["annotations"]) =
                 (json!({"architecture": processor}), json!({TAG: "1.0"}));

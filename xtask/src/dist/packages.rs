@@ -256,7 +256,8 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, Stri
     pack(items, "./usr/", &mut data)?;
     pack(&policy, "./usr/", &mut data)?;
     let packed = |tar| run.pack(tar).map_err(|e| e.to_string());
-    let (head, data) = (packed(head)?, packed(data)?);
+    let head = packed(head)?;
+    let data = packed(data)?;
     let parts: [(&str, &[u8]); 3] =
         [("debian-binary", b"2.0\n"), ("control.tar.gz", &head), ("data.tar.gz", &data)];
     Ok(ar(&parts, run.time))

@@ -54,7 +54,8 @@ pub fn run(
     since: i64,
     next: &str,
 ) -> Result<(), Failure> {
-    let (all, mut outcomes) = (plan.len(), Outcomes::default());
+    let all = plan.len();
+    let mut outcomes = Outcomes::default();
     if since > 0 {
         let mut known = outcomes_since(cluster, &plan, since)?.into_iter();
         plan.retain(|difference| {

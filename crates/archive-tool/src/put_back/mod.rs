@@ -34,7 +34,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let ctl = Ctl::for_large_requests(matches)?;
     let cluster = Cluster { ctl, tool: Tool::open(matches)?, selection: Selection::new(matches) };
     let Cluster { tool, selection, .. } = &cluster;
-    let (target, since) = (tool.locate(&matches.args[0])?, matches.number("unchanged-since"));
+    let target = tool.locate(&matches.args[0])?;
+    let since = matches.number("unchanged-since");
     // Detect a wrong endpoint or password before the slow replay.
     cluster.revision(since)?;
     let (mark, wanted) = {
@@ -103,7 +104,8 @@ fn compare(
     mut wanted: BTreeMap<Bytes, Version>,
     revision: i64,
 ) -> Result<(Vec<Difference>, usize), Failure> {
-    let (mut plan, mut equal) = (Vec::new(), 0);
+    let mut plan = Vec::new();
+    let mut equal = 0;
     cluster.scan(revision, |key, value, seen| match wanted.remove(key) {
         Some(wanted) if wanted.value == value => equal += 1,
         // Copy the key, so that it does not keep the whole response in memory.

@@ -36,8 +36,8 @@ impl Maintainer {
         current: &(Timeline, End),
     ) -> Result<(), Error> {
         let timeline = &current.0;
-        let (names, mut trials) =
-            (self.archive.base_names(timeline)?, self.archive.trials(timeline)?);
+        let names = self.archive.base_names(timeline)?;
+        let mut trials = self.archive.trials(timeline)?;
         let manifest = match names.complete.last().map(|base| self.archive.manifest(timeline, base))
         {
             Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
@@ -56,9 +56,12 @@ impl Maintainer {
             self.settings.retention_ms = if theirs == 0 { 0 } else { theirs.max(default) };
             self.settings.is_retention_given = true;
         }
-        let (base, findings) = (manifest.as_ref().map(|m| m.base), Findings::of(&trials));
+        let base = manifest.as_ref().map(|m| m.base);
+        let findings = Findings::of(&trials);
         self.publish(timeline, &names, base, &trials)?;
-        let (now, last_trial, before) = (member.now_ms(), trials.pop(), self.listing.as_ref());
+        let now = member.now_ms();
+        let last_trial = trials.pop();
+        let before = self.listing.as_ref();
         names.complete.last().inspect(|base| self.ages.see(**base, now));
         let date = |time_ms: Option<u64>| {
             let at_ms = now as i64 - member.unix_ms().wrapping_sub(time_ms.unwrap_or(0)) as i64;
@@ -132,9 +135,10 @@ impl Maintainer {
         newest: Option<Base>,
         trials: &[Trial],
     ) -> Result<(), Error> {
-        let (bases, findings) = (&names.complete, Findings::of(trials));
-        let (oldest, foreign) =
-            (self.archive.oldest_base(timeline, bases)?, self.count_foreign(timeline)?);
+        let bases = &names.complete;
+        let findings = Findings::of(trials);
+        let oldest = self.archive.oldest_base(timeline, bases)?;
+        let foreign = self.count_foreign(timeline)?;
         let holes =
             || findings.holes.iter().map(|hole| hole.to).filter(|to| Some(*to) > names.floor());
         // Keep the reported times in the order of the trials, even if the wall clock has jumped
@@ -160,7 +164,8 @@ impl Maintainer {
     /// Counts the timelines that make a restore of `latest` ambiguous: unrelated or unreadable
     /// timelines, and ancestors whose cluster kept writing after a restore.
     fn count_foreign(&self, ours: &Timeline) -> Result<usize, Error> {
-        let (timelines, mut count) = (self.archive.timelines()?, 0);
+        let timelines = self.archive.timelines()?;
+        let mut count = 0;
         for other in timelines.iter().filter(|other| other.id != ours.id) {
             let child = timelines.lineage(ours).find(|child| child.parent == Some(other.number));
             count += match child.map(|child| child.parent_end) {

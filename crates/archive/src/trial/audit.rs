@@ -28,7 +28,8 @@ impl Run<'_> {
             let is_known = known.iter().any(|hole| from.base < hole.to && hole.to <= to.base);
             let checked = self.check_segments(from, to, is_known || sample == Some(from.base));
             if let Err(why) = self.reads.check(checked)? {
-                let (first, last) = (from.base.revision, to.base.revision);
+                let first = from.base.revision;
+                let last = to.base.revision;
                 let why = format!(
                     "not all moments from rev:{first} to rev:{last} can be restored: {why}"
                 );
@@ -45,7 +46,8 @@ impl Run<'_> {
     /// Checks the ancestor timelines for missing objects. Stops at the first timeline that has been
     /// pruned, because its ancestors are outside the retention period.
     pub(super) fn audit_ancestors(&mut self) -> Result<(), Error> {
-        let (timelines, mut holes) = (self.archive.timelines()?, Vec::new());
+        let timelines = self.archive.timelines()?;
+        let mut holes = Vec::new();
         for child in timelines.lineage(&self.plan.timeline) {
             let Some(number) = child.parent.filter(|n| !timelines.deleted.contains(n)) else {
                 break;
@@ -72,15 +74,18 @@ impl Run<'_> {
         timeline: &Timeline,
         child: &Timeline,
     ) -> Result<Vec<String>, Error> {
-        let (archive, at) = (self.archive, self.at);
+        let archive = self.archive;
+        let at = self.at;
         let names = archive.base_names(timeline)?;
         let Some(newest) = names.complete.iter().rfind(|base| names.databases.contains(base))
         else {
             let had_base = !names.complete.is_empty() || !archive.trials(timeline)?.is_empty();
             return Ok(Vec::from_iter(had_base.then(|| "its bases have vanished".into())));
         };
-        let (plan, end) = (&archive.plan(timeline, Scope::All)?, archive.end(timeline)?);
-        let (watcher, findings) = (&mut *self.watcher, plan.findings.clone());
+        let plan = &archive.plan(timeline, Scope::All)?;
+        let end = archive.end(timeline)?;
+        let watcher = &mut *self.watcher;
+        let findings = plan.findings.clone();
         let mut run =
             Run { archive, plan, at, watcher, findings, failure: None, reads: self.reads };
         run.audit(0)?;
@@ -102,8 +107,10 @@ impl Run<'_> {
         names: &BaseNames,
         sample: Option<Base>,
     ) -> Result<Vec<Manifest>, Error> {
-        let (archive, timeline) = (self.archive, &self.plan.timeline);
-        let (known, mut manifests) = (std::mem::take(&mut self.findings.lost), Vec::new());
+        let archive = self.archive;
+        let timeline = &self.plan.timeline;
+        let known = std::mem::take(&mut self.findings.lost);
+        let mut manifests = Vec::new();
         let retention = names.floor()..=self.plan.bases.last().copied();
         for base in names.complete.iter().filter(|base| retention.contains(&Some(**base))) {
             let is_known = known.contains(base) || self.findings.damaged.contains(base);
@@ -126,7 +133,8 @@ impl Run<'_> {
     /// Returns a hole if the oldest base is lost. Losing a later base only lengthens a replay, but
     /// nothing can replace the oldest base.
     fn check_beginning(&self, names: &BaseNames, manifests: &[Manifest]) -> Option<Hole> {
-        let (now, before) = (&self.findings, &self.plan.findings);
+        let now = &self.findings;
+        let before = &self.plan.findings;
         let is_intact =
             |m: &&Manifest| !now.lost.contains(&m.base) && !now.damaged.contains(&m.base);
         let first = manifests.iter().find(is_intact)?;
@@ -152,10 +160,11 @@ impl Run<'_> {
     }
 
     fn check_segments(&mut self, from: &Manifest, to: &Manifest, reads: bool) -> Result<(), Error> {
-        let (archive, timeline) = (self.archive, &self.plan.timeline);
+        let archive = self.archive;
+        let timeline = &self.plan.timeline;
         let log = timeline.dir("log");
-        let (mut segments, mut index) =
-            (Segments::new(archive, timeline, from.segment), from.base.index);
+        let mut segments = Segments::new(archive, timeline, from.segment);
+        let mut index = from.base.index;
         while reads && index < to.base.index {
             let missing =
                 || Error::Damaged(format!("the entries after {index} are missing from {log}"));

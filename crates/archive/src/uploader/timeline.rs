@@ -104,7 +104,8 @@ impl Uploader {
         if lookup == Lookup::All {
             self.list_timelines(member)?;
         }
-        let (timelines, cluster) = (self.known.timelines.clone(), self.settings.identity.cluster);
+        let timelines = self.known.timelines.clone();
+        let cluster = self.settings.identity.cluster;
         let mut obstacle: Option<Obstacle> = None;
         for timeline in timelines.iter().rev().filter(|timeline| timeline.cluster == cluster) {
             let is_followed =
@@ -195,7 +196,8 @@ impl Uploader {
         timeline: &Timeline,
         lookup: Lookup,
     ) -> Result<End, Error> {
-        let (archive, continued) = (&self.archive, self.known.continued.clone());
+        let archive = &self.archive;
+        let continued = self.known.continued.clone();
         let Some((_, mut end)) = continued.filter(|(last, _)| last.id == timeline.id) else {
             return archive.end(timeline);
         };
@@ -229,7 +231,8 @@ impl Uploader {
         timeline: &Timeline,
         end: &End,
     ) -> Result<Verdict, Error> {
-        let (index, from) = (end.mark.index, end.fingerprint.from);
+        let index = end.mark.index;
+        let from = end.fingerprint.from;
         if self.known.dead_end == Some((timeline.id, index)) {
             return Ok(Verdict::Unknown);
         }
@@ -286,7 +289,8 @@ impl Uploader {
     /// Returns whether to keep waiting for another member to continue the timeline that ends at
     /// `end`.
     fn waits_for_others(&mut self, member: &dyn Member, end: Mark) -> bool {
-        let (now, has_advanced) = (member.now_ms(), end.index > self.shared.figures().archived);
+        let now = member.now_ms();
+        let has_advanced = end.index > self.shared.figures().archived;
         self.shared.archived(end);
         let (blocked, stalled) = self.known.blocked_ms.get_or_insert((now, now));
         if has_advanced {

@@ -29,7 +29,8 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
         return no_data(view, out);
     }
     let voters = || view.table.iter().filter(|row| !row.is_learner);
-    let (up, all) = (voters().filter_map(|row| view.url_of(row)).count(), voters().count());
+    let up = voters().filter_map(|row| view.url_of(row)).count();
+    let all = voters().count();
     let has_quorum = up >= majority(all);
     match view.leader {
         Some(id) if view.votes(id) => return,

@@ -11,7 +11,8 @@ const MAX_LAG: u64 = 5000;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, member) in view.members() {
-        let (name, lag) = (view.name(url), view.lag(member));
+        let name = view.name(url);
+        let lag = view.lag(member);
         if lag > MAX_LAG {
             let finding = out.add(Level::Warning, format!("is {lag} entries behind"));
             finding.about(&name).advise("If this lasts, check its disk and network.");

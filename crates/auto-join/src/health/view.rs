@@ -55,7 +55,8 @@ impl<'a> View<'a> {
         };
         let newest = survey.answers.values().filter(|a| a.table().is_some()).max_by_key(rank);
         let (cluster, table) = newest.and_then(Answer::table).unzip();
-        let (table, processes) = (table.unwrap_or_default(), processes(survey));
+        let table = table.unwrap_or_default();
+        let processes = processes(survey);
         let mut view = Self { survey, evidence, processes, cluster, table, leader: None };
         // A learner, or a voter that is cut off, may still name the leader of an earlier term.
         let told = view.ours().map(|m| (view.votes(m.id), m.term, m.leader)).max();
@@ -193,7 +194,8 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
 fn processes(survey: &Survey) -> Vec<(&str, &Answer)> {
     let mut all: Vec<_> = survey.answers.iter().map(|(url, a)| (url.as_str(), a)).collect();
     all.sort_by_key(|(url, _)| !survey.list.has_url(url));
-    let (mut etchs, mut etcds) = (BTreeSet::new(), BTreeSet::new());
+    let mut etchs = BTreeSet::new();
+    let mut etcds = BTreeSet::new();
     all.retain(|&(url, answer)| match answer {
         Answer::Silent(_) => false,
         Answer::Etch(status) => etchs.insert((status.instance, &status.name)),

@@ -57,7 +57,8 @@ impl<A: Message + Default + Send + 'static> Link<A> {
         requests: UnboundedReceiver<Q>,
         avoid: Option<Weak<Endpoint>>,
     ) -> Link<A> {
-        let (core, options) = (core.clone(), options.clone());
+        let core = core.clone();
+        let options = options.clone();
         Link::Opening(Box::pin(async move {
             let generation = core.tokens.generation();
             let avoid = avoid.and_then(|endpoint| endpoint.upgrade());

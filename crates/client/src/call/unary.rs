@@ -129,7 +129,8 @@ impl Core {
     ) -> Result<Box<dyn Answer>> {
         self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
-        let (sent, dismissed) = (AtomicBool::new(false), AtomicBool::new(false));
+        let sent = AtomicBool::new(false);
+        let dismissed = AtomicBool::new(false);
         let retry = RetryState {
             sent: &sent,
             dismissed: &dismissed,

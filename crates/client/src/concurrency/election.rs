@@ -80,7 +80,9 @@ impl Election {
         }
         let lease = self.session.lease();
         let key = lock_queue::key(&self.prefix, lease);
-        let (election, mine, wanted) = (self.clone(), key.clone(), value.clone());
+        let election = self.clone();
+        let mine = key.clone();
+        let wanted = value.clone();
         let joining = async move { election.join_queue(mine, wanted).await };
         let (mut leadership, before) = join_queue(&self.session, &key, joining).await?;
         if before.is_some_and(|before| before != value) {

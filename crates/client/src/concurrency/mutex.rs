@@ -104,7 +104,8 @@ impl Mutex {
             return Err(Error::LeaseLost(self.session.lease()));
         }
         let key = lock_queue::key(&self.prefix, self.session.lease());
-        let (mutex, mine) = (self.clone(), key.clone());
+        let mutex = self.clone();
+        let mine = key.clone();
         join_queue(&self.session, &key, async move { mutex.ask(mine).await }).await
     }
 

@@ -102,8 +102,8 @@ impl KeyChanges {
 
     /// Waits until no request for the key is running, and then marks a join request as running.
     async fn turn(&self, key: &Bytes) -> KeyChange {
-        let (is_free, mut has_begun) =
-            (|used: &KeyUse| !used.is_joining && used.deletes == 0, false);
+        let is_free = |used: &KeyUse| !used.is_joining && used.deletes == 0;
+        let mut has_begun = false;
         while !has_begun {
             self.wait_for(key, is_free).await;
             self.update(key, |used| {
@@ -164,7 +164,8 @@ impl Cleanup {
     }
 
     fn of(session: &Session, key: Bytes, ours: Comparison) -> Cleanup {
-        let (client, changes) = (session.client().clone(), session.changes().clone());
+        let client = session.client().clone();
+        let changes = session.changes().clone();
         Cleanup { client, changes, key, ours, armed: true, created: None }
     }
 
@@ -176,7 +177,8 @@ impl Cleanup {
 
     /// Deletes the key now, unless another call of the session holds it.
     pub async fn withdraw(mut self) -> Result<()> {
-        let (_change, created) = (self.changes.begin_delete(&self.key), self.leave());
+        let _change = self.changes.begin_delete(&self.key);
+        let created = self.leave();
         self.armed = !self.changes.is_held(&self.key, created).await;
         if self.armed { self.now().await } else { Ok(()) }
     }
@@ -218,7 +220,9 @@ impl Drop for Cleanup {
             return;
         }
         let leaving = self.changes.begin_delete(&self.key);
-        let (client, key, ours) = (self.client.clone(), self.key.clone(), self.ours.clone());
+        let client = self.client.clone();
+        let key = self.key.clone();
+        let ours = self.ours.clone();
         Cleanup::run(async move {
             // A failed or canceled lock attempt must not delete the key while another call of the
             // same session holds it.

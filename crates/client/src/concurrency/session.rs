@@ -225,7 +225,8 @@ impl Inner {
         // Use the TTL as the timeout of the revocation: after the TTL, the lease has expired
         // anyway.
         let limit = Duration::from_secs(self.ttl.unsigned_abs());
-        let (client, lease) = (self.client.with_timeout(limit), self.lease);
+        let client = self.client.with_timeout(limit);
+        let lease = self.lease;
         async move { client.lease_revoke(lease).await }
     }
 }

@@ -32,7 +32,8 @@ pub struct Put<T = ()> {
 
 /// Creates a put operation for use in a transaction.
 pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Put {
-    let (key, value) = (key.into_bytes(), value.into_bytes());
+    let key = key.into_bytes();
+    let value = value.into_bytes();
     Put { to: (), request: pb::PutRequest { key, value, ..Default::default() } }
 }
 

@@ -217,7 +217,8 @@ mod tests {
 
     #[test]
     fn the_pace_is_a_third_of_the_ttl_and_requests_do_not_pile_up() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);
         assert_eq!(keeper.due(t), ask(&[7]));
@@ -231,7 +232,8 @@ mod tests {
 
     #[test]
     fn who_comes_later_is_answered_as_soon() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
         let slots = [Slot::new(), Slot::new(), Slot::new()];
         keeper.add(7, &slots[0], t, 6 * S);
         assert_eq!(keeper.due(t), ask(&[7]));
@@ -244,7 +246,8 @@ mod tests {
 
     #[test]
     fn leases_that_are_due_soon_are_asked_for_together() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
         let slots = [7, 8, 9].map(|id| (id, Slot::new()));
         for (id, slot) in &slots {
             keeper.add(*id, slot, t, 6 * S);
@@ -265,7 +268,8 @@ mod tests {
 
     #[test]
     fn silence_is_noticed_and_the_deadline_counts_from_when_we_asked() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);
         keeper.due(t);
@@ -282,8 +286,10 @@ mod tests {
 
     #[test]
     fn a_clock_that_jumps_loses_what_is_over_and_keeps_the_rest() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
-        let (short, long) = (Slot::new(), Slot::new());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let short = Slot::new();
+        let long = Slot::new();
         keeper.add(7, &short, t, 6 * S);
         keeper.add(8, &long, t, 6 * S);
         keeper.due(t);
@@ -303,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_lease_that_the_server_does_not_know_is_lost() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);
         keeper.due(t);
@@ -314,8 +321,10 @@ mod tests {
 
     #[test]
     fn the_last_holder_takes_the_lease_along() {
-        let (mut keeper, t) = (Keeper::default(), Instant::now());
-        let (one, two) = (Slot::new(), Slot::new());
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let one = Slot::new();
+        let two = Slot::new();
         keeper.add(7, &one, t, 6 * S);
         keeper.add(7, &two, t, 6 * S);
         drop(one);

@@ -39,7 +39,8 @@ pub(super) fn keep(
     id: i64,
 ) -> KeepAlive {
     let slot = Slot::new();
-    let (core, own) = (core.clone(), hub.clone());
+    let core = core.clone();
+    let own = hub.clone();
     let run = |options, commands| Task::new(core, own, options, commands).run();
     hub.send(options, "leases", run, |sender| {
         let _ = sender.send(Command::Keep(id, slot.clone()));
@@ -239,7 +240,8 @@ impl Task {
 
     /// Logs in again. That can take longer than a TTL, so expiries and commands are handled meanwhile.
     async fn renew_token(&mut self) -> Result<bool> {
-        let (core, options) = (self.core.clone(), self.options.clone());
+        let core = self.core.clone();
+        let options = self.options.clone();
         let renewing = core.renew_token(&options, self.generation);
         tokio::pin!(renewing);
         loop {

@@ -27,7 +27,8 @@ impl CoreWatcher {
         options: CallOptions,
         command: impl FnOnce(&mpsc::UnboundedSender<Command>) -> Command,
     ) {
-        let (core, hub) = (self.core.clone(), self.hub.clone());
+        let core = self.core.clone();
+        let hub = self.hub.clone();
         let run = |options, commands| Task::new(core, hub, options, commands).run();
         self.hub.send(options, "watches", run, |sender| {
             let _ = sender.send(command(sender));

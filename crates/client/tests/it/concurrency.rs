@@ -121,7 +121,8 @@ fn a_lock_is_held_by_one_at_a_time_with_growing_numbers() {
         let mut tasks = Vec::new();
         for _ in 0..4 {
             let client = server.client().await;
-            let (inside, last) = (inside.clone(), last.clone());
+            let inside = inside.clone();
+            let last = last.clone();
             tasks.push(tokio::spawn(async move {
                 let session = Session::new(&client).ttl(20).await?;
                 for _ in 0..5 {
@@ -335,7 +336,8 @@ fn elections_have_one_leader_and_observers_see_each() {
         let client = server.client().await;
         let one = Session::new(&client).ttl(20).await.expect("session");
         let two = Session::new(&client).ttl(20).await.expect("session");
-        let (first, second) = (Election::new(&one, "e"), Election::new(&two, "e"));
+        let first = Election::new(&one, "e");
+        let second = Election::new(&two, "e");
         assert_eq!(first.leader().await.err(), Some(Error::NotLeading));
         let mut leaders = second.observe();
         let mut leader = first.campaign("one").await.expect("elected");
@@ -387,10 +389,12 @@ fn money_is_neither_made_nor_lost_by_transfers() {
                 let client = client.clone();
                 tasks.push(tokio::spawn(async move {
                     for n in 0..10 {
-                        let (from, to) = (format!("acc/{task}"), format!("acc/{}", (task + n) % 3));
+                        let from = format!("acc/{task}");
+                        let to = format!("acc/{}", (task + n) % 3);
                         let stm = client.stm().isolation(isolation).prefetch([&from]);
                         stm.run(|tx| {
-                            let (from, to) = (&from, &to);
+                            let from = &from;
+                            let to = &to;
                             async move {
                                 let left = amount(&tx, from).await? - 1;
                                 tx.put(from, left.to_string());

@@ -84,7 +84,8 @@ fn the_examples_run() {
             offer.stdout(Stdio::piped()).spawn().expect("the example starts")
         };
         let offers = [server.address(), other.endpoint.trim_start_matches("http://")].map(offer);
-        let (asked, looked) = (["services/kv", "3"], ["services/kv", "3"]);
+        let asked = ["services/kv", "3"];
+        let looked = ["services/kv", "3"];
         let (channel, resolved) = tokio::join!(
             example(&server, "discovery_channel", &asked),
             example(&server, "discovery_resolve", &looked),

@@ -252,8 +252,8 @@ fn a_server_that_hangs_is_a_deadline_or_a_dead_connection() {
 #[test]
 fn calls_go_on_elsewhere_at_once() {
     each(async |server| {
-        let (one, two) =
-            (Proxy::start(server.address()).await, Proxy::start(server.address()).await);
+        let one = Proxy::start(server.address()).await;
+        let two = Proxy::start(server.address()).await;
         let config = Config::new([one.endpoint.as_str(), two.endpoint.as_str()]);
         let client = Client::connect(config).await.expect("a client");
         until("both are connected", || async {
@@ -291,7 +291,8 @@ fn writes_wait_for_a_server_that_restarts() {
 fn another_cluster_at_the_same_address_is_noticed() {
     each(async |server| {
         let other = Server::start(server.kind).await;
-        let (kind, client) = (server.kind, server.client().await);
+        let kind = server.kind;
+        let client = server.client().await;
         client.put("a", "1").await.expect("put");
         client.set_endpoints([other.endpoint.as_str()]).expect("an endpoint");
         let error = client.get("a").await.expect_err("another cluster");
@@ -345,7 +346,8 @@ fn what_a_runtime_renews_and_watches_ends_with_it() {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.worker_threads(1).enable_all().build().expect("a runtime")
     };
-    let (lasting, short) = (runtime(), runtime());
+    let lasting = runtime();
+    let short = runtime();
     let server = lasting.block_on(Mock::start(async |mut call| match call.number {
         1 => {
             while let Some(request) = call.next::<pb::LeaseKeepAliveRequest>().await {

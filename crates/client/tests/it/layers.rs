@@ -151,7 +151,8 @@ fn services_are_found_followed_and_forgotten() {
 
         let follower = crate::common::client("127.0.0.1:1").await;
         let following = tokio::spawn({
-            let (service, follower) = (service.clone(), follower.clone());
+            let service = service.clone();
+            let follower = follower.clone();
             async move { service.follow(&follower).await }
         });
         until("the endpoint is taken", || async {

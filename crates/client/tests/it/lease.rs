@@ -45,8 +45,8 @@ fn loss_is_told() {
 #[test]
 fn a_broken_stream_is_opened_again_and_a_stuck_one_is_left() {
     each(async |server| {
-        let (one, two) =
-            (Proxy::start(server.address()).await, Proxy::start(server.address()).await);
+        let one = Proxy::start(server.address()).await;
+        let two = Proxy::start(server.address()).await;
         let config = Config::new([one.endpoint.as_str(), two.endpoint.as_str()]);
         let client = Client::connect(config).await.expect("a client");
         until("both are connected", || async {

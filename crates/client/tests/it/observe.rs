@@ -95,7 +95,8 @@ impl metrics::Recorder for Counts {
 
 /// Runs a test on one thread, and returns the spans and metrics that the test has recorded.
 pub fn observed(test: impl Future<Output = ()>) -> (Vec<String>, Counts) {
-    let (spans, counts) = (Spans::default(), Counts::default());
+    let spans = Spans::default();
+    let counts = Counts::default();
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     // Register a second subscriber. With only one, `tracing` caches whether a callsite is enabled

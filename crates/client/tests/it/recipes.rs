@@ -145,7 +145,8 @@ fn barriers_hold_and_let_go() {
         let inside = Arc::new(AtomicUsize::new(0));
         let mut tasks = Vec::new();
         for _ in 0..3 {
-            let (client, inside) = (server.client().await, inside.clone());
+            let client = server.client().await;
+            let inside = inside.clone();
             tasks.push(tokio::spawn(async move {
                 let session = Session::new(&client).ttl(20).await?;
                 let mut barrier = DoubleBarrier::new(&session, "d", 3);
@@ -169,7 +170,8 @@ fn readers_share_and_writers_wait() {
         let client = server.client().await;
         let session = Session::new(&client).ttl(20).await.expect("session");
         let lock = RwLock::new(&session, "rw");
-        let (one, two) = (lock.read().await.expect("read"), lock.read().await.expect("read"));
+        let one = lock.read().await.expect("read");
+        let two = lock.read().await.expect("read");
         assert!(one.fencing() < two.fencing());
         let waiting = tokio::spawn({
             let lock = RwLock::new(&session, "rw");

@@ -315,7 +315,8 @@ async fn telling(mod_revision: i64) -> Mock {
 #[test]
 fn a_watch_leaves_an_endpoint_that_is_taken_out() {
     run(async {
-        let (one, two) = (telling(6).await, telling(7).await);
+        let one = telling(6).await;
+        let two = telling(7).await;
         let client = crate::common::client(&one.endpoint).await;
         let mut watch = client.watch("a").await.expect("a watch");
         for (revision, next) in [(6, &two), (7, &one)] {

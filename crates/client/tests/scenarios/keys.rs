@@ -120,7 +120,8 @@ impl Run {
     }
 
     fn pair(&self, words: &Words, kv: &KeyValue) -> String {
-        let (key, value) = (shown(&kv.key), shown(&kv.value));
+        let key = shown(&kv.key);
+        let value = shown(&kv.value);
         if words.quiet {
             return format!("{key}={value}");
         }
@@ -172,7 +173,8 @@ impl Run {
     async fn pages(&self, client: &Client, words: &Words) -> Result<String> {
         let read = get_options!(self, words, client.get(words.arg(0)).prefix());
         let mut pages = read.stream().page(words.arg(1).parse().unwrap_or(1));
-        let (mut keys, mut count) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut count = 0;
         while let Some(page) = pages.next().await {
             let page = page?;
             count = page.count;

@@ -148,7 +148,8 @@ impl Worker {
     }
 
     fn draw(&mut self) -> Request {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         let value = self.world.value();
         match self.rng.u64(0..100) {
             0..30 => Request::Range(get(key).into_request()),
@@ -196,7 +197,8 @@ impl Worker {
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
-        let (kv, options) = (self.client.kv(), self.client.options().clone());
+        let kv = self.client.kv();
+        let options = self.client.options().clone();
         Ok(match request {
             Request::Range(q) => Response::Range(kv.range(options, q).await?),
             Request::Put(q) => Response::Put(kv.put(options, q).await?),

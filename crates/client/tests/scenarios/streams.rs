@@ -95,7 +95,8 @@ impl Run {
 
     fn event(&self, event: &Event) -> String {
         let kv = event.kv.clone().unwrap_or_default();
-        let (key, at) = (shown(&kv.key), self.rel(kv.mod_revision));
+        let key = shown(&kv.key);
+        let at = self.rel(kv.mod_revision);
         let mut line = match event.r#type() {
             EventType::Put => format!("put {key}={}@{at}", shown(&kv.value)),
             EventType::Delete => format!("delete {key}@{at}"),
@@ -158,7 +159,8 @@ impl Run {
             }
             "left" => {
                 let answer = client.lease_keys(self.lease(name)).await?;
-                let (lives, keys) = (answer.ttl > 0, answer.keys.len());
+                let lives = answer.ttl > 0;
+                let keys = answer.keys.len();
                 Ok(format!("ok lives {lives} of {} with {keys} keys", answer.granted_ttl))
             }
             _ => {

@@ -169,7 +169,8 @@ impl Run {
     async fn step_now(&self, words: Words) -> String {
         match words.verb.as_str() {
             "later" => {
-                let (this, inner) = (self.clone(), Words::parse(words.arg(1)));
+                let this = self.clone();
+                let inner = Words::parse(words.arg(1));
                 let work = async move { this.step(inner).await };
                 self.later.set(words.arg(0), tokio::spawn(work));
                 return "begun".into();

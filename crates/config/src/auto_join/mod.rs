@@ -90,7 +90,8 @@ impl Config {
         let mut warn = |message, key, value: &str| {
             notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
         };
-        let (passwords, path) = (self.join_passwords()?, &self.auto_join.password_file);
+        let passwords = self.join_passwords()?;
+        let path = &self.auto_join.password_file;
         if passwords.len() > 1 {
             warn(
                 "ignoring white space or a byte order mark around the password, unless the cluster accepts it only with them",
@@ -138,7 +139,8 @@ impl Config {
     }
 
     fn check_combinations(&self) -> Result<(), String> {
-        let (flags, discovery) = (&self.auto_join, &self.discovery);
+        let flags = &self.auto_join;
+        let discovery = &self.discovery;
         let discovers = !discovery.endpoints.is_empty()
             || [&discovery.srv, &discovery.srv_name, &discovery.token]
                 .iter()
@@ -202,7 +204,9 @@ impl Config {
     }
 
     fn default_to_peer_certificates(&mut self) {
-        let (flags, peer, client) = (&mut self.auto_join, &self.peer_tls.options, &self.client_tls);
+        let flags = &mut self.auto_join;
+        let peer = &self.peer_tls.options;
+        let client = &self.client_tls;
         if flags.cert.is_empty() {
             (flags.cert, flags.key) = match peer.client_cert_file.is_empty() {
                 true => (peer.cert_file.clone(), peer.key_file.clone()),

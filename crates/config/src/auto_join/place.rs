@@ -124,7 +124,8 @@ impl Config {
     }
 
     fn own_entry(&self, list: &List, host: &Host) -> Result<Entry, String> {
-        let (name, url) = (self.given_name(), self.given_url()?);
+        let name = self.given_name();
+        let url = self.given_url()?;
         let named = list.entries().iter().find(|entry| Some(entry.name.as_str()) == name);
         let at_url = list.entries().iter().find(|entry| Some(&entry.url) == url.as_ref());
         match (named.or(at_url), name, url) {

@@ -168,7 +168,8 @@ fn the_files_are_read_at_each_call() {
     let write = |name, text: &str| std::fs::write(path(name), text).expect("written");
     write("list", "# the members\nb=http://127.0.0.1:2\r\n a=http://127.0.0.1:1, # first\n");
     write("password", " secret \r\n");
-    let (list, password) = (path("list"), path("password"));
+    let list = path("list");
+    let password = path("password");
     let env = [("ETCD_AUTO_JOIN_FILE", &*list), ("ETCD_AUTO_JOIN_PASSWORD_FILE", &*password)];
     let config = config(&["--name=a"], &env);
     assert!(config.auto_join.is_on);

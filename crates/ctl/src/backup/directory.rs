@@ -42,7 +42,9 @@ impl Directory {
     /// The path of a backup that begins now.
     pub fn next_path(&self) -> PathBuf {
         let now = UtcDateTime::now();
-        let (year, month, day) = (now.year(), u8::from(now.month()), now.day());
+        let year = now.year();
+        let month = u8::from(now.month());
+        let day = now.day();
         let (hour, minute, second) = now.as_hms();
         self.path
             .join(format!("etch-{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.db"))

@@ -71,7 +71,8 @@ pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
 /// Fails if no backup was saved. Also fails after saving a backup if old backups cannot be deleted
 /// or the metrics file cannot be written.
 pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
-    let (timeout, stall_timeout) = (span(matches, "timeout"), span(matches, "stall-timeout"));
+    let timeout = span(matches, "timeout");
+    let stall_timeout = span(matches, "stall-timeout");
     if timeout.is_zero() || stall_timeout.is_zero() {
         return Err(bad_args("--timeout and --stall-timeout must be positive"));
     }

@@ -61,7 +61,8 @@ async fn must_be_empty(ctl: &Ctl, prefix: &Bytes, quote: &str) -> Result<(), Fai
     if found.kvs.is_empty() {
         return Ok(());
     }
-    let (quoted, plain) = (go::quote(prefix), String::from_utf8_lossy(prefix));
+    let quoted = go::quote(prefix);
+    let plain = String::from_utf8_lossy(prefix);
     let delete = format!("{quote}etcdctl del --prefix {plain}{quote}");
     Err(invalid(format!("prefix {quoted} has keys. Delete with {delete} first")))
 }
@@ -90,7 +91,9 @@ impl Writers {
         let (tell, timed) = mpsc::unbounded_channel();
         let queue = Arc::new(Mutex::new(queue));
         for client in clients {
-            let (queue, tell, value) = (Arc::clone(&queue), tell.clone(), value.clone());
+            let queue = Arc::clone(&queue);
+            let tell = tell.clone();
+            let value = value.clone();
             tokio::spawn(async move {
                 loop {
                     let Some(key) = queue.lock().await.recv().await else { return };
@@ -149,7 +152,8 @@ mod tests {
     #[test]
     fn keys_are_random_and_of_one_length() {
         let prefix = Bytes::from_static(b"/p/");
-        let (one, other) = (key(&prefix, 256), key(&prefix, 256));
+        let one = key(&prefix, 256);
+        let other = key(&prefix, 256);
         assert_eq!((one.len(), other.len()), (259, 259));
         assert!(one.starts_with(b"/p/") && one != other);
     }

@@ -14,7 +14,8 @@ use super::peers::Peers;
 fn describe(
     ArchivedMoment { timeline, revision, time, age_seconds, .. }: &ArchivedMoment,
 ) -> String {
-    let (time, age) = (visible(time.as_bytes()), go::duration(Duration::from_secs(*age_seconds)));
+    let time = visible(time.as_bytes());
+    let age = go::duration(Duration::from_secs(*age_seconds));
     format!("revision {revision} of timeline {timeline}, written by {time}, {age} ago")
 }
 

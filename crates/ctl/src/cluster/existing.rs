@@ -49,7 +49,8 @@ fn compare(
     wanted: &Wanted<'_>,
     has_auth: impl Fn() -> Option<bool>,
 ) -> Result<(), (String, bool)> {
-    let (splits, query) = (View::new(survey, &Evidence::default()).splits(), wanted.query);
+    let splits = View::new(survey, &Evidence::default()).splits();
+    let query = wanted.query;
     if !splits.is_empty() {
         return Err((splits.join("\n"), true));
     }

@@ -28,7 +28,9 @@ pub fn rows() -> Vec<Row> {
 }
 
 pub fn empty(name: &str) -> Status {
-    let (name, version, list) = (name.into(), "1.2.3".into(), list(&NAMES));
+    let name = name.into();
+    let version = "1.2.3".into();
+    let list = list(&NAMES);
     let repair = Some(RepairTest::default());
     let checks = Some(Checks { repair, read_age_ms: Some(0), ..Checks::default() });
     Status {

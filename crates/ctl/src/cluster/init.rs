@@ -43,7 +43,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let snapshot = Snapshot::open(matches)?;
     let peers = Peers::new(matches)?;
     query.enables_auth |= peers.parts.matches.is_on("enable-auth");
-    let (query, path) = (&query, query.path());
+    let query = &query;
+    let path = query.path();
     let source = query.source(snapshot.as_ref().map(|snapshot| snapshot.digest));
     let wait = Wait::always(matches);
     let mut unanswered = 0;
@@ -98,7 +99,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
 }
 
 fn query(matches: &Matches) -> Result<InitQuery, Failure> {
-    let (is_restored, is_empty) = (matches.is_given("from-archive"), matches.is_on("empty"));
+    let is_restored = matches.is_given("from-archive");
+    let is_empty = matches.is_on("empty");
     if u8::from(is_restored) + u8::from(is_empty) + u8::from(matches.is_given("snapshot")) > 1 {
         return Err(bad_args("--snapshot, --from-archive and --empty exclude each other"));
     }

@@ -107,7 +107,8 @@ impl Peers {
                     first.iter().any(Result::is_err),
                 ));
             }
-            let (mut known, mut more) = (BTreeMap::new(), Vec::new());
+            let mut known = BTreeMap::new();
+            let mut more = Vec::new();
             for (seed, answer) in self.seeds.iter().zip(first) {
                 let answer = answer.unwrap_or_else(|error| Answer::Silent(error.text));
                 let rows = answer.table().map_or(&[][..], |(_, rows)| rows);
@@ -196,7 +197,8 @@ impl Peers {
     /// Asks the member that advertises `url` for the latest point to which `cluster` can be
     /// restored. Returns `None` if the member has no archive, or is an older release.
     pub async fn archive_end(&self, url: &str, cluster: u64) -> Option<ArchiveEnd> {
-        let (url, path) = (self.reachable(url), format!("{ARCHIVE_PATH}?cluster={cluster}"));
+        let url = self.reachable(url);
+        let path = format!("{ARCHIVE_PATH}?cluster={cluster}");
         match self.get_within(&url, &path, ARCHIVE_TIMEOUT).await {
             Ok(page) => decode(&url, &page).ok(),
             Err(error) => Some(Err(error.text)),
@@ -243,8 +245,8 @@ impl Peers {
                 why = self.follow(&url) => Err(why),
             }
         })?;
-        let (status, why) =
-            (answer.status(), String::from_utf8_lossy(answer.body()).trim().to_owned());
+        let status = answer.status();
+        let why = String::from_utf8_lossy(answer.body()).trim().to_owned();
         let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE
             || answer.headers().contains_key(http::header::RETRY_AFTER);
         Ok(Posted { status, why, is_temporary })
@@ -254,7 +256,8 @@ impl Peers {
     /// progress for the timeout.
     async fn follow(&self, url: &str) -> String {
         let timeout = span(&self.parts.matches, "wait-timeout").max(MIN_POST_TIMEOUT);
-        let (mut last, mut since) = (None, Instant::now());
+        let mut last = None;
+        let mut since = Instant::now();
         while since.elapsed() < timeout {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             if let Answer::Etch(status) = self.probe(url).await
@@ -287,7 +290,8 @@ impl From<String> for ProbeError {
 }
 
 fn check_any_answers(answers: &[Result<Answer, ProbeError>]) -> Result<(), Attempt> {
-    let (mut whys, mut faults) = (Vec::new(), Vec::new());
+    let mut whys = Vec::new();
+    let mut faults = Vec::new();
     for answer in answers {
         let Err(error) = answer else { return Ok(()) };
         whys.push(error.text.as_str());

@@ -73,7 +73,8 @@ fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
 }
 
 fn consequences(survey: &Survey, plan: &Plan) -> String {
-    let (name, lost) = (survey.name(&plan.url), enumerate(&plan.lost));
+    let name = survey.name(&plan.url);
+    let lost = enumerate(&plan.lost);
     let mut lines = vec![
         format!(
             "{name} becomes the only voter, and the others join it again with a copy of its data."
@@ -188,7 +189,8 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
 /// Checks whether the recovery has finished. The chosen member responds to the request before it
 /// rewrites its files, so it is done only once it is the leader.
 fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
-    let (name, status) = (survey.name(&plan.url), survey.status(&plan.url));
+    let name = survey.name(&plan.url);
+    let status = survey.status(&plan.url);
     if let Some(reason) = status.and_then(|status| status.reason_of(ReasonKind::RecoveryFailed)) {
         return Err(Attempt::new(Failure::new(exit::ERROR, format!("{name}: {reason}")), false));
     }

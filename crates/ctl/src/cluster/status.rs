@@ -144,7 +144,8 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     let told = etcds.iter().filter_map(|(url, etcd)| Some((url.clone(), etcd.member.clone()?)));
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
     let evidence = Evidence { now_ms, etcds: told.collect(), ..Evidence::default() };
-    let (view, judgment) = (View::new(survey, &evidence), judge(survey, &evidence));
+    let view = View::new(survey, &evidence);
+    let judgment = judge(survey, &evidence);
     let mut members: Vec<Line> =
         survey.answers.iter().filter_map(|(url, a)| line(&view, url, a, etcds.get(url))).collect();
     // A member with several peer URLs gets only one row, preferably for a URL that answers.

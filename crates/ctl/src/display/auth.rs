@@ -28,7 +28,8 @@ impl Display {
             fields::header(out, answer.header.as_ref(), self.hex);
             for perm in &answer.perm {
                 let kind = perm.perm_type().as_str_name();
-                let (key, end) = (quote(&perm.key), quote(&perm.range_end));
+                let key = quote(&perm.key);
+                let end = quote(&perm.range_end);
                 let _ =
                     writeln!(out, "\"PermType\" :  {kind}\n\"Key\" : {key}\n\"RangeEnd\" : {end}");
             }
@@ -62,7 +63,8 @@ impl Display {
     /// Prints whether authentication is enabled.
     pub fn auth_status(&self, answer: &pb::AuthStatusResponse) -> Result<(), Failure> {
         self.without_fields(answer, |out| {
-            let (enabled, revision) = (answer.enabled, answer.auth_revision);
+            let enabled = answer.enabled;
+            let revision = answer.auth_revision;
             let _ = writeln!(out, "Authentication Status: {enabled}\nAuthRevision: {revision}");
         })
     }

@@ -109,7 +109,8 @@ impl Display {
         let as_fields = |out: &mut Vec<u8>| {
             fields::header(out, answer.header.as_ref(), self.hex);
             for alarm in &answer.alarms {
-                let (id, kind) = (self.member_id(alarm.member_id), alarm.alarm().as_str_name());
+                let id = self.member_id(alarm.member_id);
+                let kind = alarm.alarm().as_str_name();
                 let _ = writeln!(out, "\"MemberID\" : {id}\n\"AlarmType\" : {kind}\n");
             }
         };
@@ -204,7 +205,8 @@ impl Display {
                 let mut out = Vec::new();
                 for Answer { endpoint, answer } in list {
                     fields::header(&mut out, answer.header.as_ref(), self.hex);
-                    let (hash, revision) = (answer.hash, answer.hash_revision);
+                    let hash = answer.hash;
+                    let revision = answer.hash_revision;
                     let _ = writeln!(
                         out,
                         "\"Endpoint\" : {}\n\"Hash\" : {hash}\n\"HashRevision\" : {revision}\n",
@@ -231,7 +233,9 @@ fn member_row(member: &pb::Member) -> Vec<String> {
 }
 
 fn health_fields(h: &Health) -> String {
-    let (healthy, took, error) = (h.is_healthy, &h.took, &h.error);
+    let healthy = h.is_healthy;
+    let took = &h.took;
+    let error = &h.error;
     let endpoint = quote(&h.endpoint);
     format!(
         "\"Endpoint\" : {endpoint}\n\"Health\" : {healthy}\n\"Took\" : {took}\n\"Error\" : {error}\n\n"

@@ -138,7 +138,8 @@ impl Report {
     }
 
     fn remarks(&self) -> String {
-        let (findings, mut text) = (&self.judgment.findings, String::new());
+        let findings = &self.judgment.findings;
+        let mut text = String::new();
         for finding in findings {
             text += &wrap(&visible(finding.to_string().as_bytes()));
             if !finding.advice.is_empty() {
@@ -160,7 +161,8 @@ fn ago(seconds: u64) -> String {
 
 /// Wraps a paragraph at `WIDTH`, breaking after spaces and commas. Continuation lines are indented.
 pub fn wrap(text: &str) -> String {
-    let (mut out, mut line) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut line = String::new();
     for word in text.split_inclusive([' ', ',']) {
         let width = line.chars().count() + word.trim_end().chars().count();
         if width > WIDTH && !line.trim().is_empty() {
@@ -210,7 +212,8 @@ mod tests {
             ..Line::default()
         };
         let notes = vec![["m=http://member.example:2380"; 9].join(","), "word ".repeat(50)];
-        let (members, judgment) = (vec![line], Judgment { findings: Vec::new() });
+        let members = vec![line];
+        let judgment = Judgment { findings: Vec::new() };
         let text = Report {
             cluster: None,
             leader: None,

@@ -9,10 +9,12 @@ use etch_gotext::quote;
 pub fn header(out: &mut Vec<u8>, header: Option<&pb::ResponseHeader>, hex: bool) {
     let header = header.copied().unwrap_or_default();
     let _ = if hex {
-        let (cluster, member) = (header.cluster_id, header.member_id);
+        let cluster = header.cluster_id;
+        let member = header.member_id;
         writeln!(out, "\"ClusterID\" : {cluster:x}\n\"MemberID\" : {member:x}")
     } else {
-        let (cluster, member) = (header.cluster_id, header.member_id);
+        let cluster = header.cluster_id;
+        let member = header.member_id;
         writeln!(out, "\"ClusterID\" : {cluster}\n\"MemberID\" : {member}")
     };
     if header.revision > 0 {

@@ -70,12 +70,14 @@ impl Row {
 
     fn fields(&self) -> String {
         let Self { name, id, role, lag, server, version } = self;
-        let (name, reached) = (quote(name), lag.is_some());
+        let name = quote(name);
+        let reached = lag.is_some();
         let mut out = format!(
             "\"Name\" : {name}\n\"ID\" : \"{id:x}\"\n\"Role\" : \"{role}\"\n\"Reached\" : {reached}\n"
         );
         if let (Some(lag), Some(version)) = (lag, version) {
-            let (server, version) = (quote(server.unwrap_or_default()), quote(version));
+            let server = quote(server.unwrap_or_default());
+            let version = quote(version);
             let _ =
                 writeln!(out, "\"Lag\" : {lag}\n\"Server\" : {server}\n\"Version\" : {version}");
         }

@@ -133,8 +133,8 @@ impl View {
 
     fn text_of(&self, answer: &TopResponse, lists: Vec<(&str, Vec<NamedLoad>)>) -> String {
         let mut out = String::new();
-        let (seconds, members) =
-            (answer.counted_ms as f64 / 1e3, visible(self.members.join(", ").as_bytes()));
+        let seconds = answer.counted_ms as f64 / 1e3;
+        let members = visible(self.members.join(", ").as_bytes());
         let on = if members.is_empty() { "" } else { " on " };
         let _ = writeln!(out, "Requests per second over {seconds:.1} s{on}{members}");
         let total = row(answer.total, "(total)".to_owned(), answer.counted_ms);

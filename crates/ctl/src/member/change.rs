@@ -78,7 +78,8 @@ pub fn replace(matches: &Matches) -> Result<(), Failure> {
     urls::check_new(&urls)?;
     cluster.remove(old.id)?;
     cluster.add(&old.name, &urls, true).map_err(|failure| {
-        let (name, urls) = (&old.name, urls.join(","));
+        let name = &old.name;
+        let urls = urls.join(",");
         let advice = format!(
             "{name} was removed, but not added again: run `etchctl member add {name} --learner --peer-urls={urls}`"
         );

@@ -174,7 +174,8 @@ fn rows(all: &[Probed]) -> Vec<Row> {
 /// answer.
 pub fn voters_down(all: &[Probed]) -> Option<String> {
     let down = |Probed { member, answer }: &Probed| {
-        let (why, name) = (answer.as_ref().err().filter(|_| !member.is_learner)?, label(member));
+        let why = answer.as_ref().err().filter(|_| !member.is_learner)?;
+        let name = label(member);
         Some(format!(
             "{name} is down ({why}): start it, or remove it first with `etchctl member remove {name}`"
         ))
@@ -195,7 +196,8 @@ mod tests {
 
     fn answer(member_id: u64, raft_term: u64, leader: u64, index: u64) -> Answer {
         let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
-        let (raft_index, raft_applied_index) = (index, index);
+        let raft_index = index;
+        let raft_applied_index = index;
         let status = StatusResponse {
             header,
             raft_term,

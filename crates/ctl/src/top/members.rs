@@ -167,7 +167,8 @@ impl<'p> Endpoint<'p> {
 
     /// Starts a `Top` request, unless one is already in flight.
     fn ask(&mut self, parts: &'p Parts, names: &Names) {
-        let (name, client) = (&self.name, &mut self.client);
+        let name = &self.name;
+        let client = &mut self.client;
         self.question.get_or_insert_with(|| {
             Box::pin(ask(parts, name.clone(), client.take(), Rc::clone(names)))
         });

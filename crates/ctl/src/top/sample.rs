@@ -109,7 +109,8 @@ pub fn sum<'a>(answers: impl ExactSizeIterator<Item = &'a TopResponse>) -> Optio
             for one in list {
                 let known =
                     kind.entry(key(one)).or_insert_with(|| NamedLoad { load: None, ..one.clone() });
-                let (load, more) = (known.load.unwrap_or_default(), one.load.unwrap_or_default());
+                let load = known.load.unwrap_or_default();
+                let more = one.load.unwrap_or_default();
                 known.load = Some(combine(load, more, u64::saturating_add));
                 known.counted_ms = known.counted_ms.max(one.counted_ms);
             }
@@ -139,8 +140,8 @@ mod tests {
 
     #[test]
     fn an_interval_is_what_two_answers_differ_by() {
-        let (before, after) =
-            (answer(1000, &[("a", 5), ("b", 7)]), answer(3000, &[("a", 9), ("b", 7), ("c", 1)]));
+        let before = answer(1000, &[("a", 5), ("b", 7)]);
+        let after = answer(3000, &[("a", 9), ("b", 7), ("c", 1)]);
         assert_eq!(between(&before, &after), answer(2000, &[("a", 4), ("c", 1)]));
         let restarted = answer(10, &[("a", 1)]);
         assert_eq!(between(&after, &restarted), restarted);

@@ -53,7 +53,8 @@ impl Writer {
         work: &mut Vec<BucketOps<'a>>,
         budget: u64,
     ) -> io::Result<u64> {
-        let (view, bare) = (base.view(), self.space.bare());
+        let view = base.view();
+        let bare = self.space.bare();
         for id in bare.within(0..bare.len()) {
             let page = view.page(id)?;
             let Some(path) = owner(view, base.meta.root, &page)? else { continue };

@@ -49,7 +49,8 @@ impl Bits {
 
     #[inline]
     pub fn set(&mut self, at: u64) {
-        let (word, bit) = (&mut self.words[(at / 64) as usize], 1 << (at % 64));
+        let word = &mut self.words[(at / 64) as usize];
+        let bit = 1 << (at % 64);
         if *word & bit == 0 {
             *word |= bit;
             self.counts[(at / BLOCK) as usize] += 1;
@@ -59,7 +60,8 @@ impl Bits {
 
     #[inline]
     pub fn clear(&mut self, at: u64) {
-        let (word, bit) = (&mut self.words[(at / 64) as usize], 1 << (at % 64));
+        let word = &mut self.words[(at / 64) as usize];
+        let bit = 1 << (at % 64);
         if *word & bit != 0 {
             *word &= !bit;
             self.counts[(at / BLOCK) as usize] -= 1;

@@ -167,7 +167,9 @@ impl Bolt {
         // Give up after this many steps without progress. A large value at the end of the file may
         // not fit into any earlier run of free pages, and would be moved back and forth forever.
         const IDLE_STEPS_MAX: u32 = 8;
-        let (mut smallest, mut idle, mut more) = (self.size(), 0, true);
+        let mut smallest = self.size();
+        let mut idle = 0;
+        let mut more = true;
         std::iter::from_fn(move || {
             (std::mem::take(&mut more) && idle < IDLE_STEPS_MAX).then(|| {
                 more = self.shrink(PAGES)?.more;

@@ -78,7 +78,9 @@ impl Writer {
         work: &[BucketOps<'_>],
         buf: &mut Vec<u8>,
     ) -> io::Result<(Meta, u64)> {
-        let (view, old, findings) = (base.view(), base.meta, &base.source.findings);
+        let view = base.view();
+        let old = base.meta;
+        let findings = &base.source.findings;
         let mut out = Output::new(
             &*self.file,
             &mut self.space,
@@ -110,11 +112,13 @@ impl Writer {
         if old.freelist != NO_FREELIST {
             out.space.give(old.freelist, freelist_pages(view, old.freelist)?);
         }
-        let (high, is_sealed) = (out.space.settled_high(), out.space.can_seal());
+        let high = out.space.settled_high();
+        let is_sealed = out.space.can_seal();
         let meta = Meta { root, freelist: NO_FREELIST, high, txid: old.txid + 1, is_sealed, ..old };
         out.make_room(meta.len())?;
         out.flush()?;
-        let (pages, file_len) = (out.pages, out.file_len);
+        let pages = out.pages;
+        let file_len = out.file_len;
         self.file_len = file_len;
         Ok((meta, pages))
     }
@@ -182,7 +186,8 @@ fn write_bucket(
     out: &mut Output<'_>,
     bucket: &BucketOps<'_>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let (view, findings) = (base.view(), &base.source.findings);
+    let view = base.view();
+    let findings = &base.source.findings;
     let (tree, sequence) = match find(view, base.meta.root, bucket.name)? {
         None => (TreeRoot::Missing, 0),
         Some((page, i)) => {

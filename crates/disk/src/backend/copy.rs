@@ -13,7 +13,8 @@ impl Snapshot {
     ///
     /// The nodes that are read are verified, unless the file was opened with `open_read_only`.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let (meta, view) = (&self.root.meta, self.root.view());
+        let meta = &self.root.meta;
+        let view = self.root.view();
         let metas = 2 * meta.page_size as u64;
         if offset >= metas {
             let end = meta.len().min(offset + buf.len() as u64);
@@ -37,7 +38,8 @@ impl Snapshot {
 
     /// Checks the nodes that begin or end in these bytes.
     fn check_nodes(&self, bytes: Range<u64>) -> io::Result<()> {
-        let (view, heads) = (self.root.view().rows_only(), &self.root.census.heads);
+        let view = self.root.view().rows_only();
+        let heads = &self.root.census.heads;
         let size = view.page_size as u64;
         let pages = bytes.start.div_ceil(size)..bytes.end.div_ceil(size);
         for id in heads.last_set(pages.start).into_iter().chain(heads.within(pages.clone())) {

@@ -42,8 +42,8 @@ impl Meta {
     /// Parses and validates a meta page.
     pub fn parse(page: &[u8]) -> Result<Self, &'static str> {
         let body = page.get(HEADER..HEADER + LEN).ok_or("cut short")?;
-        let (u32_in, u64_in) =
-            (|at| u32_at(body, at).unwrap_or(0), |at| u64_at(body, at).unwrap_or(0));
+        let u32_in = |at| u32_at(body, at).unwrap_or(0);
+        let u64_in = |at| u64_at(body, at).unwrap_or(0);
         if u32_in(0) != MAGIC {
             return Err("not a bbolt database");
         }

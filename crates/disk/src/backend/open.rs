@@ -195,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_file_that_was_replaced_before_its_lock_was_taken_is_in_use() {
-        let (disk, [db, other]) = (MemDisk::new(), ["/db", "/other"].map(Path::new));
+        let disk = MemDisk::new();
+        let [db, other] = ["/db", "/other"].map(Path::new);
         for path in [db, other] {
             create(&disk, path, &Options::default()).unwrap();
         }

@@ -75,7 +75,8 @@ impl<'a> View<'a> {
             (true, false) => Require::ValidSums,
             (true, true) => Require::AllSums,
         };
-        let (page_size, high) = (meta.page_size, meta.high);
+        let page_size = meta.page_size;
+        let high = meta.high;
         Self { map, miss, require, checks_structure: true, bytes: map.bytes(), page_size, high }
     }
 
@@ -272,7 +273,10 @@ impl<'a> Page<'a> {
     #[inline]
     pub fn entry(&self, i: usize) -> io::Result<Entry<'a>> {
         let e = self.element(i)?;
-        let (flags, pos, key_len, value_len) = (word(e, 0), word(e, 4), word(e, 8), word(e, 12));
+        let flags = word(e, 0);
+        let pos = word(e, 4);
+        let key_len = word(e, 8);
+        let value_len = word(e, 12);
         let bytes = self.data(i, pos, key_len as usize + value_len as usize)?;
         let (key, value) = bytes.split_at(key_len as usize);
         Ok(Entry { flags, key, value, bytes })
@@ -289,7 +293,8 @@ impl<'a> Page<'a> {
     /// whether the match is exact.
     #[inline]
     pub fn search(&self, key: &[u8], from: usize) -> io::Result<(usize, bool)> {
-        let (mut low, mut high) = (from, self.count);
+        let mut low = from;
+        let mut high = self.count;
         while low < high {
             let mid = low + (high - low) / 2;
             match compare(self.key(mid)?, key) {
@@ -331,7 +336,8 @@ impl<'a> Page<'a> {
 /// in their first 16 bytes, so two integer comparisons replace a call to `memcmp`.
 #[inline]
 pub(super) fn compare(a: &[u8], b: &[u8]) -> Ordering {
-    let (mut a, mut b) = (a, b);
+    let mut a = a;
+    let mut b = b;
     while let (Some((x, rest_a)), Some((y, rest_b))) =
         (a.split_first_chunk(), b.split_first_chunk())
     {
@@ -418,7 +424,8 @@ mod tests {
                     for to in [0, 7, 255] {
                         let mut other = whole[..short].to_vec();
                         other[at] = to;
-                        let (a, b) = (&whole[..long], &other[..]);
+                        let a = &whole[..long];
+                        let b = &other[..];
                         assert_eq!(compare(a, b), a.cmp(b), "{a:?} {b:?}");
                     }
                 }

@@ -18,7 +18,8 @@ pub(super) fn leaves_from(
     key: &[u8],
     bytes: usize,
 ) -> io::Result<()> {
-    let (mut page, mut height) = (start, 0);
+    let mut page = start;
+    let mut height = 0;
     while !page.leaf {
         if height == MAX_DEPTH {
             return Err(damaged(page.id, "branches nested too deep"));

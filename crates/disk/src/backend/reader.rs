@@ -108,7 +108,8 @@ impl DatabaseReader {
         let mut copied = match self.copied.take() {
             Some(copied) => copied,
             None => {
-                let (file, buf) = (nameless(disk, dir)?, vec![0; PIECE]);
+                let file = nameless(disk, dir)?;
+                let buf = vec![0; PIECE];
                 Copied { file, from: self.at, to: self.at, buf }
             }
         };

@@ -39,7 +39,8 @@ impl Writer {
         expected: u64,
         asked: Option<usize>,
     ) -> io::Result<u64> {
-        let (high, free) = (self.space.high(), self.space.free_pages());
+        let high = self.space.high();
+        let free = self.space.free_pages();
         let mut budget = match asked {
             Some(pages) => pages as u64,
             None if free >= WORTH_IT && free >= high / 4 => {
@@ -49,8 +50,11 @@ impl Writer {
         };
         // Moving a page also rewrites its ancestors, so leave free pages for them.
         budget = if free <= self.space.settled_share() { 0 } else { budget.min(free / 4) };
-        let (view, mut before, mut moved) = (base.view(), high, 0);
-        let (mut passed_over, mut room) = (0, 0);
+        let view = base.view();
+        let mut before = high;
+        let mut moved = 0;
+        let mut passed_over = 0;
+        let mut room = 0;
         self.saved = 0;
         while budget > 0 && passed_over < PASSED_OVER {
             let Some(head) = self.space.last_head(before) else { break };

@@ -361,7 +361,8 @@ impl Snapshot {
         let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, None, &mut |_, _| {});
         let reached = self.findings().note(reached)?;
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
-        let (nodes, bare_nodes) = (reached.heads.ones(), reached.bare.ones());
+        let nodes = reached.heads.ones();
+        let bare_nodes = reached.bare.ones();
         Ok(Checked { keys: reached.keys, in_use, nodes, bare_nodes })
     }
 }

@@ -75,7 +75,8 @@ fn random_batch(dice: &mut Dice, model: &mut Model, spread: u64) -> Batch {
         k.get(1..10).map_or(0, |d| String::from_utf8_lossy(d).parse().unwrap_or(0))
     });
     for i in 1..=dice.roll(100) {
-        let (key, value) = (format!("r{:09}", last + i).into_bytes(), dice.value());
+        let key = format!("r{:09}", last + i).into_bytes();
+        let value = dice.value();
         batch.put(Bucket::Key, &key[..], Bytes::from(value.clone()));
         model.insert((Bucket::Key, key), value);
     }
@@ -114,7 +115,9 @@ fn assert_same(snapshot: &Snapshot, model: &Model) {
 #[test]
 fn random_batches_agree_with_a_map_and_come_back_after_reopening() {
     for (seed, page_size) in [(1, 4096), (2, 4096), (3, 16384), (4, 65536)] {
-        let (disk, mut dice, mut model) = (MemDisk::new(), Dice(seed), Model::new());
+        let disk = MemDisk::new();
+        let mut dice = Dice(seed);
+        let mut model = Model::new();
         let options = Options { page_size, ..OPTIONS };
         let mut bolt = Bolt::open(Arc::new(disk.clone()), db(), options.clone()).unwrap();
         for round in 0..60 {
@@ -123,7 +126,8 @@ fn random_batches_agree_with_a_map_and_come_back_after_reopening() {
             assert!(batch.is_empty());
             assert_same(&bolt.snapshot(), &model);
             if round % 10 == 9 {
-                let (size, in_use) = (bolt.size(), bolt.size_in_use());
+                let size = bolt.size();
+                let in_use = bolt.size_in_use();
                 drop(bolt);
                 bolt = Bolt::open(Arc::new(disk.clone()), db(), options.clone()).unwrap();
                 assert_same(&bolt.snapshot(), &model);
@@ -140,7 +144,9 @@ fn random_batches_agree_with_a_map_and_come_back_after_reopening() {
 
 #[test]
 fn lookups_and_cursors_agree_with_a_map() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(9), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(9);
+    let mut model = Model::new();
     let bolt = open(&disk);
     for _ in 0..20 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 2_000)).unwrap();
@@ -177,7 +183,9 @@ fn lookups_and_cursors_agree_with_a_map() {
 
 #[test]
 fn gets_one_after_the_other_agree_with_a_map() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(19), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(19);
+    let mut model = Model::new();
     let bolt = open(&disk);
     for _ in 0..20 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 3_000)).unwrap();
@@ -203,7 +211,9 @@ fn gets_one_after_the_other_agree_with_a_map() {
 
 #[test]
 fn many_gets_at_once_agree_with_a_map() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(29), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(29);
+    let mut model = Model::new();
     let bolt = open(&disk);
     // The buckets grow from empty to trees of three levels.
     for _ in 0..60 {
@@ -230,7 +240,9 @@ fn many_gets_at_once_agree_with_a_map() {
 
 #[test]
 fn readers_keep_their_root_while_commits_go_on() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(5), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(5);
+    let mut model = Model::new();
     let bolt = open(&disk);
     let mut held = Vec::new();
     for round in 0..80 {
@@ -270,7 +282,8 @@ fn readers_keep_their_root_while_commits_go_on() {
 /// complete new state.
 #[test]
 fn i13766_a_crash_at_every_step_leaves_the_old_root_or_the_new() {
-    let (mut dice, mut model) = (Dice(77), Model::new());
+    let mut dice = Dice(77);
+    let mut model = Model::new();
     let disk = MemDisk::new();
     let bolt = open(&disk);
     for _ in 0..6 {
@@ -307,7 +320,8 @@ fn i13766_a_crash_at_every_step_leaves_the_old_root_or_the_new() {
 /// root, and must not overwrite the previous root while a power failure could still revert to it.
 #[test]
 fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
-    let (mut dice, mut model) = (Dice(78), Model::new());
+    let mut dice = Dice(78);
+    let mut model = Model::new();
     let first = MemDisk::new();
     for _ in 0..6 {
         open(&first).commit(&mut random_batch(&mut dice, &mut model, 500)).unwrap();
@@ -358,7 +372,9 @@ fn commit_until(disk: &MemDisk, batch: &Batch, call: u64) -> bool {
 
 #[test]
 fn a_full_disk_is_an_error_and_no_harm() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(3), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(3);
+    let mut model = Model::new();
     let bolt = open(&disk);
     bolt.commit(&mut random_batch(&mut dice, &mut model, 100)).unwrap();
     disk.set_capacity(Some(disk.used()));
@@ -379,7 +395,9 @@ fn a_full_disk_is_an_error_and_no_harm() {
 /// is already allocated.
 #[test]
 fn a_file_may_be_larger_than_the_room_that_is_left() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(5), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(5);
+    let mut model = Model::new();
     let bolt = open(&disk);
     for _ in 0..20 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 3_000)).unwrap();
@@ -415,7 +433,9 @@ fn room_for_less_than_a_step_is_used() {
 fn after_a_failed_flush_no_commit_is_taken() {
     let mut refused = 0;
     for call in 0.. {
-        let (disk, mut dice, mut model) = (MemDisk::new(), Dice(3), Model::new());
+        let disk = MemDisk::new();
+        let mut dice = Dice(3);
+        let mut model = Model::new();
         let bolt = open(&disk);
         let mut batch = random_batch(&mut dice, &mut model, 100);
         let call = disk.calls() + call;
@@ -463,13 +483,17 @@ fn keys_and_values_that_bbolt_refuses_are_refused() {
 
 #[test]
 fn a_snapshot_streams_as_a_file_of_its_root() {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(11), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(11);
+    let mut model = Model::new();
     let bolt = open(&disk);
     for round in 0..9 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 300)).unwrap();
-        let (snapshot, before) = (bolt.snapshot(), model.clone());
+        let snapshot = bolt.snapshot();
+        let before = model.clone();
         bolt.commit(&mut random_batch(&mut dice, &mut model, 300)).unwrap();
-        let (mut bytes, mut piece) = (Vec::new(), vec![0; 1_000 + round * 977]);
+        let mut bytes = Vec::new();
+        let mut piece = vec![0; 1_000 + round * 977];
         loop {
             match snapshot.read_at(bytes.len() as u64, &mut piece).unwrap() {
                 0 => break,

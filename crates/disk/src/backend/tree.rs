@@ -193,7 +193,9 @@ impl<'a> Merge<'a, '_, '_> {
             return Err(damaged(page.id, "branches nested too deep"));
         }
         let mut children = Vec::with_capacity(page.count);
-        let (mut at, mut changed, mut rest) = (0, false, ops);
+        let mut at = 0;
+        let mut changed = false;
+        let mut rest = ops;
         while let Some(op) = rest.first() {
             let i = page.child_index(op.key, at)?;
             keep(&page, at..i, &mut children)?;
@@ -254,7 +256,8 @@ impl<'a> Merge<'a, '_, '_> {
                     _ => break,
                 }
                 let left = done.pop().expect("matched");
-                let (left, right) = (self.open(left)?, self.open(child)?);
+                let left = self.open(left)?;
+                let right = self.open(child)?;
                 child = Child::New(self.join(left, right)?);
             }
             done.push(child);
@@ -401,7 +404,9 @@ impl<'a> Merge<'a, '_, '_> {
     ) -> io::Result<(Vec<Item<'a>>, bool, bool)> {
         let count = page.map_or(0, |page| page.count);
         let mut items = Vec::with_capacity(count + ops.len());
-        let (mut at, mut changed, mut shrunk) = (0, false, false);
+        let mut at = 0;
+        let mut changed = false;
+        let mut shrunk = false;
         for op in ops {
             let mut old = None;
             if let Some(page) = page.filter(|page| at < page.count) {

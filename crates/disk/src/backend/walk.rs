@@ -127,7 +127,8 @@ impl<'a> Walker<'a, '_> {
             }
             page.check()?;
             if page.count > 0 {
-                let (first, last) = (page.key(0)?, page.key(page.count - 1)?);
+                let first = page.key(0)?;
+                let last = page.key(page.count - 1)?;
                 if first < step.low || step.high.is_some_and(|high| last >= high) {
                     return Err(damaged(page.id, "keys outside of the range of its branch"));
                 }

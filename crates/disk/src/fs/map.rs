@@ -73,7 +73,8 @@ impl RealMapping {
     fn cached_pages(&self, group: usize) -> u32 {
         let group_bytes = GROUP_PAGES << self.page_shift;
         let rest = self.bytes().get(group * group_bytes..).unwrap_or_default();
-        let (start, len) = (rest.as_ptr().cast_mut(), rest.len().min(group_bytes));
+        let start = rest.as_ptr().cast_mut();
+        let len = rest.len().min(group_bytes);
         let mut states = [1_u8; GROUP_PAGES];
         // SAFETY: the call does not touch the mapped bytes. It writes one byte for each of their pages, and `len` is
         // at most `GROUP_PAGES` pages.

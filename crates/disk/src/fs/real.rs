@@ -310,7 +310,8 @@ mod tests {
     #[test]
     fn a_file_knows_whether_its_path_leads_to_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, path) = (RealDisk::new(), dir.path().join("f"));
+        let disk = RealDisk::new();
+        let path = dir.path().join("f");
         let file = disk.open(&path, Open::Create).unwrap();
         assert!(file.is_at(&path).unwrap());
         disk.rename(&path, &dir.path().join("g")).unwrap();
@@ -322,7 +323,8 @@ mod tests {
     #[test]
     fn names_are_exchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let (one, other) = (dir.path().join("one"), dir.path().join("other"));
+        let one = dir.path().join("one");
+        let other = dir.path().join("other");
         RealDisk::new().create_dir_all(&one.join("a")).unwrap();
         assert!(exchange(&one, &other).is_err() && one.join("a").is_dir());
         std::fs::write(&other, "b").unwrap();

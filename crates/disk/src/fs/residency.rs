@@ -38,7 +38,8 @@ impl Residency {
         let epoch = u64::from(self.epoch.load(Ordering::Relaxed));
         let mut page = pages.start;
         while page < pages.end {
-            let (group, offset) = (page / GROUP_PAGES, page % GROUP_PAGES);
+            let group = page / GROUP_PAGES;
+            let offset = page % GROUP_PAGES;
             let count = (pages.end - page).min(GROUP_PAGES - offset);
             let wanted = ((1 << count) - 1) << offset;
             let Some(answer) = self.groups.get(group) else { break };
@@ -65,7 +66,8 @@ mod tests {
     #[test]
     fn the_kernel_is_asked_about_missing_pages_and_after_an_epoch() {
         let residency = Residency::new(100);
-        let (asked, missing) = (Cell::new(0), Cell::new(40));
+        let asked = Cell::new(0);
+        let missing = Cell::new(40);
         let ask = |group| {
             asked.set(asked.get() + 1);
             let is_here = missing.get() / GROUP_PAGES == group;

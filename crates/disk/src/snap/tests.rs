@@ -50,7 +50,8 @@ fn a_file_of_etcd_is_read_and_written_again() {
 
     let ours = encode_v2(&etcds.members, &[], Some("3.7.0"));
     let value = |json: &[u8]| -> serde_json::Value { serde_json::from_slice(json).unwrap() };
-    let (ours, theirs) = (value(&ours), value(read.data()));
+    let ours = value(&ours);
+    let theirs = value(read.data());
     assert_eq!(ours["Root"], theirs["Root"], "the tree is etcd's, node for node");
     assert_eq!(ours["CurrentVersion"], theirs["CurrentVersion"]);
     assert_eq!(ours["CurrentIndex"], theirs["CurrentIndex"]);

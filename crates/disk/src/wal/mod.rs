@@ -159,7 +159,8 @@ impl Wal {
             created => created?,
         };
 
-        let (mut buf, mut crc) = (Vec::new(), 0);
+        let mut buf = Vec::new();
+        let mut crc = 0;
         record::put_crc(&mut buf, crc);
         record::put_metadata(&mut buf, &mut crc, metadata);
         record::put_snapshot(&mut buf, &mut crc, &walpb::Snapshot::of(0, 0, None));

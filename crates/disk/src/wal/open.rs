@@ -258,7 +258,9 @@ pub fn is_abandoned(
     dir: &Path,
     snapshot: &walpb::Snapshot,
 ) -> Result<bool, WalError> {
-    let (mut commit, mut is_from_leader, mut has_entry) = (0, false, false);
+    let mut commit = 0;
+    let mut is_from_leader = false;
+    let mut has_entry = false;
     let index = snapshot.index();
     scan(files(disk, all_segments(disk, dir)?), |at, kind, data| {
         match kind {
@@ -386,7 +388,8 @@ fn scan(
 ) -> Result<End, WalError> {
     let mut running = None;
     for (i, segment) in segments.enumerate() {
-        let (Held { name, file }, last) = (segment?, i + 1 == count);
+        let Held { name, file } = segment?;
+        let last = i + 1 == count;
         let unreadable = |error| in_file(name.path.clone())(error);
         let mut window = Window::new(file.as_ref()).map_err(unreadable)?;
         let len = window.len as u64;
@@ -407,7 +410,8 @@ fn scan(
             (running, at) = (Some(crc), next);
         }
         let (ending, written) = window.end(at, running, last).map_err(unreadable)?;
-        let (offset, bytes) = (at as u64, (written - at) as u64);
+        let offset = at as u64;
+        let bytes = (written - at) as u64;
         let what = match ending {
             Ending::Clean => (bytes > 0).then_some("a frame header is missing"),
             Ending::Torn(what) => Some(what),
@@ -510,7 +514,8 @@ impl<'e> Replay<'e> {
     }
 
     fn entry(&mut self, at: &At<'_>, entry: Entry) -> Result<(), WalError> {
-        let (index, start) = (entry.index(), self.at.index());
+        let index = entry.index();
+        let start = self.at.index();
         self.tail_index = index;
         // An entry replaces the one that had its index, and all after that.
         if index <= start {

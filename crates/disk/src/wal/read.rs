@@ -167,7 +167,9 @@ mod tests {
     /// Encodes a CRC record followed by entries with these payload sizes. Returns the bytes and the
     /// offset of each record.
     fn log(sizes: &[usize]) -> (Vec<u8>, Vec<usize>) {
-        let (mut buf, mut crc, mut starts) = (Vec::new(), 0, vec![0]);
+        let mut buf = Vec::new();
+        let mut crc = 0;
+        let mut starts = vec![0];
         record::put_crc(&mut buf, crc);
         for (i, size) in sizes.iter().enumerate() {
             starts.push(buf.len());
@@ -180,7 +182,9 @@ mod tests {
     /// Reads all valid records. Returns their number, the offset after them, and the reason for
     /// stopping.
     fn read(bytes: &[u8], last: bool) -> (usize, usize, Step<'_>) {
-        let (mut at, mut crc, mut n) = (0, None, 0);
+        let mut at = 0;
+        let mut crc = None;
+        let mut n = 0;
         loop {
             match step(bytes, at, crc, last) {
                 Step::Record { next, crc: c, .. } => (at, crc, n) = (next, Some(c), n + 1),

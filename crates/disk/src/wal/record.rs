@@ -298,7 +298,8 @@ mod tests {
         for size in (0..1100).step_by(7) {
             let data = vec![0xa5; size];
             let put = Entry::normal(size as u64 + 1, u64::MAX - size as u64, data.into());
-            let (mut buf, mut crc) = (Vec::new(), 77);
+            let mut buf = Vec::new();
+            let mut crc = 77;
             put_entry(&mut buf, &mut crc, &put);
             let (len, pad) = frame(u64::from_le_bytes(buf[..8].try_into().unwrap())).unwrap();
             assert_eq!(buf.len(), FRAME + len + pad);
@@ -321,7 +322,8 @@ mod tests {
             Entry { r#type: Some(2), term: Some(7), index: Some(8), data: Some(Bytes::new()) },
         ];
         for put in cases {
-            let (mut buf, mut crc) = (Vec::new(), 0);
+            let mut buf = Vec::new();
+            let mut crc = 0;
             put_entry(&mut buf, &mut crc, &put);
             let raw = parse(&buf[FRAME..]).unwrap();
             assert_eq!(raw.data, put.encode_to_vec());
@@ -329,7 +331,8 @@ mod tests {
         }
         let conf = ConfState::simple(vec![1, 2], vec![3]);
         let note = Snapshot::of(9, 2, Some(conf));
-        let (mut buf, mut crc) = (Vec::new(), 0);
+        let mut buf = Vec::new();
+        let mut crc = 0;
         put_snapshot(&mut buf, &mut crc, &note);
         assert_eq!(snapshot(parse(&buf[FRAME..]).unwrap().data).unwrap(), note);
     }

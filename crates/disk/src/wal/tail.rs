@@ -88,7 +88,8 @@ impl Tail {
         bytes: usize,
     ) -> Result<Vec<Entry>, WalError> {
         let pause = self.advance(disk, Wanted { applied, last, bytes })?;
-        let (mut entries, mut size) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut size = 0;
         while self.settled.0 > 0 && self.next <= last && size < bytes {
             let entry = self.pop().expect("settled entries are pending");
             size += size_of(&entry);

@@ -147,7 +147,10 @@ mod tests {
         let file = MemDisk::new().open(Path::new("/segment"), Open::Create).unwrap();
         file.write_at(bytes, 0).unwrap();
         let mut window = Window::new(file.as_ref()).unwrap();
-        let (mut count, mut at, mut running, mut largest) = (0, 0, None, 0);
+        let mut count = 0;
+        let mut at = 0;
+        let mut running = None;
+        let mut largest = 0;
         while let Some(Step::Record { crc, next, .. }) = window.record(at, running).unwrap() {
             (count, at, running) = (count + 1, next, Some(crc));
             largest = largest.max(window.bytes.len());
@@ -157,7 +160,9 @@ mod tests {
     }
 
     fn whole(bytes: &[u8]) -> (usize, usize, Ending, usize) {
-        let (mut count, mut at, mut running) = (0, 0, None);
+        let mut count = 0;
+        let mut at = 0;
+        let mut running = None;
         let ending = loop {
             match step(bytes, at, running, true) {
                 Step::Record { crc, next, .. } => {
@@ -173,7 +178,9 @@ mod tests {
 
     #[test]
     fn a_window_finds_what_the_whole_segment_has() {
-        let (mut good, mut crc, mut starts) = (Vec::new(), 0, Vec::new());
+        let mut good = Vec::new();
+        let mut crc = 0;
+        let mut starts = Vec::new();
         record::put_crc(&mut good, crc);
         let values = [(1, WINDOW - 60), (2, 100), (3, WINDOW + 999), (0, WINDOW + 7), (4, 3000)];
         for ((byte, len), index) in values.into_iter().zip(1..) {

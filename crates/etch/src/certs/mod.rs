@@ -68,7 +68,8 @@ fn dir(matches: &Matches) -> &Path {
 }
 
 fn create(matches: &Matches) -> Result<()> {
-    let (requests, days) = (requests(matches, &["root"])?, check_days(matches.number("days"))?);
+    let requests = requests(matches, &["root"])?;
+    let days = check_days(matches.number("days"))?;
     Store::create(dir(matches))?;
     let store = Store::open(dir(matches))?;
     let added = add_missing(&store, &requests, days)?;
@@ -77,7 +78,8 @@ fn create(matches: &Matches) -> Result<()> {
 }
 
 fn add(matches: &Matches) -> Result<()> {
-    let (requests, days) = (requests(matches, &[])?, check_days(matches.number("days"))?);
+    let requests = requests(matches, &[])?;
+    let days = check_days(matches.number("days"))?;
     if requests.is_empty() {
         return Err("give NAME=URL, --members-file or --user".into());
     }

@@ -73,7 +73,8 @@ pub fn url(port: u16) -> String {
 impl Member {
     /// Creates member `number` (1 to 3), with three of the nine ports that follow `base`.
     pub fn new(number: u16, base: u16, dir: &Path) -> Self {
-        let (name, port) = (format!("m{number}"), base + number);
+        let name = format!("m{number}");
+        let port = base + number;
         Self {
             data: dir.join(&name),
             name,

@@ -259,7 +259,8 @@ impl Calls {
     }
 
     async fn log_in(&self, voter: &Row, password: Option<&String>) -> Result<Client, Error> {
-        let (began, slow_logins) = (Instant::now(), self.cache().slow_logins);
+        let began = Instant::now();
+        let slow_logins = self.cache().slow_logins;
         let mut config = etch_client::Config::new(&voter.client_urls)
             .dial_timeout(self.dial_timeout() * (1 << slow_logins))
             .require_leader(true)

@@ -83,7 +83,9 @@ impl HashClient<'_> {
 /// # Errors
 /// The hashes differ where they must be equal.
 pub async fn check_at_start(member: &Member, leaves_verdict: bool) -> Result<(), StartError> {
-    let (log, us, client) = (&member.log, member.identity.member, hash_client(member));
+    let log = &member.log;
+    let us = member.identity.member;
+    let client = hash_client(member);
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
     if member.backend.is_damaged() {
         log_warn!(log, "skipped initial corruption check; checksums have found damage");
@@ -119,7 +121,8 @@ pub(super) async fn read_store<T: Send + 'static>(
     store: &Arc<Store>,
     read: impl FnOnce(&Store, IsCanceled<'_>) -> Result<T, ReadError> + Send + 'static,
 ) -> Option<T> {
-    let (store, awaited) = (Arc::clone(store), Arc::new(()));
+    let store = Arc::clone(store);
+    let awaited = Arc::new(());
     let caller = Arc::downgrade(&awaited);
     tokio::task::spawn_blocking(move || read(&store, &|| caller.strong_count() == 0))
         .await

@@ -142,7 +142,8 @@ impl Comparer<'_> {
         let member = self.member;
         let Some((urls, before)) = self.synchronize(id).await else { return false };
         let found = self.compare(&urls, before).await;
-        let (peer, log) = (format!("{id:x}"), &member.log);
+        let peer = format!("{id:x}");
+        let log = &member.log;
         match found {
             Some((Meeting::Equal, _)) => {
                 log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);

@@ -40,7 +40,8 @@ async fn forward<T>(
     let is_repeatable = !request.uri().path().starts_with(PROMOTE);
     loop {
         let left = deadline.saturating_sub(member.clock.now_ms());
-        let (leader, urls) = (member.view.leader(), member.leader_urls());
+        let leader = member.view.leader();
+        let urls = member.leader_urls();
         if left == 0 {
             return Err(if urls.is_empty() { Error::NoLeader } else { Error::Timeout });
         }
@@ -77,7 +78,8 @@ async fn call(
 /// Passes a replica's request on towards the leader, once. The replica retries.
 pub async fn relay(member: &Member, mut request: Request<Bytes>) -> Option<Response<Bytes>> {
     request.headers_mut().remove(RELAY);
-    let (leader, urls) = (member.view.leader(), member.leader_urls());
+    let leader = member.view.leader();
+    let urls = member.leader_urls();
     let batch = (request.uri().path() == LEASE_BATCH).then(|| request.body().clone());
     let answer = tokio::select! {
         answer = call(member, &urls, request, member.request_timeout_ms) => answer?,

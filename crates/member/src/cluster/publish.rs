@@ -34,7 +34,8 @@ pub(super) fn attributes(config: &Config) -> Attributes {
 }
 
 fn request(member: &Member, attributes: Attributes) -> Bytes {
-    let (member_id, member_attributes) = (member.identity.member, Some(attributes));
+    let member_id = member.identity.member;
+    let member_attributes = Some(attributes);
     ClusterMemberAttrSetRequest { member_id, member_attributes }.encode_to_vec().into()
 }
 
@@ -53,13 +54,15 @@ pub(super) async fn run(config: &Config, member: &Member) {
     let body = request(member, attributes(config));
     let began = Instant::now();
     let mut proposals = FuturesUnordered::new();
-    let (mut next, mut wait) = (tokio::time::Instant::now(), BACKOFF_MIN);
+    let mut next = tokio::time::Instant::now();
+    let mut wait = BACKOFF_MIN;
     let mut are_flags_checked = false;
     loop {
         tokio::select! {
             () = sleep_until(next) => {
                 (next, wait) = (next + wait, (wait * 2).min(BACKOFF_MAX));
-                let (kind, body) = (RequestKind::ClusterMemberAttrSet, body.clone());
+                let kind = RequestKind::ClusterMemberAttrSet;
+                let body = body.clone();
                 proposals.push(member.ask(move |caller| Command::Propose(kind, body, caller)));
             }
             Some(answer) = proposals.next() => match answer {

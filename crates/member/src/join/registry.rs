@@ -177,7 +177,8 @@ impl Service<'_> {
     }
 
     async fn register(&self, client: &Client, ours: &InitialCluster) -> Result<(), Failure> {
-        let (key, member) = (self.key(), ours.to_string());
+        let key = self.key();
+        let member = ours.to_string();
         client.put(key.as_str(), member.as_str()).await.map_err(|why| {
             log_warn!(
                 self.log,

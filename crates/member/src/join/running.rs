@@ -214,6 +214,7 @@ fn shown(running: &Running) -> String {
         )
     };
     let members: Vec<String> = running.members.iter().map(member).collect();
-    let (cluster, members) = (running.cluster, members.join(" "));
+    let cluster = running.cluster;
+    let members = members.join(" ");
     format!("{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}")
 }

@@ -222,7 +222,9 @@ fn a_join_waits_for_the_first_cluster_version() {
 #[test]
 fn a_new_cluster_is_forced_only_if_no_other_member_has_a_leader() {
     fn is_refused(peers: &impl Peers) -> bool {
-        let (config, others, log) = (config("c", THREE), &grown()[..2], Logger::discard());
+        let config = config("c", THREE);
+        let others = &grown()[..2];
+        let log = Logger::discard();
         run(force::check_no_leader(&config, peers, 7, others, &log)).is_err()
     }
     let with_leader = |cluster| Answers::default().with("http://b:1", cluster, &grown());

@@ -37,7 +37,8 @@ impl Heartbeats {
         for message in heartbeats {
             let last = last
                 .get_or_insert_with(|| self.last.lock().unwrap_or_else(PoisonError::into_inner));
-            let (to, term) = (message.to(), message.term());
+            let to = message.to();
+            let term = message.term();
             let Some((before, at)) = last.insert(to, (term, now)) else { continue };
             let exceeded = now.saturating_duration_since(at).saturating_sub(2 * self.interval);
             if before == term && !exceeded.is_zero() {
@@ -60,7 +61,8 @@ mod tests {
             term: Some(term),
             ..Message::default()
         };
-        let (begin, ms) = (Instant::now(), Duration::from_millis);
+        let begin = Instant::now();
+        let ms = Duration::from_millis;
         let heartbeats = Heartbeats::new(ms(100));
         assert_eq!(heartbeats.record_sent(&[beat(1, 5), beat(2, 5)], begin), []);
         assert_eq!(heartbeats.record_sent(&[beat(1, 5), Message::default()], begin + ms(200)), []);

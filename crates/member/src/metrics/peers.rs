@@ -214,7 +214,8 @@ mod tests {
         let shown = |peer: &PeerStats| {
             let peers = Peers::default();
             peers.set("1".to_owned(), Stats { peers: vec![peer.clone()] });
-            let (mut page, mut out) = (Page::default(), String::new());
+            let mut page = Page::default();
+            let mut out = String::new();
             peers.write(&mut page);
             page.finish(&mut out);
             let line = out.lines().find(|line| line.contains("_inflights_total{"));

@@ -138,7 +138,8 @@ impl Frame {
 /// Sends frames in one write, and returns the number of bytes. If a frame is [`Message::End`], its
 /// reason is returned as the error after sending.
 pub async fn send(to: &Sender, frames: impl IntoIterator<Item = Frame>) -> Result<u64, End> {
-    let (mut out, mut result) = (BytesMut::new(), Ok(()));
+    let mut out = BytesMut::new();
+    let mut result = Ok(());
     for frame in frames {
         if let Frame::Node(Message::End(why)) = &frame {
             result = result.and(Err(why.clone()));
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn a_changed_byte_is_refused() {
-        let (piece, mut out) = (|| Frame::Piece(Bytes::from_static(b"data")), BytesMut::new());
+        let piece = || Frame::Piece(Bytes::from_static(b"data"));
+        let mut out = BytesMut::new();
         piece().encode(&mut out);
         out.advance(8);
         assert!(Frame::verify(out.clone().freeze()) == Some(piece()));

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_job_has_sockets_and_a_lower_priority_than_its_caller() {
-        let (ours, (tell, told)) = (getpriority_process(None).unwrap(), mpsc::channel());
+        let ours = getpriority_process(None).unwrap();
+        let (tell, told) = mpsc::channel();
         run(
             &ThreadGroup::default(),
             Box::new(|| {

@@ -55,7 +55,8 @@ impl Receiver {
         let began = Instant::now();
         let download = self.download(&message, body).await.map_err(save)?;
         let installer = Arc::clone(&self.installer);
-        let (inbox, metrics) = (Arc::clone(&self.inbox), Arc::clone(&self.metrics));
+        let inbox = Arc::clone(&self.inbox);
+        let metrics = Arc::clone(&self.metrics);
         // One job, so that it runs to its end even if the sender disconnects and this future is dropped.
         let job = move || {
             low_priority::lower();
@@ -67,7 +68,9 @@ impl Receiver {
 
     async fn download(&self, message: &Message, body: &mut SnapshotBody) -> io::Result<Download> {
         let number = self.downloads.fetch_add(1, Ordering::Relaxed);
-        let (disk, dir, message) = (Arc::clone(&self.disk), self.snap_dir.clone(), message.clone());
+        let disk = Arc::clone(&self.disk);
+        let dir = self.snap_dir.clone();
+        let message = message.clone();
         let (sender, pieces) = mpsc::channel(QUEUED_PIECES_MAX);
         let (result, written) = oneshot::channel();
         // If this future is dropped, the writer thread deletes the file, which takes long for a
@@ -166,7 +169,8 @@ mod tests {
         let mut body = body(database);
         runtime.block_on(async {
             let mut receiving = Box::pin(receiver.receive(message.clone(), &mut body));
-            let (mut commands, clock) = (Vec::new(), Clock::start());
+            let mut commands = Vec::new();
+            let clock = Clock::start();
             loop {
                 let next = tokio::time::timeout(Duration::from_millis(1), &mut receiving).await;
                 if let Ok(done) = next {
@@ -207,7 +211,8 @@ mod tests {
 
     /// A snapshot at index 7, and its database.
     fn snapshot(receiver: &Receiver) -> (Message, Vec<u8>) {
-        let (disk, sent) = (Arc::clone(&receiver.disk), receiver.snap_dir.join("sent"));
+        let disk = Arc::clone(&receiver.disk);
+        let sent = receiver.snap_dir.join("sent");
         drop(Bolt::open(disk, &sent, Options::default()).unwrap());
         let snapshot = Some(Snapshot::of(7, 1, ConfState::default(), Bytes::new()));
         (Message { snapshot, ..Message::default() }, fs::read(&sent).unwrap())
@@ -228,7 +233,8 @@ mod tests {
     #[test]
     fn a_database_is_loaded_with_a_lower_priority() {
         let dir = tempfile::tempdir().unwrap();
-        let (receiver, ours) = (receiver("low", &dir), getpriority_process(None).unwrap());
+        let receiver = receiver("low", &dir);
+        let ours = getpriority_process(None).unwrap();
         let (message, database) = snapshot(&receiver);
         let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
         let mut tasks = fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());

@@ -52,7 +52,8 @@ impl Links {
 
     /// Adds the link to a replica, or to the source at this URL.
     pub fn open(self: &Arc<Self>, inbox: &Arc<Inbox>, source: Option<&str>) -> (OpenLink, Outbox) {
-        let ((queue, outbox), mut table) = (mpsc::unbounded_channel(), self.table());
+        let (queue, outbox) = mpsc::unbounded_channel();
+        let mut table = self.table();
         table.last += 1;
         let number = table.last;
         table.rows.insert(number, Row { queue, source: source.map(str::to_owned), report: None });

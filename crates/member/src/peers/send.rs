@@ -92,7 +92,9 @@ impl Source {
 /// pins its pages and the file grows. So the rest is copied to a temporary file if that takes less space. It is copied
 /// only under back pressure, since a receiver that gets nothing for some seconds times out.
 fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<Bytes>>) {
-    let (disk, mut may_copy, mut has_begun) = (RealDisk::new(), true, false);
+    let disk = RealDisk::new();
+    let mut may_copy = true;
+    let mut has_begun = false;
     while file.remaining() > 0 {
         let mut buf = BytesMut::zeroed(PIECE_BYTES);
         let read = file.read(&mut buf);

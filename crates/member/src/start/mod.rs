@@ -44,7 +44,8 @@ impl<'a> Startup<'a> {
         memory: MemoryShares,
         log: &'a Logger,
     ) -> Result<Self, StartError> {
-        let (disk, recovery) = (disk(config), recovery(config, memory)?);
+        let disk = disk(config);
+        let recovery = recovery(config, memory)?;
         let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
         if is_new && config.mode().is_member() {
@@ -75,7 +76,8 @@ impl<'a> Startup<'a> {
         check_alone: impl Fn(SoleFounder) -> Result<(), String>,
     ) -> Result<Stopped<'a>, StartError> {
         let recovered = self.open(&check_alone)?;
-        let (recovery, log) = (&self.recovery, self.log);
+        let recovery = &self.recovery;
+        let log = self.log;
         report::recovered(&recovered, log);
         let us = recovered.identity.member;
         if !self.is_new && recovered.founders == [us] {

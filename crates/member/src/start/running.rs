@@ -47,13 +47,16 @@ pub struct Running {
 impl<'a> Stopped<'a> {
     pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Self {
         let Recovered { identity, wal, backend, member, .. } = recovered;
-        let (config, log, us) = (startup.config, startup.log, identity.member);
+        let config = startup.config;
+        let log = startup.log;
+        let us = identity.member;
         let clock = Clock::start();
         let node =
             Node::new(settings::node(config, startup.recovery.memory, us), member, unix_ms());
         let state = node.state();
         state.auth().tokens().set_ttl(config.auth_token_ttl.saturating_mul(1000));
-        let (inbox, received) = (Arc::default(), Arc::default());
+        let inbox = Arc::default();
+        let received = Arc::default();
         let lifecycle = Lifecycle::new(&inbox, log);
         let metrics = Arc::new(Metrics::new(config));
         let snapshots = Snapshotter::new(Arc::clone(&startup.disk), &startup.recovery.snap_dir);
@@ -132,7 +135,8 @@ impl<'a> Stopped<'a> {
         let compaction = config.auto_compaction()?;
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
-        let (config, own) = (config.clone(), Arc::clone(&member));
+        let config = config.clone();
+        let own = Arc::clone(&member);
         let disk = settings::disk(&config);
         let tasks = ClusterTasks { config, disk, compaction, member: own, driver, received };
         Ok((Running { member, threads }, tasks))
@@ -149,7 +153,8 @@ impl Running {
         if member.inbox.is_closed() || !member.lessor.is_primary() || member.members().len() > 1 {
             return;
         }
-        let (index, now_ms) = (member.view.applied(), member.clock.now_ms());
+        let index = member.view.applied();
+        let now_ms = member.clock.now_ms();
         if let Err(error) = lease_times::save(&member.snap_dir, index, &member.lessor, now_ms) {
             log_warn!(member.log, "leases will get their whole time again", "error" => error.to_string());
         }
@@ -180,14 +185,18 @@ fn spawn_threads(
         refusal: Arc::clone(&member.refusal),
         threads: lifecycle.threads.clone(),
     };
-    let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());
+    let (apply, jobs) = mpsc::channel();
+    let (wal, writes) = mpsc::channel();
     let (backend, commits) = mpsc::channel();
-    let (mailboxes, transport) = (mailboxes.to_vec(), Arc::clone(transport));
+    let mailboxes = mailboxes.to_vec();
+    let transport = Arc::clone(transport);
     let leader_changed = Arc::clone(&member.leader_changed);
     let links = Arc::clone(&member.peers.links);
     let to = Outputs { mailboxes, apply, wal, backend, transport, links, leader_changed };
     let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
-    let (inbox, of_wal, of_backend) = (Arc::clone(&member.inbox), context(), context());
+    let inbox = Arc::clone(&member.inbox);
+    let of_wal = context();
+    let of_backend = context();
     let threads = [
         lifecycle.spawn("node", Arc::clone(&driver).node_thread())?,
         lifecycle.spawn("apply", move || apply_thread(jobs, &inbox))?,

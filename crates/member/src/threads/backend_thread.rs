@@ -34,7 +34,8 @@ pub fn run(
 impl BackendThread<'_> {
     fn commit(&self, commit: Commit) -> io::Result<()> {
         let Context { inbox, metrics, log, .. } = self.context;
-        let (index, began) = (commit.index, Instant::now());
+        let index = commit.index;
+        let began = Instant::now();
         let steps = self.committer.steps(commit);
         let encoding = began.elapsed();
         for mut step in steps {

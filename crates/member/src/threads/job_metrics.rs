@@ -26,7 +26,8 @@ impl JobMetrics {
 
     /// Records the job that has ended in a turn, if there was one. `notes` is the position of that turn's first note.
     pub fn record(&mut self, out: &mut Output<Caller>, notes: usize, context: &Context) {
-        let (metrics, took) = (&context.metrics, self.job_time);
+        let metrics = &context.metrics;
+        let took = self.job_time;
         for (kind, took_ms) in out.own.drain(..) {
             metrics.ops.proposed(kind, None, Duration::from_millis(took_ms));
         }

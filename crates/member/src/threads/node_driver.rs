@@ -157,7 +157,8 @@ impl NodeDriver {
 
     /// Updates the transport and the lifecycle after an event of the node.
     fn handle_note(&self, note: &Note) {
-        let (transport, lifecycle) = (&self.to.transport, &self.context.lifecycle);
+        let transport = &self.to.transport;
+        let lifecycle = &self.context.lifecycle;
         match note {
             Note::ConfChange(_, member, None) => self.update_peer(*member),
             Note::SnapshotInstalled(_) => {
@@ -214,7 +215,8 @@ pub struct SharedDriver {
 impl SharedDriver {
     /// Creates the driver. A request that takes longer than `slow_apply` to apply is logged.
     pub fn new(node: Node<Caller>, to: Outputs, context: Context, slow_apply: Duration) -> Self {
-        let (inbox, clock) = (Arc::clone(&context.inbox), context.clock);
+        let inbox = Arc::clone(&context.inbox);
+        let clock = context.clock;
         let driver = NodeDriver {
             node,
             batches: to.mailboxes.iter().map(|_| Vec::new()).collect(),
@@ -240,7 +242,8 @@ impl SharedDriver {
 
         let owner = Owner(self);
         move || {
-            let (Owner(shared), mut commands) = (&owner, Vec::new());
+            let Owner(shared) = &owner;
+            let mut commands = Vec::new();
             while shared.turn(&mut commands) {
                 shared.inbox.take(&mut commands, shared.clock);
             }

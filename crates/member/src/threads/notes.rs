@@ -173,7 +173,8 @@ fn member_changed(log: &Logger, identity: Identity, change: MemberChange, member
 
 /// Logs that a member's record in the database was corrected to match raft's configuration.
 pub fn member_corrected(log: &Logger, member: u64, why: Difference) {
-    let (id, why) = (format!("{member:x}"), why.to_string());
+    let id = format!("{member:x}");
+    let why = why.to_string();
     log_warn!(log, "corrected a member in the database", "member-id" => id, "reason" => why);
 }
 
@@ -184,7 +185,8 @@ fn conf_change(
     member: u64,
     refused: Option<Error>,
 ) {
-    let (name, id) = (kind.as_str_name(), format!("{member:x}"));
+    let name = kind.as_str_name();
+    let id = format!("{member:x}");
     if let Some(why) = refused {
         log_warn!(
             log,

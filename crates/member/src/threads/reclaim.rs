@@ -120,7 +120,8 @@ mod tests {
         let (sender, batches) = mpsc::channel();
         let delete = || fs::remove_file(deleted).and_then(|()| fs::remove_file(linked));
         Reclaimer(sender).deleting(paths.iter(), delete).unwrap();
-        let (mut batch, mut lengths) = (batches.try_recv().unwrap(), Vec::new());
+        let mut batch = batches.try_recv().unwrap();
+        let mut lengths = Vec::new();
         while !batch.is_empty() {
             lengths.push(watched.metadata().unwrap().len());
             step(&mut batch);

@@ -38,7 +38,8 @@ impl WalThread<'_> {
             self.writer.push(write);
         }
         let encoding = began.elapsed();
-        let (mut appending, mut syncing) = (Duration::ZERO, Duration::ZERO);
+        let mut appending = Duration::ZERO;
+        let mut syncing = Duration::ZERO;
         while let Some(step) = self.writer.next_step() {
             let began = Instant::now();
             let report = if let LogStep::Purge(_) = step {

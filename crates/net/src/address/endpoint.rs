@@ -84,7 +84,8 @@ impl Address {
         // The TLS server name is the socket's file name, without the `:port` suffix that some tools
         // require.
         let host = path.rsplit('/').next()?.split(':').next()?.to_owned();
-        let (target, authority) = (Target::Unix(path.into()), "localhost".into());
+        let target = Target::Unix(path.into());
+        let authority = "localhost".into();
         let address = Self { text: text.into(), target, tls, host, authority };
         Some(if path.is_empty() { Err("no path") } else { Ok(address) })
     }

@@ -101,7 +101,8 @@ pub(super) fn push_timestamp(out: &mut String, now: SystemTime) {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
     let utc = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
-    let (date, (hour, minute, second)) = (utc.date(), utc.as_hms());
+    let date = utc.date();
+    let (hour, minute, second) = utc.as_hms();
     let _ = write!(out, "{date}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros());
 }
 

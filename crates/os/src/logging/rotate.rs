@@ -63,7 +63,8 @@ impl RotatedFile {
     pub(super) fn open(path: &str, rules: &Rotation, mode: u32) -> io::Result<RotatedFile> {
         let file = append(Path::new(path), mode)?;
         let size = file.metadata()?.len();
-        let (path, rules) = (path.into(), rules.clone());
+        let path = path.into();
+        let rules = rules.clone();
         Ok(RotatedFile { path, file, size, rules, mode, trouble: None, packing: None })
     }
 
@@ -396,7 +397,8 @@ mod tests {
     fn a_file_that_was_renamed_is_let_go() {
         let temp = tempfile::tempdir().expect("a directory");
         let folder = temp.path();
-        let (path, aside) = (folder.join("x.log"), folder.join("x.log.1"));
+        let path = folder.join("x.log");
+        let aside = folder.join("x.log.1");
         let mut file = open(&path, &Rotation::default());
         let read = |path| fs::read_to_string(path).expect("a file");
         for (line, moved) in [("1", false), ("2", true), ("3", false)] {

@@ -151,7 +151,8 @@ impl Grpc {
         let name = "grpc_server_handled_total";
         let mut family = page.family(name, "counter", "Calls ended, by status code.");
         for code in Code::ALL {
-            let (number, code) = (code as usize, code.name());
+            let number = code as usize;
+            let code = code.name();
             for &method in &self.sorted {
                 let counts = self.shards.iter().map(|shard| &shard[method as usize]);
                 let n: u64 = counts.map(|counts| counts.handled[number].get()).sum();
@@ -176,7 +177,9 @@ impl Grpc {
 }
 
 fn labels(method: Method) -> String {
-    let (service, name, kind) = (method.service(), method.name(), method.streaming().label());
+    let service = method.service();
+    let name = method.name();
+    let kind = method.streaming().label();
     format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
 }
 

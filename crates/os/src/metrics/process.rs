@@ -80,20 +80,23 @@ fn times(page: &mut Page) {
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0.0) / TICKS_PER_SECOND;
     let system = fs::read_to_string("/proc/stat").unwrap_or_default();
     let started = number_after(&system, "btime") + field(22);
-    let (cpu, start) = ("process_cpu_seconds_total", "process_start_time_seconds");
+    let cpu = "process_cpu_seconds_total";
+    let start = "process_start_time_seconds";
     page.value(cpu, "counter", "Processor time used.", field(14) + field(15));
     page.value(start, "gauge", "When the process began, in seconds since 1970.", started);
 }
 
 fn network(page: &mut Page) {
     let text = fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
-    let (mut received, mut sent) = (0.0, 0.0);
+    let mut received = 0.0;
+    let mut sent = 0.0;
     for line in text.lines().filter_map(|line| line.split_once(':').map(|(_, rest)| rest)) {
         let fields: Vec<f64> = line.split_whitespace().map(|f| f.parse().unwrap_or(0.0)).collect();
         received += fields.first().copied().unwrap_or(0.0);
         sent += fields.get(8).copied().unwrap_or(0.0);
     }
-    let (r, s) = ("process_network_receive_bytes_total", "process_network_transmit_bytes_total");
+    let r = "process_network_receive_bytes_total";
+    let s = "process_network_transmit_bytes_total";
     page.value(r, "counter", "Bytes received on all interfaces that the process sees.", received);
     page.value(s, "counter", "Bytes sent on all interfaces that the process sees.", sent);
 }

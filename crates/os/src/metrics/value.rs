@@ -177,9 +177,11 @@ impl Histogram {
     /// the last bound count as that bound.
     pub fn quantile(&self, share: f64, buckets: &[u64]) -> Option<f64> {
         let wanted = buckets.iter().sum::<u64>() as f64 * share;
-        let (mut below, mut low) = (0.0, 0.0);
+        let mut below = 0.0;
+        let mut low = 0.0;
         for (bound, count) in self.bounds.iter().zip(buckets) {
-            let (high, count) = (*bound as f64 * self.scale, *count as f64);
+            let high = *bound as f64 * self.scale;
+            let count = *count as f64;
             if count > 0.0 && below + count >= wanted {
                 return Some(low + (high - low) * (wanted - below) / count);
             }

@@ -54,7 +54,8 @@ impl Relay {
         one: ConnectionGuard,
     ) -> Self {
         let traffic = Rc::default();
-        let (up, down) = (Flow::default(), Flow::default());
+        let up = Flow::default();
+        let down = Flow::default();
         Self { client, server, up, down, buffers, traffic, _one: one }
     }
 

@@ -123,7 +123,8 @@ impl WorkerState {
     /// Connects to an endpoint, and deactivates each one that fails.
     async fn reach(&self) -> Option<TcpStream> {
         let Shared { remotes, serving, retry, log } = &*self.shared;
-        let (mut failed, mut unavailable) = (Vec::new(), serving.unavailable());
+        let mut failed = Vec::new();
+        let mut unavailable = serving.unavailable();
         while let Some(remote_id) = remotes.pick(&unavailable) {
             let address = || remotes.address(remote_id);
             match self.shared.dial(remote_id).await {
@@ -167,7 +168,8 @@ impl WorkerState {
     async fn reach_inactive(&self, failed: &[RemoteId]) -> Option<TcpStream> {
         let (sender, mut receiver) = mpsc::channel(1);
         for remote_id in self.shared.remotes.ids().filter(|remote_id| !failed.contains(remote_id)) {
-            let (shared, sender) = (Arc::clone(&self.shared), sender.clone());
+            let shared = Arc::clone(&self.shared);
+            let sender = sender.clone();
             tokio::task::spawn_local(async move {
                 if let Ok(stream) = shared.activate(remote_id).await {
                     let _ = sender.try_send(stream);

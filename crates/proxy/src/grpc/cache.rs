@@ -268,9 +268,11 @@ mod tests {
             (("a", "b"), ("c", "\0"), false),
         ] {
             for (read, written) in [(one, other), (other, one)] {
-                let (mut entries, answer) = (Entries::default(), Bytes::from(vec![1]));
+                let mut entries = Entries::default();
+                let answer = Bytes::from(vec![1]);
                 let read_at = Instant::now();
-                let (key, kept) = (Key::default(), answer.clone());
+                let key = Key::default();
+                let kept = answer.clone();
                 entries.insert(1, Entry { key, range: range(read), answer, read_at });
                 entries.invalidate(&range(written));
                 assert_eq!(

@@ -98,7 +98,8 @@ impl Members {
 /// Runs the proxy's registration and the endpoint sync, if the flags enable them.
 pub(super) async fn run(proxy: Rc<Proxy>) {
     let shared = &proxy.shared;
-    let (config, log) = (&shared.config, &shared.log);
+    let config = &shared.config;
+    let log = &shared.log;
     if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
         return;
     }
@@ -122,7 +123,9 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
 
 async fn start(proxy: &Rc<Proxy>, password: &str) -> Result<JoinSet<()>, Error> {
     let shared = &proxy.shared;
-    let (config, log, mut tasks) = (&shared.config, &shared.log, JoinSet::new());
+    let config = &shared.config;
+    let log = &shared.log;
+    let mut tasks = JoinSet::new();
     // This client authenticates as the proxy's own user, and never forwards the calls of the
     // proxy's clients.
     let mut client = Client::connect(match &config.user {

@@ -215,11 +215,13 @@ fn listen_tls(matches: &Matches) -> Result<Option<Options>, Failure> {
         let wrong = |why| refused(format!("{flag} is invalid: {why}"));
         Version::parse(matches.text(flag)).map_err(wrong)
     };
-    let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
+    let min = version("tls-min-version")?;
+    let max = version("tls-max-version")?;
     if let (Some(low), Some(high)) = (min, max)
         && low > high
     {
-        let (low, high) = (matches.text("tls-min-version"), matches.text("tls-max-version"));
+        let low = matches.text("tls-min-version");
+        let high = matches.text("tls-max-version");
         return Err(refused(format!("min version ({low}) is greater than max version ({high})")));
     }
     let suites = matches.list("listen-cipher-suites").to_vec();
@@ -246,7 +248,8 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
     }
     let wrong = || refused(format!("cannot parse {}", etch_gotext::quote(url)));
     let url = Url::unchecked(url);
-    let (unix, tls) = (url.is_unix(), url.is_tls());
+    let unix = url.is_unix();
+    let tls = url.is_tls();
     // As in etcd, the host names the socket. The path does so only without a host.
     let address = if unix && url.host.is_empty() { url.path } else { url.host };
     if address.is_empty() || !(unix || tls || url.scheme == "http") {
@@ -266,8 +269,8 @@ fn upstream_config(matches: &Matches, log: &Logger) -> Result<UpstreamConfig, Fa
     let time = if time.is_zero() { time } else { time.max(Duration::from_secs(10)) };
     let limit = span("dial-keepalive-timeout");
     let limit = if limit.is_zero() { Duration::from_secs(20) } else { limit };
-    let (max_send, max_recv) =
-        (size("max-send-bytes", 2 << 20), size("max-recv-bytes", MESSAGE_BYTES_MAX));
+    let max_send = size("max-send-bytes", 2 << 20);
+    let max_recv = size("max-recv-bytes", MESSAGE_BYTES_MAX);
     if max_send > max_recv {
         return Err(refused(format!(
             "gRPC message recv limit ({max_recv} bytes) must be greater than send limit ({max_send} bytes)"
@@ -287,7 +290,9 @@ fn upstream_config(matches: &Matches, log: &Logger) -> Result<UpstreamConfig, Fa
 }
 
 fn dialer(matches: &Matches, log: &Logger) -> Result<Dialer, Failure> {
-    let (ca, cert, key) = (matches.text("cacert"), matches.text("cert"), matches.text("key"));
+    let ca = matches.text("cacert");
+    let cert = matches.text("cert");
+    let key = matches.text("key");
     let skip = matches.is_on("insecure-skip-tls-verify");
     if ca.is_empty() && cert.is_empty() && key.is_empty() && !skip {
         return Ok(Dialer::default());

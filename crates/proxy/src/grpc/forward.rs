@@ -88,7 +88,8 @@ impl Handler for Front {
         let proxy = Rc::clone(&self.proxy);
         let method = Method::from_number(method);
         Box::pin(async move {
-            let (counted, deadline) = (Counted::new(&proxy, method), call.deadline());
+            let counted = Counted::new(&proxy, method);
+            let deadline = call.deadline();
             let serving = async {
                 Forwarded::of(&call).check()?;
                 match method {
@@ -164,7 +165,8 @@ async fn ask(
     {
         return answer.map(Payload::from);
     }
-    let (original, message) = (&message, &shared.keys.request(method, message.clone())?);
+    let original = &message;
+    let message = &shared.keys.request(method, message.clone())?;
     let is_cacheable = method == Method::Range && shared.order.is_none();
     let cached = if is_cacheable { cache::cacheable(original, message) } else { None };
     let is_rewritten = is_json || shared.keys.namespace().is_some() || method == Method::MemberList;
@@ -244,7 +246,8 @@ async fn pass(
         Ok::<_, Status>((link, forwarded))
     };
     let (mut link, mut forwarded) = open().await?;
-    let (mut tried, mut has_begun) = (0, false);
+    let mut tried = 0;
+    let mut has_begun = false;
     if matches!(method, Method::RangeStream | Method::Snapshot) {
         sender.send_large();
     }
@@ -274,7 +277,8 @@ mod tests {
     #[test]
     fn what_fails_when_its_time_is_up_was_too_late() {
         let cut = || Status::new(Code::Unavailable, "error reading from server");
-        let (past, future) = (Instant::now(), Instant::now() + std::time::Duration::from_secs(60));
+        let past = Instant::now();
+        let future = Instant::now() + std::time::Duration::from_secs(60);
         assert_eq!(failure(cut(), Some(past)).code, Code::DeadlineExceeded);
         assert_eq!(failure(cut(), Some(future)), cut());
         assert_eq!(failure(cut(), None), cut());

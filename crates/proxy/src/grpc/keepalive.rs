@@ -191,7 +191,8 @@ pub(super) async fn serve(
                 shared.has_work.notify_one();
             }
             () = client.wake.notified() => {
-                let (answers, ended) = (client.answers.take(), client.ended.borrow().clone());
+                let answers = client.answers.take();
+                let ended = client.ended.borrow().clone();
                 client.open.set(client.open.get() - answers.len());
                 counts.sent(Method::LeaseKeepAlive, answers.len() as u64);
                 sender.send_batch(answers.into_iter().map(Payload::from)).await?;
@@ -334,7 +335,8 @@ mod tests {
 
     #[test]
     fn a_renewal_is_shared_only_before_it_is_sent_and_in_order() {
-        let (mut queue, [a, b, c]) = (Queue::default(), <[Rc<Client>; 3]>::default());
+        let mut queue = Queue::default();
+        let [a, b, c] = <[Rc<Client>; 3]>::default();
         [(7, &a), (7, &b), (8, &b), (7, &b)]
             .into_iter()
             .for_each(|(lease, client)| queue.ask(lease, client));
@@ -355,7 +357,8 @@ mod tests {
             (Error::NoLeader, false, [true, true]),
             (Error::NoLeader, true, [false, false]),
         ] {
-            let (shared, clients) = (SharedStream::default(), <[Rc<Client>; 2]>::default());
+            let shared = SharedStream::default();
+            let clients = <[Rc<Client>; 2]>::default();
             for (lease, client) in (7..).zip(&clients) {
                 shared.clients.borrow_mut().insert(Rc::as_ptr(client), Rc::clone(client));
                 shared.queue.borrow_mut().ask(lease, client);

@@ -100,7 +100,9 @@ impl Leasing {
         }
         let token = call.metadata_str("token").or_else(|| call.metadata_str("authorization"));
         let stand_in = config.upstream_config.dialer.identity.as_ref().map(|_| NO_TOKEN);
-        let (kv, message, options) = (&self.kv, message.clone(), options(call, token.or(stand_in)));
+        let kv = &self.kv;
+        let message = message.clone();
+        let options = options(call, token.or(stand_in));
         let answer = match method {
             Method::Range => {
                 answered(message, async |request| kv.range(options, request).await).await

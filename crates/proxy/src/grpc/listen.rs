@@ -108,7 +108,8 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
                     if let Some(thread) =
                         shared.threads.iter().min_by_key(|thread| thread.connections())
                     {
-                        let (port, load) = (port.clone(), Arc::clone(&thread.load));
+                        let port = port.clone();
+                        let load = Arc::clone(&thread.load);
                         // Threads end only with the process.
                         let _ = thread.inbox.send(Accepted { accepted_socket, port, permit, load });
                     }
@@ -134,8 +135,8 @@ pub(super) async fn serve(proxy: Rc<Proxy>, accepted: Accepted) -> io::Result<()
         Socket::Tcp(socket, remote) => {
             let stream = TcpStream::from_std(socket)?;
             sockets::tune(&stream);
-            let (remote, local) =
-                (Some(tcp::plain(remote)), stream.local_addr().ok().map(tcp::plain));
+            let remote = Some(tcp::plain(remote));
+            let local = stream.local_addr().ok().map(tcp::plain);
             connection(proxy, &port, stream, Peer { remote, local, ..Peer::default() }, permit)
                 .await;
         }
@@ -189,7 +190,8 @@ async fn serve_protocol<IO>(
     };
     let Ok((protocol, mut io)) = sniffed else { return };
     io.keep(permit);
-    let (stopped, limits) = (proxy.stopped(), Rc::clone(&proxy.limits));
+    let stopped = proxy.stopped();
+    let limits = Rc::clone(&proxy.limits);
     let front = Rc::new(Front { proxy, pages_only: port.pages_only });
     match protocol {
         Protocol::Http2 => {

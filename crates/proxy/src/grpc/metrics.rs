@@ -14,7 +14,8 @@ pub(super) fn text(proxy: &Proxy) -> String {
         Family::begin(&mut out, name, kind, help).sample("", value);
     };
     let shared = &proxy.shared;
-    let (hub, watches) = (&shared.hub, shared.hub.counts());
+    let hub = &shared.hub;
+    let watches = shared.hub.counts();
     let sum = |of: fn(&Counters) -> &etch_rpc::Counter| {
         shared.threads.iter().map(|thread| of(&thread.counters).get() as f64).sum::<f64>()
     };
@@ -33,7 +34,8 @@ pub(super) fn text(proxy: &Proxy) -> String {
     let cache = &shared.cache;
     let help = "Total number of keys/ranges cached";
     one("etcd_grpc_proxy_cache_keys_total", "gauge", help, cache.len() as f64);
-    let (hits, misses) = (cache.hits.get() as f64, cache.misses.get() as f64);
+    let hits = cache.hits.get() as f64;
+    let misses = cache.misses.get() as f64;
     one("etcd_grpc_proxy_cache_hits_total", "gauge", "Total number of cache hits", hits);
     one("etcd_grpc_proxy_cache_misses_total", "gauge", "Total number of cache misses", misses);
     let help = "Watches of the cluster that clients share";
@@ -103,7 +105,8 @@ fn authorities(tls: &Acceptor, out: &mut String) {
     let help = "Open connections by the CA of the other side's certificate";
     let mut family = Family::begin(out, "etch_tls_connections", "gauge", help);
     for AuthorityUse { authority, serial, connections, .. } in uses {
-        let (authority, serial) = (label("authority", &authority), label("serial", &serial));
+        let authority = label("authority", &authority);
+        let serial = label("serial", &serial);
         family.sample(&format!("{authority},{endpoint},{serial}"), connections);
     }
 }

@@ -46,7 +46,8 @@ pub(super) async fn serve<IO>(
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request: Request<Incoming>| {
-        let (front, peer) = (Rc::clone(&front), Rc::clone(&peer));
+        let front = Rc::clone(&front);
+        let peer = Rc::clone(&peer);
         async move {
             let (head, body) = request.into_parts();
             let body = Box::pin(body.map_err(Into::into));
@@ -101,7 +102,8 @@ pub(super) async fn answer(
     } else if !is_json {
         respond(proxy, &head).await.map(whole)
     } else {
-        let (common, stop) = (Arc::clone(&proxy.shared.json), proxy.shared.stop.subscribe());
+        let common = Arc::clone(&proxy.shared.json);
+        let stop = proxy.shared.stop.subscribe();
         let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer), stop);
         json.respond(&mut head, body).await
     };
@@ -198,7 +200,8 @@ async fn profile(uri: Uri) -> Response<Bytes> {
 /// The health page, in etcd's format.
 fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
     let value = |health: &str, reason: &str| {
-        let (health, reason) = (serde_json::json!(health), serde_json::json!(reason));
+        let health = serde_json::json!(health);
+        let reason = serde_json::json!(reason);
         format!("{{\"health\":{health},\"reason\":{reason}}}")
     };
     match health {
@@ -214,7 +217,8 @@ fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
 /// The proxy is healthy if a read succeeds or is denied.
 async fn check_health(proxy: &Proxy) -> Result<(), String> {
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
-    let (metadata, message) = (metadata::for_checks(), range.encode_to_vec().into());
+    let metadata = metadata::for_checks();
+    let message = range.encode_to_vec().into();
     let asked =
         proxy.upstream.unary(upstream::Request::own(etch_api::Method::Range, &metadata, &message));
     match tokio::time::timeout(HEALTH_TIMEOUT, asked).await {

@@ -57,7 +57,8 @@ pub(super) fn runtime() -> io::Result<LocalRuntime> {
 pub(super) async fn start(shared: &Arc<Shared>, mut inboxes: Vec<Inbox>) -> io::Result<Rc<Proxy>> {
     let first = inboxes.remove(0);
     for (number, inbox) in (1..).zip(inboxes) {
-        let (shared, (report, started)) = (Arc::clone(shared), tokio::sync::oneshot::channel());
+        let shared = Arc::clone(shared);
+        let (report, started) = tokio::sync::oneshot::channel();
         let run = move || match runtime() {
             Err(error) => drop(report.send(error)),
             Ok(runtime) => runtime.block_on(async {

@@ -212,7 +212,8 @@ impl Upstream {
 
     /// Checks the size limit for sending.
     pub(super) fn check(&self, message: &Bytes) -> Result<(), Status> {
-        let (len, max) = (message.len(), self.config.max_send);
+        let len = message.len();
+        let max = self.config.max_send;
         if len <= max {
             return Ok(());
         }

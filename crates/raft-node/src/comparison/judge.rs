@@ -138,7 +138,8 @@ impl Round {
     /// Computes the round's verdict by counting the voters that agree and disagree with this
     /// member.
     pub fn verdict(&self) -> Verdict {
-        let (results, half) = (self.results(), self.voters.len() / 2);
+        let results = self.results();
+        let half = self.voters.len() / 2;
         let differs = results.iter().any(|(id, c)| !c.is_equal() && !self.answers[id].is_outvoted);
         let is_voter = self.voters.contains(&self.us);
         let own = usize::from(is_voter && (self.copied.is_none() || self.clears_copy()));

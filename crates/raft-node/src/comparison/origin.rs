@@ -71,7 +71,8 @@ impl Origin {
     /// Creates or removes the `outvoted` marker file. `is_outvoted` is called under the lock, so
     /// the newest value wins if two calls race.
     pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
-        let (_file, path) = (lock(&self.file), self.dir.join(OUTVOTED));
+        let _file = lock(&self.file);
+        let path = self.dir.join(OUTVOTED);
         match (is_outvoted(), self.was_outvoted()) {
             (true, false) => self.disk.open(&path, Open::Create)?.sync()?,
             (false, true) => self.disk.remove(&path)?,

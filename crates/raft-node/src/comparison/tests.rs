@@ -104,8 +104,8 @@ fn a_copy_counts_once_it_equals_an_independent_voter_or_all() {
 #[test]
 fn a_learner_waits_for_a_witness_only_where_one_answers() {
     let objects = |third: &[_], rounds| {
-        let (mut judge, round) =
-            (Judge::default(), round(&[2, 3], 2, &[&[(2, 'a', 0)], third].concat()));
+        let mut judge = Judge::default();
+        let round = round(&[2, 3], 2, &[&[(2, 'a', 0)], third].concat());
         (0..rounds).for_each(|_| judge.take(Method::Digest, &round));
         let marker = round.copied.as_ref().filter(|_| judge.verified_copy(&round).is_none());
         judge.objection(marker).is_some()
@@ -168,7 +168,8 @@ fn hashkv_does_not_verify_a_copy_with_other_users() {
 
 #[test]
 fn a_member_of_etcd_settles_a_dispute_about_keys() {
-    let (mut judge, digests) = (Judge::default(), round(THREE, 0, &[(2, 'b', 0), (3, '?', 0)]));
+    let mut judge = Judge::default();
+    let digests = round(THREE, 0, &[(2, 'b', 0), (3, '?', 0)]);
     judge.take(Method::Digest, &digests);
     judge.take(Method::HashKv, &round(THREE, 0, &[(2, 'b', 0), (3, 'a', 0)]));
     judge.take(Method::Digest, &digests);
@@ -189,7 +190,8 @@ impl Replica {
     }
 
     fn apply(&mut self, kind: RequestKind, request: &impl prost::Message) {
-        let (entry, mut done) = (encode_entry(1, kind, &request.encode_to_vec()), Vec::new());
+        let entry = encode_entry(1, kind, &request.encode_to_vec());
+        let mut done = Vec::new();
         self.1.apply([(self.1.index() + 1, 1, &entry)].into_iter(), &mut done);
         assert!(done[0].result.is_ok());
     }
@@ -246,7 +248,8 @@ fn digests_differ_by_data_and_not_by_flags_salts_or_restarts() {
 
 #[test]
 fn the_search_names_the_keys_that_differ_while_writes_go_on() {
-    let (mut ours, mut theirs) = (Replica::new(2), Replica::new(2));
+    let mut ours = Replica::new(2);
+    let mut theirs = Replica::new(2);
     for key in 0..10_000 {
         ours.put(key, "a");
         theirs.put(key, if key % 4000 == 17 { "b" } else { "a" });
@@ -298,8 +301,8 @@ fn the_search_tells_missing_users_roles_and_leases_from_changed_ones() {
 
 #[test]
 fn an_outvoted_member_stays_so_over_a_restart_until_a_majority_has_its_data() {
-    let (origin, mut judge) =
-        (Origin::open(Arc::new(MemDisk::new()), Path::new("/")), Judge::new(false));
+    let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/"));
+    let mut judge = Judge::new(false);
     for (answers, is_outvoted) in [
         (&[(2, 'b', 0), (3, 'b', 0)][..], true),
         (&[], true),

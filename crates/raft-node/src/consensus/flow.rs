@@ -89,7 +89,8 @@ impl Raft {
         let before = self.node.raft.msgs.len();
         let result = call(&mut self.node);
         if self.is_leader() {
-            let (raft, queue_bytes) = (&mut self.node.raft, self.flow.queue_bytes);
+            let raft = &mut self.node.raft;
+            let queue_bytes = self.flow.queue_bytes;
             self.flow.count(&raft.msgs[before..]);
             self.flow.followers.retain(|id, follower| follower.fill(*id, raft, queue_bytes));
         } else {
@@ -131,7 +132,9 @@ impl Raft {
         }
         let index = progress.next_idx - 1;
         let log_term = raft.raft_log.term(index).ok()?;
-        let (from, term, commit) = (raft.id, raft.term, self.committed());
+        let from = raft.id;
+        let term = raft.term;
+        let commit = self.committed();
         let mut probe = Message { from, to, term, index, log_term, commit, ..Message::default() };
         probe.set_msg_type(MessageType::MsgAppend);
         Some(probe)

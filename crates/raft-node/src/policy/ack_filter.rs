@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn only_a_recent_repetition_for_an_empty_append_is_dropped() {
-        let (mut filter, ack) = (AckFilter::new(100), Ack { leader: 1, term: 2, index: 3 });
+        let mut filter = AckFilter::new(100);
+        let ack = Ack { leader: 1, term: 2, index: 3 };
         assert_eq!(
             [0, 99, 100, 199].map(|now| filter.passes(now, ack, false)),
             [true, false, true, false]

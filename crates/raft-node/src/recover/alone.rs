@@ -57,7 +57,8 @@ impl Recovery {
         }
         let recovered = self.open_stored(disk)?;
         let log = &recovered.member.log;
-        let (term, index) = (log.term_of(log.last()).unwrap_or(0), log.last());
+        let term = log.term_of(log.last()).unwrap_or(0);
+        let index = log.last();
         if (term, index) != last {
             return Err(RecoverError::Refused(format!(
                 "the log of this member ends at term {term}, index {index}, not at term {}, index {}",
@@ -81,7 +82,9 @@ impl Recovery {
         path: &Path,
         unix_ms: u64,
     ) -> Result<i64, RecoverError> {
-        let (us, log, hard_state) = (identity.member, &member.log, member.log.first_hard_state());
+        let us = identity.member;
+        let log = &member.log;
+        let hard_state = member.log.first_hard_state();
         let unapplied = log.until(log.last()).filter(|entry| entry.index > member.state.index());
         let entries: Vec<Entry> = unapplied.map(entry_to_wal).collect();
         copy(disk.as_ref(), &backend.snapshot(), path).map_err(at(path))?;
@@ -121,7 +124,8 @@ impl Recovery {
         }
         let _lock = self.lock(disk.as_ref())?;
         let snapshot = snapshot_of(disk.as_ref(), &path).map_err(at(&path))?;
-        let (index, term) = (snapshot.index, snapshot.term);
+        let index = snapshot.index;
+        let term = snapshot.term;
         let newest = wal::valid_snapshots(disk.as_ref(), &self.wal_dir)?.pop();
         let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
         let (mut wal, log) =
@@ -146,7 +150,9 @@ impl Recovery {
 }
 
 fn copy(disk: &dyn Disk, database: &backend::Snapshot, to: &Path) -> io::Result<()> {
-    let (file, mut piece, mut offset) = (disk.open(to, Open::Create)?, vec![0; PIECE], 0);
+    let file = disk.open(to, Open::Create)?;
+    let mut piece = vec![0; PIECE];
+    let mut offset = 0;
     while let read @ 1.. = database.read_at(offset, &mut piece)? {
         file.write_at(&piece[..read], offset)?;
         offset += read as u64;

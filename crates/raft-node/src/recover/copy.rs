@@ -22,7 +22,8 @@ impl Recovery {
         identity: Identity,
     ) -> Result<Recovered, RecoverError> {
         let (backend, state) = self.open_state(disk)?;
-        let (index, term) = (state.index(), state.term());
+        let index = state.index();
+        let term = state.term();
         let (voters, learners) = state.members().voters_and_learners();
         if term == 0 || voters.is_empty() || state.members().get(identity.member).is_some() {
             return Err(RecoverError::Mismatch("the copy is not of a running cluster".into()));

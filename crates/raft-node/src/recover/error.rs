@@ -51,7 +51,8 @@ impl fmt::Display for RecoverError {
         match self {
             Self::Wal(error) => write!(f, "{error}"),
             Self::Io(path, error) => {
-                let (path, why) = (path.display().to_string(), error.to_string());
+                let path = path.display().to_string();
+                let why = error.to_string();
                 // The database's errors already have the path.
                 if why.starts_with(&path) { f.write_str(&why) } else { write!(f, "{path}: {why}") }
             }

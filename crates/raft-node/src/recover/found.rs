@@ -60,7 +60,8 @@ impl Recovery {
         self.remove_half_founded(disk.as_ref())?;
         wal::remove(disk.as_ref(), &self.wal_dir)?;
         remove_durably(disk.as_ref(), self.member_dir())?;
-        let (members, work) = ([us], self.founding_dir());
+        let members = [us];
+        let work = self.founding_dir();
         let new = NewDirectory { work: &work, members: &members, us: members[0].id };
         let built = self.build(disk, &new, snapshot, root_hash);
         // If the cleanup fails too, the next start or attempt removes the incomplete directory.

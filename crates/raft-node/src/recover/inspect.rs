@@ -22,7 +22,9 @@ impl Recovery {
     pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
         drop(self.lock(disk).ok()?);
         let mut found = self.inspect_database(disk).unwrap_or_default();
-        let (mut ids, mut commit, mut changes) = (None, 0, BTreeMap::new());
+        let mut ids = None;
+        let mut commit = 0;
+        let mut changes = BTreeMap::new();
         let applied = found.last;
         let mut has_start = found.applied > 0;
         let read = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
@@ -66,7 +68,8 @@ impl Recovery {
         let recovered = self.snap_dir.join(alone::RECOVERED);
         let path = if disk.exists(&recovered) { recovered } else { self.db() };
         let database = backend::open_read_only(disk, &path)?;
-        let (table, applied) = (Members::load(&database)?, offline::consistent_index(&database)?);
+        let table = Members::load(&database)?;
+        let applied = offline::consistent_index(&database)?;
         // Some older releases of etcd did not write promotions to the table.
         let knows_roles = table.version().is_none_or(|version| version >= MEMBERS_FROM_TABLE);
         let row =

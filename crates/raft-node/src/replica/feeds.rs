@@ -99,7 +99,8 @@ impl Feeds {
 
 impl<T: Caller> Node<T> {
     pub(super) fn step_replica(&mut self, link: u64, message: Message) -> Result<(), End> {
-        let (now_ms, applied) = (self.clock.now_ms, self.view.applied());
+        let now_ms = self.clock.now_ms;
+        let applied = self.view.applied();
         let feed = self.feeds.feeds.get_mut(&link).filter(|feed| feed.stage == Stage::Follows);
         match (message, feed) {
             (Message::Copy, None) => {
@@ -120,14 +121,17 @@ impl<T: Caller> Node<T> {
                 }
             }
             (Message::Propose(time_ms, entries), Some(feed)) => {
-                let (mut due_ms, us) = (feed.transit.due_ms(time_ms, now_ms), self.config.id);
+                let mut due_ms = feed.transit.due_ms(time_ms, now_ms);
+                let us = self.config.id;
                 mutant!(LateReplicaProposal, due_ms = now_ms);
                 feed.received += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
                 if feed.received >= FEED_PROPOSAL_BYTES_MAX / 4 {
                     self.link_messages
                         .push((link, Message::Received(mem::take(&mut feed.received))));
                 }
-                let (kind, from, to) = (Some(MessageType::MsgProp.into()), Some(us), Some(us));
+                let kind = Some(MessageType::MsgProp.into());
+                let from = Some(us);
+                let to = Some(us);
                 let proposal =
                     raftpb::Message { r#type: kind, from, to, entries, ..<_>::default() };
                 let proposal = wire::from_peer(proposal, us);
@@ -225,7 +229,8 @@ impl<T: Caller> Node<T> {
     }
 
     fn feed(&mut self, link: u64, feed: &mut Feed, heartbeat: Option<&Heartbeat>) {
-        let (applied, bytes_max) = (self.view.applied(), self.config.append_bytes_max());
+        let applied = self.view.applied();
+        let bytes_max = self.config.append_bytes_max();
         let mut send = |message| self.link_messages.push((link, message));
         if let Some(heartbeat) = heartbeat {
             send(Message::Heartbeat(Heartbeat {
@@ -250,7 +255,8 @@ impl<T: Caller> Node<T> {
     fn next_heartbeat(&mut self) -> Option<Heartbeat> {
         // A learner's raft never forgets a silent leader, so check for silence here.
         let is_cut_off = self.view.is_learner() && self.raft.is_leader_silent();
-        let (leader, term) = (if is_cut_off { 0 } else { self.raft.leader() }, self.raft.term());
+        let leader = if is_cut_off { 0 } else { self.raft.leader() };
+        let term = self.raft.term();
         if self.feeds.announced.replace((leader, term)) == Some((leader, term)) {
             return None;
         }

@@ -194,7 +194,8 @@ impl<T: Caller> Node<T> {
         else {
             return;
         };
-        let (link, now_ms) = (source.link, self.clock.now_ms);
+        let link = source.link;
+        let now_ms = self.clock.now_ms;
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
                 let entries = wire::to_peer(message).entries;
@@ -213,14 +214,16 @@ impl<T: Caller> Node<T> {
         // Back pressure: the source's window stays full while the B+tree is behind.
         let has_room = self.follower.is_some() && self.has_room_for(self.applier.tail());
         let Some(Follower { source: Some(source), .. }) = &mut self.follower else { return };
-        let (time_ms, applied) = (self.clock.now_ms, self.view.applied());
+        let time_ms = self.clock.now_ms;
+        let applied = self.view.applied();
         let index = if has_room { applied } else { source.acknowledged };
         let Unacknowledged { ticks, messages, bytes } = source.unacknowledged;
         let is_due = ticks > 0 || messages >= FEED_ACK_MESSAGES || bytes >= FEED_ACK_BYTES;
         let message = match source.stage {
             Stage::Applies if applied == self.raft.last_index() => {
                 (source.stage, source.acknowledged) = (Stage::Resumes, applied);
-                let (digest, term) = (self.state.digests().latest(), self.raft.last_term());
+                let digest = self.state.digests().latest();
+                let term = self.raft.last_term();
                 let hash = self.raft.entry(applied).as_ref().and_then(hash);
                 Message::Resume(Resume { time_ms, digest, term, hash })
             }

@@ -41,8 +41,8 @@ impl Sources {
     pub fn check_cluster(&mut self, source: usize, cluster: u64) -> Result<(), End> {
         self.seen.insert(source, Some(cluster));
         let others = self.seen.values().flatten().filter(|seen| **seen != cluster).count();
-        let (same, unseen) =
-            (self.seen.values().flatten().count() - others, self.count - self.seen.len());
+        let same = self.seen.values().flatten().count() - others;
+        let unseen = self.count - self.seen.len();
         match self.cluster {
             None if others == 0 => Ok(()),
             None => Err(End::Failed(format!(

@@ -23,7 +23,8 @@ impl Served {
     fn new() -> Served {
         let world = World::open(MemDisk::new());
         let view = world.node.view();
-        let (permissions, lease_ids) = (RefCell::default(), AtomicU64::new(5));
+        let permissions = RefCell::default();
+        let lease_ids = AtomicU64::new(5);
         Served { world, permissions, lease_ids, quota: None, view }
     }
 
@@ -279,7 +280,8 @@ fn a_lease_without_an_id_gets_one() {
 #[test]
 fn permissions_are_checked_on_the_way() {
     let mut served = Served::with_users();
-    let (root, ann) = (served.user("root"), served.user("ann"));
+    let root = served.user("root");
+    let ann = served.user("ann");
     let compact = pb::CompactionRequest::default();
     let revoke = pb::LeaseRevokeRequest { id: 7 };
     let nobody = Claim::new(Ok(None), 0);
@@ -445,7 +447,8 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
     let with_old_token = |name: &str| {
         Claim::new(Ok(Some(AuthInfo { username: name.into(), revision: 1 })), auth_revision)
     };
-    let (root, ann) = (with_old_token("root"), with_old_token("ann"));
+    let root = with_old_token("root");
+    let ann = with_old_token("ann");
     let now_ms = served.world.now_ms;
     assert_eq!(served.frontend().leases(&root, now_ms).map(drop), Ok(()));
     assert_eq!(served.frontend().leases(&ann, now_ms).map(drop), Err(Error::AuthOldRevision));
@@ -482,7 +485,8 @@ fn a_renewal_counts_from_its_arrival_however_late_it_is_confirmed() {
     let mut served = Served::new();
     served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
     served.view.set_sole_leader(false);
-    let (frontend, now_ms) = (served.frontend(), served.world.now_ms);
+    let frontend = served.frontend();
+    let now_ms = served.world.now_ms;
     assert!(matches!(frontend.renew(7, false, now_ms + 8000), LeaseStep::ConfirmRenewal));
     assert!(frontend.lessor.expired(now_ms + 12_000, 1).is_empty());
     assert!(matches!(frontend.renew(7, true, now_ms + 12_000), LeaseStep::Answer(10)));

@@ -58,7 +58,8 @@ pub fn read(
 ) -> Result<(), String> {
     let (len, _) = split(source.len().map_err(|e| e.to_string())?);
     let mut sum = is_checked.then(Sha256::new);
-    let (mut at, mut piece) = (0, vec![0; PIECE]);
+    let mut at = 0;
+    let mut piece = vec![0; PIECE];
     while at < len {
         let want = PIECE.min(usize::try_from(len - at).unwrap_or(PIECE));
         let got = source.read_at(&mut piece[..want], at).map_err(|e| e.to_string())?;

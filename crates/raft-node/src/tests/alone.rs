@@ -8,7 +8,8 @@ use super::*;
 use crate::RecoverError;
 
 pub(super) fn rows(world: &World, bucket: Bucket) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (file, mut found) = (world.backend.snapshot(), Vec::new());
+    let file = world.backend.snapshot();
+    let mut found = Vec::new();
     let mut rows = file.cursor(bucket).expect("it is whole");
     while let Some((key, value)) = rows.next().expect("it is whole") {
         found.push((key.to_vec(), value.to_vec()));
@@ -102,7 +103,8 @@ fn a_voter_or_a_learner_continues_alone_with_its_whole_log() {
 
 #[test]
 fn uncommitted_changes_of_the_membership_do_not_prevent_it() {
-    let (us, remove) = (small().new_member, ConfChangeType::ConfChangeRemoveNode);
+    let us = small().new_member;
+    let remove = ConfChangeType::ConfChangeRemoveNode;
     let add = change(ConfChangeType::ConfChangeAddNode, &other(3));
     for change in [add, change(remove, &us), change(remove, &other(1))] {
         let (disk, last) = survivor(false, vec![change, put("uncommitted")]);
@@ -140,7 +142,8 @@ fn a_second_recovery_raises_the_revision_again() {
     let (disk, last) = survivor(false, vec![put("uncommitted")]);
     small().recover_alone(&shared(&disk), last, 0).expect("it is whole");
     let world = lead(disk, &small());
-    let (disk, last) = (world.disk.crash(Crash::LoseAll), world.node.view().last_entry());
+    let disk = world.disk.crash(Crash::LoseAll);
+    let last = world.node.view().last_entry();
     assert_eq!(small().recover_alone(&shared(&disk), last, 0).expect("it is whole"), 2_000_000_003);
     assert_eq!(small().inspect(&disk).expect("it is whole").last_raise.recoveries, 2);
     assert_eq!(lead(disk, &small()).revision(), 2_000_000_003);

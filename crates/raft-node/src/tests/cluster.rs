@@ -197,7 +197,8 @@ impl Cluster {
             at += root.read_at(at as u64, &mut bytes[at..]).expect("it is intact");
         }
         let SaveSnapshot { index, term, conf_state, .. } = sent.at;
-        let (dir, disk) = (Path::new("/data/member/snap"), &self.members[2].disk);
+        let dir = Path::new("/data/member/snap");
+        let disk = &self.members[2].disk;
         let path = snap::Snapshotter::new(Arc::new(disk.clone()), dir).db_path(index);
         let file = disk.open(&path, Open::Create).expect("the disk has room");
         file.write_at(&bytes, 0).expect("the disk has room");
@@ -212,7 +213,8 @@ impl Cluster {
             ..Message::default()
         };
         let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let (options, state) = (backend::Options::default(), recovery().state);
+        let options = backend::Options::default();
+        let state = recovery().state;
         (message, Incoming::open(&shared_disk, &path, options, &state).expect("the file is whole"))
     }
 }
@@ -329,7 +331,8 @@ fn i20269_a_heartbeat_beyond_the_log_is_refused() {
         commit: Some(commit),
         ..Message::default()
     };
-    let (good, beyond) = (heartbeat(last), heartbeat(last + 1));
+    let good = heartbeat(last);
+    let beyond = heartbeat(last + 1);
     let node = &mut cluster.members[1].node;
     assert_eq!(node.step(good), Ok(()));
     assert_eq!(node.step(beyond), Err(Refusal::LogLost { commit: last + 1, last }));
@@ -348,7 +351,8 @@ fn i10166_an_acknowledgement_beyond_the_log_is_refused() {
         index: Some(index),
         ..Message::default()
     };
-    let (good, beyond) = (acknowledgement(last), acknowledgement(last + 1));
+    let good = acknowledgement(last);
+    let beyond = acknowledgement(last + 1);
     // A former leader may have lost its last entries in a restart.
     let late = Message { to: Some(cluster.id(2)), ..beyond.clone() };
     assert_eq!(cluster.members[2].node.step(late), Ok(()));
@@ -385,7 +389,8 @@ fn i21778_appends_in_reverse_cost_no_rejection() {
 fn a_removed_leader_commits_nothing_more() {
     let mut cluster = Cluster::new();
     let us = recovery_of(0).new_member;
-    let (kind, context) = (ConfChangeType::ConfChangeRemoveNode, us.change_context(false));
+    let kind = ConfChangeType::ConfChangeRemoveNode;
+    let context = us.change_context(false);
     cluster.members[0].node.propose_change(kind, us.id, context, 1);
     cluster.turn(0);
     let removal = cluster.take(MessageType::MsgApp);

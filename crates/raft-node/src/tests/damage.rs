@@ -73,7 +73,8 @@ fn wrong_content_and_missing_files_are_damage() {
 #[test]
 fn a_flipped_bit_in_the_log_never_gives_other_ids() {
     let disk = with_keys(&small(), 1);
-    let (path, ids) = (segment(&disk), small().identity(&disk).expect("an intact log"));
+    let path = segment(&disk);
+    let ids = small().identity(&disk).expect("an intact log");
     let intact = read(&disk, &path);
     for (offset, bit) in (0..512).flat_map(|offset| (0..8).map(move |bit| (offset, bit))) {
         let mut bytes = intact.clone();
@@ -87,7 +88,8 @@ fn a_flipped_bit_in_the_log_never_gives_other_ids() {
 #[test]
 fn a_flipped_byte_in_the_database_is_damage_or_unnoticed() {
     let before = with_keys(&small(), 30);
-    let (bytes, mut found) = (read(&before, DB), 0);
+    let bytes = read(&before, DB);
+    let mut found = 0;
     let is_used = |offset: &usize| bytes[offset / 16 * 16..][..16] != [0; 16];
     for offset in (0..bytes.len()).filter(is_used).step_by(13) {
         let disk = before.crash(Crash::KeepAll);

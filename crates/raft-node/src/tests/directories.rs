@@ -83,7 +83,8 @@ fn an_empty_database_is_made_anew_from_the_log() {
     let mut world = World::open(MemDisk::new());
     world.put("a", 1);
     world.settle();
-    let (disk, db) = (world.disk.crash(Crash::KeepAll), Path::new("/data/member/snap/db"));
+    let disk = world.disk.crash(Crash::KeepAll);
+    let db = Path::new("/data/member/snap/db");
     disk.remove(db).expect("it is there");
     drop(disk.open(db, Open::Create).expect("it is gone"));
     assert_eq!(World::open(disk).revision(), world.revision());
@@ -93,7 +94,8 @@ fn an_empty_database_is_made_anew_from_the_log() {
 /// write.
 #[test]
 fn an_empty_database_that_is_in_use_stays() {
-    let (disk, db) = (MemDisk::new(), Path::new("/data/member/snap/db"));
+    let disk = MemDisk::new();
+    let db = Path::new("/data/member/snap/db");
     disk.create_dir_all(&recovery().snap_dir).expect("the disk has room");
     let file = disk.open(db, Open::Create).expect("a new file");
     assert!(file.try_lock().expect("a lock"));
@@ -109,7 +111,8 @@ fn an_empty_database_that_is_in_use_stays() {
 #[test]
 fn i11613_files_of_an_interrupted_defragmentation_are_removed() {
     let world = World::open(MemDisk::new());
-    let (disk, snap) = (world.disk.crash(Crash::KeepAll), Path::new("/data/member/snap"));
+    let disk = world.disk.crash(Crash::KeepAll);
+    let snap = Path::new("/data/member/snap");
     for name in ["db.tmp.123", "0000000000000002-0000000000000009.snap.tmp"] {
         drop(disk.open(&snap.join(name), Open::Create).expect("a new file"));
     }
@@ -134,7 +137,8 @@ fn nothing_begins_beside_half_a_restore() {
 /// replace it.
 #[test]
 fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
-    let (disk, half) = (MemDisk::new(), Path::new("/data/member.restoring"));
+    let disk = MemDisk::new();
+    let half = Path::new("/data/member.restoring");
     disk.create_dir_all(half).expect("the disk has room");
     let shared_disk: Arc<dyn Disk> = Arc::new(disk);
     let recovery = Recovery { wal_dir: "/log".into(), ..recovery() };
@@ -164,7 +168,8 @@ fn a_database_without_a_member_that_its_log_has_is_refused() {
 #[test]
 fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
     const LAST: u64 = 9;
-    let (first, us) = (MemDisk::new(), recovery().new_member);
+    let first = MemDisk::new();
+    let us = recovery().new_member;
     let shared_disk: Arc<dyn Disk> = Arc::new(first.clone());
     drop(recovery().open(&shared_disk).expect("a new directory"));
     let sent = Snapshotter::new(Arc::clone(&shared_disk), &recovery().snap_dir).db_path(LAST);

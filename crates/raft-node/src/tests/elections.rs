@@ -15,10 +15,12 @@ fn other(is_learner: bool) -> Member {
 fn last_voter() -> (World, Message) {
     let mut world = World::open(MemDisk::new());
     let other = other(false);
-    let (kind, context) = (ConfChangeType::ConfChangeAddNode, other.change_context(false));
+    let kind = ConfChangeType::ConfChangeAddNode;
+    let context = other.change_context(false);
     world.node.propose_change(kind, other.id, context, 1);
     world.settle();
-    let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
+    let term = world.node.raft.term() + 1;
+    let last = world.node.raft.last_index();
     let removal = ConfChange::of(9, ConfChangeType::ConfChangeRemoveNode, other.id, Bytes::new());
     let data = Bytes::from(removal.encode_to_vec());
     let append = Message {
@@ -37,7 +39,8 @@ fn last_voter() -> (World, Message) {
 
 /// Builds the append that the removed leader sends after `removal`.
 fn next(removal: &Message) -> Message {
-    let (term, index) = (removal.term(), removal.index() + 1);
+    let term = removal.term();
+    let index = removal.index() + 1;
     let entries = vec![raftpb::Entry::normal(term, index + 1, Bytes::new())];
     Message { index: Some(index), log_term: Some(term), entries, ..removal.clone() }
 }
@@ -70,7 +73,8 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
 fn no_message_leaves_before_its_term_is_durable() {
     let mut world = World::open(MemDisk::new());
     let learner = other(true);
-    let (kind, context) = (ConfChangeType::ConfChangeAddLearnerNode, learner.change_context(false));
+    let kind = ConfChangeType::ConfChangeAddLearnerNode;
+    let context = learner.change_context(false);
     world.node.propose_change(kind, learner.id, context, 1);
     world.settle();
     let term = world.node.view().term();

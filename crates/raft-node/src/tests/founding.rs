@@ -167,7 +167,8 @@ fn recoveries_by_older_releases_are_counted() {
 #[test]
 fn root_gets_the_rows_that_the_requests_write() {
     use etch_api::pb::etcdserverpb as pb;
-    let (name, options) = (ROOT.to_owned(), Some(authpb::UserAddOptions { no_password: false }));
+    let name = ROOT.to_owned();
+    let options = Some(authpb::UserAddOptions { no_password: false });
     let hashed_password = "aGFzaA==".into();
     let user = pb::AuthUserAddRequest { name, options, hashed_password, ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };

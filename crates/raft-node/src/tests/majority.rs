@@ -163,7 +163,8 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     let other = unreachable_member();
     world.change(ADD, &other, 1);
     world.wait(300);
-    let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
+    let term = world.node.raft.term() + 1;
+    let last = world.node.raft.last_index();
     let from_other = |kind: raftpb::MessageType| raftpb::Message {
         r#type: Some(kind.into()),
         from: Some(other.id),
@@ -190,7 +191,8 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
 #[test]
 fn a_leader_that_is_removed_leads_no_more() {
     let mut world = World::open(MemDisk::new());
-    let (us, other) = (recovery().new_member, unreachable_member());
+    let us = recovery().new_member;
+    let other = unreachable_member();
     world.change(ADD, &other, 1);
     world.wait(300);
     world.change(ConfChangeType::ConfChangeRemoveNode, &us, 2);
@@ -254,7 +256,8 @@ fn i12285_a_forced_new_cluster_keeps_no_learner() {
 #[test]
 fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     let mut world = World::open(MemDisk::new());
-    let (us, other) = (recovery().new_member, unreachable_member());
+    let us = recovery().new_member;
+    let other = unreachable_member();
     world.put("kept", 9);
     world.change(ADD, &other, 1);
     world.wait(300);
@@ -299,7 +302,8 @@ fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
 fn a_learner_can_begin_a_new_cluster() {
     let joined = Recovery { joins: Some(7), ..recovery() };
     let mut world = World::start(MemDisk::new(), &joined);
-    let (leader, us) = (unreachable_member(), Member { is_learner: true, ..recovery().new_member });
+    let leader = unreachable_member();
+    let us = Member { is_learner: true, ..recovery().new_member };
     let additions = [(ADD, &leader), (ConfChangeType::ConfChangeAddLearnerNode, &us)];
     let add = |((kind, member), index): ((ConfChangeType, &Member), u64)| {
         let change = ConfChange::of(0, kind, member.id, member.change_context(false));
@@ -357,7 +361,8 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
 fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
     const LEARNER: ConfChangeType = ConfChangeType::ConfChangeAddLearnerNode;
     const REMOVE: ConfChangeType = ConfChangeType::ConfChangeRemoveNode;
-    let (leader, voter) = (unreachable_member(), recovery().new_member);
+    let leader = unreachable_member();
+    let voter = recovery().new_member;
     let learner = Member { is_learner: true, ..voter.clone() };
     let third = Member::new("third", &["http://third:2380".to_owned()], "", None);
     let change = |kind, member: &Member, promotes| {
@@ -369,7 +374,8 @@ fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
         let entry = etch_api::internal::encode_entry(1, RequestKind::Put, &put.encode_to_vec());
         (EntryType::EntryNormal, entry.to_vec())
     };
-    let (as_voter, as_learner) = (change(ADD, &voter, false), change(LEARNER, &learner, false));
+    let as_voter = change(ADD, &voter, false);
+    let as_learner = change(LEARNER, &learner, false);
     for (case, joining, uncommitted) in [
         ("another is added", &as_voter, change(ADD, &third, false)),
         ("the leader is removed", &as_voter, change(REMOVE, &leader, false)),

@@ -31,7 +31,8 @@ fn learner(is_observer: bool, quota_bytes: u64) -> World {
 impl World {
     /// Receives and applies one committed entry.
     fn follow(&mut self, kind: EntryType, data: Bytes) {
-        let (index, log_term) = (self.node.raft.last_index(), self.node.raft.last_term());
+        let index = self.node.raft.last_index();
+        let log_term = self.node.raft.last_term();
         let append = Message {
             r#type: Some(MessageType::MsgApp.into()),
             from: Some(leader().id),

@@ -169,8 +169,12 @@ fn url(socket: &TcpListener) -> String {
 fn an_etcd_refuses_the_same() {
     let program = program();
     run(async {
-        let (ours, theirs, clients) = (free().await, free().await, free().await);
-        let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));
+        let ours = free().await;
+        let theirs = free().await;
+        let clients = free().await;
+        let our_url = url(&ours);
+        let their_url = url(&theirs);
+        let client = url(&clients);
         let id = member_id(&their_url);
         let cluster = cluster_id(&mut [id]);
         let change = |settings: &mut etch_raft_transport::Settings| settings.cluster = cluster;
@@ -189,7 +193,8 @@ fn an_etcd_refuses_the_same() {
             let what = format!("{} {}", request.method(), request.uri());
             let answers = [&member.url, &their_url].map(|url| ask_at(url, request.clone()));
             let [our, their] = answers;
-            let (our, their) = (our.await, their.await);
+            let our = our.await;
+            let their = their.await;
             assert_eq!((our.status(), our.body()), (their.status(), their.body()), "{what}");
             for (name, value) in their.headers().iter().filter(|(name, _)| *name != "date") {
                 assert_eq!(our.headers().get(name), Some(value), "{what}: {name}");
@@ -205,9 +210,14 @@ fn an_etcd_refuses_the_same() {
 fn an_etcd_takes_this_for_a_follower() {
     let program = program();
     run(async {
-        let (ours, theirs, clients) = (free().await, free().await, free().await);
-        let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));
-        let (us, them) = (member_id(&our_url), member_id(&their_url));
+        let ours = free().await;
+        let theirs = free().await;
+        let clients = free().await;
+        let our_url = url(&ours);
+        let their_url = url(&theirs);
+        let client = url(&clients);
+        let us = member_id(&our_url);
+        let them = member_id(&their_url);
         let cluster = cluster_id(&mut [us, them]);
         let change = |settings: &mut etch_raft_transport::Settings| settings.cluster = cluster;
         let mut member = Member::on(ours, our_url.clone(), us, change, false);

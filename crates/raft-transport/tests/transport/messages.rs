@@ -13,7 +13,8 @@ use crate::member::{CLUSTER, Closed, Heard, Member, append, message, run};
 
 /// Two members that have both streams open in both directions.
 async fn pair() -> (Member, Member) {
-    let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+    let mut a = Member::new(0xa).await;
+    let mut b = Member::new(0xb).await;
     a.knows(&b);
     b.knows(&a);
     a.heard_by(b.id).await;
@@ -32,7 +33,8 @@ fn all_messages_arrive_and_appends_in_order() {
         for batch in appends.chunks(7) {
             a.transport.send([batch, std::slice::from_ref(&other)].concat());
         }
-        let (mut received, mut others) = (Vec::new(), 0);
+        let mut received = Vec::new();
+        let mut others = 0;
         while received.len() < appends.len() || others < appends.len().div_ceil(7) {
             match b.message().await {
                 message if message.r#type() == MessageType::MsgApp => received.push(message),
@@ -56,7 +58,8 @@ fn all_messages_arrive_and_appends_in_order() {
 #[test]
 fn a_sender_that_is_no_member_yet_is_answered() {
     run(async {
-        let (mut leader, mut joiner) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut leader = Member::new(0xa).await;
+        let mut joiner = Member::new(0xb).await;
         leader.knows(&joiner);
         let first = append(leader.id, joiner.id, 0, Bytes::from_static(b"x"));
         leader.transport.send(vec![first.clone()]);
@@ -96,7 +99,8 @@ fn what_a_peer_was_sent_before_its_removal_arrives() {
 #[test]
 fn i9884_a_proposal_is_sent_once() {
     run(async {
-        let (a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         let first = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", first.local_addr().expect("bound"));
         a.transport.add_remote(b.id, vec![url, b.url.clone()]);
@@ -123,7 +127,8 @@ fn i9884_a_proposal_is_sent_once() {
 #[test]
 fn a_peer_that_refuses_connections_is_reached_on_its_own_streams() {
     run(async {
-        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         let closed = Closed::new();
         a.transport.set_peer(b.id, vec![closed.url.clone()]);
         b.knows(&a);
@@ -162,7 +167,8 @@ fn a_process_that_has_ended_is_told_from_a_peer_that_is_silent() {
 #[test]
 fn a_peer_whose_own_streams_are_open_has_not_ended() {
     run(async {
-        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         let front = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         a.transport.set_peer(b.id, vec![format!("http://{}", front.local_addr().expect("bound"))]);
         b.knows(&a);

@@ -109,7 +109,8 @@ fn i16377_a_receiver_that_gave_up_is_reported() {
 fn a_peer_that_stays_away_is_reported_again() {
     run_ahead(async {
         let (to_nobody, _) = unbounded_channel();
-        let (wire, url) = (Arc::new(Wire(to_nobody)), "http://a:2380".to_owned());
+        let wire = Arc::new(Wire(to_nobody));
+        let url = "http://a:2380".to_owned();
         let mut a = Member::behind(wire, url, 0xa, |_| {}, false);
         a.transport.set_peer(0xb, vec!["http://b:2380".to_owned()]);
         for _ in 0..3 {

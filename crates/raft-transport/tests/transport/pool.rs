@@ -47,7 +47,8 @@ impl Dialer for Counting {
 async fn errors(client: &Arc<Client>, requests: usize, time: Duration) -> Vec<CallError> {
     let mut calls = JoinSet::new();
     for _ in 0..requests {
-        let (client, limits) = (Arc::clone(client), CallLimits { time, body: 0 });
+        let client = Arc::clone(client);
+        let limits = CallLimits { time, body: 0 };
         let urls = ["http://127.0.0.1:1".to_owned()];
         calls.spawn(async move { client.call(&urls, Request::new(Bytes::new()), limits).await });
     }

@@ -15,7 +15,8 @@ type Refused = (Request<Bytes>, u16, &'static str);
 
 /// Builds the table of invalid requests for the given member and cluster IDs.
 pub fn requests(member: u64, cluster: u64) -> Vec<Refused> {
-    let (member, cluster) = (format!("{member:x}"), format!("{cluster:x}"));
+    let member = format!("{member:x}");
+    let cluster = format!("{cluster:x}");
     let request = |method: Method, path: &str, change: &[(&'static str, &str)]| {
         let mut headers = vec![
             ("x-server-from", "b"),
@@ -82,7 +83,8 @@ fn i17814_i20071_requests_are_refused_as_etcd_refuses_them() {
 #[test]
 fn i12506_only_a_removed_member_is_told_so() {
     run(async {
-        let (a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         a.knows(&b);
         b.knows(&a);
         b.heard_by(a.id).await;

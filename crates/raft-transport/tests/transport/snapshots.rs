@@ -37,7 +37,8 @@ async fn no_more_reports(mut member: Member) {
 #[test]
 fn a_snapshot_arrives_whole() {
     run(async {
-        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         a.knows(&b);
         // The snapshot's own term is 1, so this must not abort it.
         a.transport.end_snapshots_before(1);
@@ -55,7 +56,8 @@ fn a_snapshot_arrives_whole() {
 #[test]
 fn i21418_a_snapshot_that_breaks_off_is_not_taken_for_whole() {
     run(async {
-        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         a.knows(&b);
         a.transport.send_snapshot(snapshot(a.id, b.id), source(200, true));
         let (_, database) = b.wait("the snapshot", installed).await;
@@ -127,7 +129,8 @@ impl SnapshotSource for Endless {
 #[test]
 fn a_snapshot_for_which_there_is_no_thread_is_reported() {
     run(async {
-        let (mut a, b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let b = Member::new(0xb).await;
         a.knows(&b);
         a.runs_out_of_threads();
         a.transport.send_snapshot(snapshot(a.id, b.id), source(1, false));
@@ -141,7 +144,8 @@ fn a_snapshot_for_which_there_is_no_thread_is_reported() {
 #[test]
 fn a_snapshot_ends_with_the_leadership() {
     run(async {
-        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let mut a = Member::new(0xa).await;
+        let mut b = Member::new(0xb).await;
         a.knows(&b);
         b.knows(&a);
         a.heard_by(b.id).await;

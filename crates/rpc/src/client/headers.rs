@@ -137,7 +137,8 @@ impl Responses {
 
     /// Decodes a header block, and returns how the call has ended if the block tells that.
     pub(super) fn end(&mut self, block: &[u8], is_last: bool) -> Result<Option<End>, Broken> {
-        let (last, generation) = (&mut self.last[usize::from(is_last)], self.decoder.generation());
+        let last = &mut self.last[usize::from(is_last)];
+        let generation = self.decoder.generation();
         if last.1 != generation || last.0 != block {
             let mut fields = Fields::new(BLOCK_MAX);
             self.decoder.decode(block, &mut fields)?;

@@ -100,7 +100,8 @@ impl Head {
         }
         let uri = uri(&method, &pseudo, parsed)?;
         let content = ContentType::of(&headers);
-        let (validated, note) = (Cell::new(None), OnceCell::new());
+        let validated = Cell::new(None);
+        let note = OnceCell::new();
         Ok(Head { method, uri, headers, content, length, validated, note })
     }
 }

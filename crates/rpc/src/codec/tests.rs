@@ -384,7 +384,8 @@ fn streams_share_the_connections_window() {
                 ends += usize::from(out.flags & END != 0);
             }
         }
-        let (least, most) = (got[1].min(got[3]).min(got[5]), got[1].max(got[3]).max(got[5]));
+        let least = got[1].min(got[3]).min(got[5]);
+        let most = got[1].max(got[3]).max(got[5]);
         assert!(most - least <= 2 * 65_536, "{got:?}");
         test.feed(&window(0, 65_535)).expect("room");
     }

@@ -40,7 +40,8 @@ fn large_requests_wait_for_earlier_answers_and_small_ones_pass() {
         let stream = request("Bidi").body(()).expect("request");
         let mut ready = client.clone().ready().await.expect("ready");
         let (echoes, mut stream) = ready.send_request(stream, false).expect("send");
-        let (body, mut responses) = (frame(&[7; LEN]), Vec::new());
+        let body = frame(&[7; LEN]);
+        let mut responses = Vec::new();
         for _ in 0..400 {
             let head = request("Later").body(()).expect("request");
             let response = send(&client, head, body.clone()).await;

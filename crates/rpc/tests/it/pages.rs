@@ -56,7 +56,8 @@ impl Handler for Pages {
 fn serve(limits: Limits, drain: Rc<Notify>) -> (JoinHandle<Closed>, DuplexStream) {
     let (client, io) = tokio::io::duplex(64 * 1024);
     let draining = async move { drain.notified().await };
-    let (pages, limits) = (Rc::new(Pages::default()), Rc::new(limits));
+    let pages = Rc::new(Pages::default());
+    let limits = Rc::new(limits);
     let closed = spawn_local(serve_connection(io, pages, Peer::default(), limits, draining));
     (closed, client)
 }
@@ -161,7 +162,8 @@ fn large_bodies_wait_for_each_other_with_or_without_a_length() {
                 ..Limits::default()
             };
             let (_closed, client) = connect(limits, Rc::default()).await;
-            let (body, mut answers) = (Bytes::from(vec![b'x'; LEN]), Vec::new());
+            let body = Bytes::from(vec![b'x'; LEN]);
+            let mut answers = Vec::new();
             for _ in 0..100 {
                 let mut head = post();
                 if has_length {

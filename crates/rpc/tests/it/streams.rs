@@ -45,7 +45,8 @@ fn messages_of_a_batch_share_frames() {
         let (_served, client) = connect(Limits::default()).await;
         let (response, _send) = open(&client, "Count").await;
         let mut body = response.await.expect("response").into_body();
-        let (mut bytes, mut frames) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut frames = 0;
         while let Some(data) = body.data().await {
             bytes.extend_from_slice(&data.expect("data"));
             frames += 1;

@@ -8,7 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use etch_rpc::*;
 
 fn err(code: &str, message: &str) -> Outcome {
-    let (code, message) = (code.to_string(), message.to_string());
+    let code = code.to_string();
+    let message = message.to_string();
     Outcome { http: 200, body: Bytes::new(), code, message, trailers_only: true }
 }
 
@@ -192,7 +193,8 @@ fn a_lazy_answer_is_made_as_the_client_reads() {
         let response = send(&client, head, frame(b"")).await.await.expect("response");
         let made = served.server.made.clone();
         let mut body = response.into_body();
-        let (mut got, mut most) = (0, 0);
+        let mut got = 0;
+        let mut most = 0;
         while let Some(data) = body.data().await {
             let n = data.expect("data").len();
             got += n;

@@ -68,7 +68,8 @@ impl Archiver {
         if !config.archive.is_on() {
             return Ok(None);
         }
-        let (member, progress) = (&server.member, Arc::<etch_archive::Shared>::default());
+        let member = &server.member;
+        let progress = Arc::<etch_archive::Shared>::default();
         let context = Arc::new(Context {
             server: Arc::downgrade(server),
             access: Access::new(&config.archive.store)?,
@@ -219,10 +220,12 @@ fn settings(config: &Config, server: &Shared) -> Result<Settings, String> {
 }
 
 fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
-    let (member, server) = (&server.member, Arc::downgrade(server));
+    let member = &server.member;
+    let server = Arc::downgrade(server);
     member.metrics.add_source(move |metrics| {
         let (Some(to), Some(server)) = (&metrics.archive, server.upgrade()) else { return };
-        let (figures, now_ms) = (progress.figures(), server.member.clock.now_ms());
+        let figures = progress.figures();
+        let now_ms = server.member.clock.now_ms();
         let read_ms = server.monitored().read_ms;
         to.lag.set_size(archive_lag_ms(&progress, now_ms, read_ms) / 1000);
         let failing_ms = progress.outage().map(|outage| now_ms.saturating_sub(outage.since_ms));

@@ -127,7 +127,8 @@ impl etch_archive::Member for Source<'_> {
 
     fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String> {
         let Some(server) = self.context.server.upgrade() else { return Ok(()) };
-        let (member, store) = (&server.member, &server.member.store);
+        let member = &server.member;
+        let store = &server.member.store;
         let Some(trial_bytes) = trial_bytes else {
             let why = || {
                 format!(

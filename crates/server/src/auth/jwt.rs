@@ -71,7 +71,8 @@ impl Jwt {
                 .map(Some)
                 .map_err(|e| format!("{BAD_OPTIONS}: {name}: {path}: {e}")),
         };
-        let (public, private) = (read("pub-key")?, read("priv-key")?);
+        let public = read("pub-key")?;
+        let private = read("priv-key")?;
         let method = option("sign-method").unwrap_or_default();
         Self::new(method, private.as_deref(), public.as_deref(), ttl_seconds)
     }
@@ -225,7 +226,8 @@ mod tests {
 
     #[test]
     fn each_algorithm_takes_its_own_tokens_and_no_others() {
-        let (first, second) = (private("RS256"), private("RS256"));
+        let first = private("RS256");
+        let second = private("RS256");
         for name in ALL {
             let own = if name.starts_with(['R', 'P']) { first.clone() } else { private(name) };
             let signer = jwt(name, &own);
@@ -353,7 +355,8 @@ ybEZknygoNYW8/96PQIDAQAB
 
     #[test]
     fn a_verified_token_is_cached_until_it_expires() {
-        let (signer, verified) = (jwt("HS256", b"secret"), Verified::default());
+        let signer = jwt("HS256", b"secret");
+        let verified = Verified::default();
         let token = signer.sign("ann", 7, 1000.0).unwrap();
         assert!(verified.user(&signer, &token, 1000.0).is_ok());
         assert_eq!(verified.known.borrow().len(), 1);

@@ -40,7 +40,8 @@ impl Net {
         deadline: Option<Instant>,
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
-        let (member, subject) = (&self.member, &usage.subject);
+        let member = &self.member;
+        let subject = &usage.subject;
         usage.is_permitted.set(self.frontend().is_permitted(
             call.method,
             &call.claim,
@@ -53,7 +54,8 @@ impl Net {
         if budgets::is_release(&request, has_lease, exists) {
             return Ok(None);
         }
-        let (budgets, cached) = (&self.shared.usage.budgets, &self.budgets);
+        let budgets = &self.shared.usage.budgets;
+        let cached = &self.budgets;
         let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
         let adding = match usage.paid {
             Some(_) => budgets.admit_paid(cached, &request, stored)?,

@@ -56,7 +56,9 @@ struct Summary {
 
 impl Summary {
     fn of(found: &RangeReply) -> Self {
-        let (count, kvs, revision) = (found.count, found.kvs, found.revision);
+        let count = found.count;
+        let kvs = found.kvs;
+        let revision = found.revision;
         Self { count, kvs, len: found.encoded_len(), revision }
     }
 }
@@ -119,7 +121,8 @@ pub fn answer_confirmed(
 
 #[inline(never)]
 fn reserve_range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
-    let (need, request) = (reserve::of_range(net, &call, request), request.clone());
+    let need = reserve::of_range(net, &call, request);
+    let request = request.clone();
     reserve::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
 }
 
@@ -323,7 +326,8 @@ async fn read_blocking(
 ) -> Result<Reply, Status> {
     let _permit = if is_cold { Some(net.cold_read().await) } else { None };
     net.frontend().check_txn(claim, request)?;
-    let (store, request) = (Arc::clone(&net.member.store), Arc::clone(request));
+    let store = Arc::clone(&net.member.store);
+    let request = Arc::clone(request);
     let read = run_blocking(move |is_canceled| store.read_txn_until(&request, is_canceled)).await;
     net.frontend().check_unchanged(claim)?;
     Ok(read??)

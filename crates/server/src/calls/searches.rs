@@ -89,7 +89,8 @@ mod tests {
     }
 
     fn range(key: &[u8], range_end: &[u8]) -> RangeRequest {
-        let (key, range_end) = (key.to_vec().into(), range_end.to_vec().into());
+        let key = key.to_vec().into();
+        let range_end = range_end.to_vec().into();
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
@@ -106,10 +107,13 @@ mod tests {
         let backend = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
         let (store, mut writer, _) = Store::open(backend).unwrap();
         put(&mut writer, 1..10_001);
-        let (arrived, served) = (Rc::new(Notify::new()), Rc::new(Cell::new(0)));
+        let arrived = Rc::new(Notify::new());
+        let served = Rc::new(Cell::new(0));
         let searches = Searches::default();
         (0..2).for_each(|_| searches.add(begin(&store)));
-        let (steps, left, ended) = (Cell::new(0), Cell::new(2), Notify::new());
+        let steps = Cell::new(0);
+        let left = Cell::new(2);
+        let ended = Notify::new();
         let step = |search: Box<Search>| {
             assert_eq!(
                 served.get(),
@@ -133,7 +137,9 @@ mod tests {
         let runtime = Builder::new_current_thread().build_local(LocalOptions::default()).unwrap();
         runtime.block_on(async {
             // A client that, on each notification, puts a key and reads it back.
-            let (arrived, served, store) = (arrived.clone(), served.clone(), store.clone());
+            let arrived = arrived.clone();
+            let served = served.clone();
+            let store = store.clone();
             tokio::task::spawn_local(async move {
                 loop {
                     arrived.notified().await;

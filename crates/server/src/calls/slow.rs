@@ -95,7 +95,8 @@ fn size(len: usize) -> i64 {
 }
 
 fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
-    let (request_size, answer_size) = (size(message.len()), size(answer.len()));
+    let request_size = size(message.len());
+    let answer_size = size(answer.len());
     let of = |requests, answers, content| Stats {
         requests,
         request_size,
@@ -150,7 +151,8 @@ pub fn read(
     answer: Result<String, &Status>,
 ) {
     let member = &net.member;
-    let (message, expected) = ("apply request took too long", net.shared.limits.slow_apply);
+    let message = "apply request took too long";
+    let expected = net.shared.limits.slow_apply;
     member.metrics.server.slow_applies.add(1);
     match answer {
         Ok(response) => {

@@ -126,7 +126,8 @@ impl StreamCall {
         received: usize,
         takes: Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
-        let (budgets, cached) = (&self.net.shared.usage.budgets, &self.net.budgets);
+        let budgets = &self.net.shared.usage.budgets;
+        let cached = &self.net.budgets;
         let request = self.request_info(claim, subject, received);
         // Streams never write keys, so the stored size does not matter.
         budgets.admit(cached, &request, None, |_| 0)?;
@@ -141,7 +142,8 @@ impl StreamCall {
         received: usize,
         takes: impl FnOnce() -> Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
-        let (budgets, cached) = (&self.net.shared.usage.budgets, &self.net.budgets);
+        let budgets = &self.net.shared.usage.budgets;
+        let cached = &self.net.budgets;
         let Some(usage) = self.usage.as_ref().filter(|_| budgets.are_set()) else {
             return Ok(Vec::new());
         };
@@ -163,7 +165,8 @@ impl StreamCall {
         subject: &'a Subject,
         received: usize,
     ) -> RequestInfo<'a> {
-        let (who, at) = (Who::new(claim, self.info.peer()), Instant::now());
+        let who = Who::new(claim, self.info.peer());
+        let at = Instant::now();
         RequestInfo { method: self.method, who, subject, is_permitted: true, received, at }
     }
 
@@ -211,7 +214,8 @@ impl Drop for StreamCall {
         // The client decides how long a stream lives, so its duration is not a latency.
         self.net.member.metrics.handled(self.method, self.end.code, 0);
         let Some(usage) = &self.usage else { return };
-        let (usage, tracker) = (usage.borrow(), &self.net.shared.usage);
+        let usage = usage.borrow();
+        let tracker = &self.net.shared.usage;
         let ended = Ended {
             method: self.method,
             is_whole: true,

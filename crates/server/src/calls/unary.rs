@@ -188,7 +188,8 @@ impl Net {
 
     /// Ends a call: counts it, logs it if it was slow, and sends the answer.
     pub fn end(&self, mut call: Call, answer: Result<Answer, Status>) {
-        let (now, mut counted) = (Instant::now(), None);
+        let now = Instant::now();
+        let mut counted = None;
         let (payload, matches) = match answer {
             Ok(Answer::Reply(reply)) => (self.encode(call.method, &reply), None),
             Ok(Answer::Whole(message)) => (message.into(), None),
@@ -225,7 +226,8 @@ impl Net {
     /// Ends a call that was canceled or has exceeded its deadline.
     pub fn abandon(&self, mut call: Call) {
         let late = || Status::new(Code::DeadlineExceeded, "context deadline exceeded");
-        let (now, status) = (Instant::now(), call.reply.lost().unwrap_or_else(late));
+        let now = Instant::now();
+        let status = call.reply.lost().unwrap_or_else(late);
         self.count(&mut call, status.code, now);
         self.usage(&mut call, Err(&status), None, now);
         call.reply.err(status);
@@ -337,7 +339,8 @@ impl Net {
     /// Counts an ended call in the metrics, and returns its duration in milliseconds. As in etcd, a request whose
     /// client has given up counts as failed, even if it was executed afterwards.
     fn count(&self, call: &mut Call, code: Code, now: Instant) -> u64 {
-        let (metrics, clock) = (&self.member.metrics, &self.member.clock);
+        let metrics = &self.member.metrics;
+        let clock = &self.member.clock;
         let took_ms = clock.ms_at(now).saturating_sub(call.began_ms);
         // A compaction may go on for long after its entry was applied.
         let may_fail = matches!(call.counts_as, Some((op, _)) if op != Op::Compaction);
@@ -361,7 +364,8 @@ impl Net {
             call.counts_as = Some((Op::Range, false));
             return self.count(call, lost.code, now);
         }
-        let (member, method) = (Arc::clone(&self.member), call.method);
+        let member = Arc::clone(&self.member);
+        let method = call.method;
         let took_ms = member.clock.ms_at(now).saturating_sub(call.began_ms);
         answer.on_end(move |code| {
             member.metrics.handled(method, code, took_ms);
@@ -381,8 +385,8 @@ impl Net {
         took_ms: u64,
         answer: impl FnOnce() -> slow::Answer<'a>,
     ) {
-        let (limit, logs_all) =
-            (self.shared.limits.slow_call, self.member.log.enabled(Level::Debug));
+        let limit = self.shared.limits.slow_call;
+        let logs_all = self.member.log.enabled(Level::Debug);
         if u128::from(took_ms) < limit.as_millis() && !logs_all {
             return;
         }

@@ -236,7 +236,8 @@ struct Alarm {
 
 fn overview(history: &History, net: &Net, samples: usize) -> Overview {
     let member = &net.member;
-    let (us, leader) = (member.identity.member, member.view.leader());
+    let us = member.identity.member;
+    let leader = member.view.leader();
     let (size, in_use) = member.sizes();
     let table = member.members();
     let members = table.iter().map(|row| Row {
@@ -319,7 +320,8 @@ fn users(view: &View, claim: &Claim) -> Users {
 
 fn grants(view: &View, role: &str) -> Vec<Grant> {
     if role == ROOT {
-        let (key, range_end) = (STANDARD.encode("\0"), STANDARD.encode("\0"));
+        let key = STANDARD.encode("\0");
+        let range_end = STANDARD.encode("\0");
         return vec![Grant { read: true, write: true, key, range_end }];
     }
     let grant = |permission: &Permission| {

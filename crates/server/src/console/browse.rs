@@ -86,7 +86,8 @@ pub async fn answer(
         let (key, end) = range.to_parts();
         net.frontend().require(claim, |view, who| view.check_read(who, &key, &end)).map(|()| range)
     };
-    let (store, pool) = (Arc::clone(&net.member.store), &net.shared.scans);
+    let store = Arc::clone(&net.member.store);
+    let pool = &net.shared.scans;
     let answer = match path {
         "/api/versions" => {
             range(&request.key, false)?;
@@ -137,7 +138,8 @@ pub async fn answer(
 fn find_deleted(store: &Store, range: &KeyRange, request: &Request) -> Result<Value, ReadError> {
     let first = Revision::new(store.compact_revision() + 1, 0);
     let from = request.after.as_ref().and_then(|after| Revision::decode(&after.0));
-    let (from, last) = (from.map_or(first, |(from, _)| from.max(first)), store.revision());
+    let from = from.map_or(first, |(from, _)| from.max(first));
+    let last = store.revision();
     let history = store.history(range, from.main, last, HISTORY_BUDGET, Paging::Wait)?;
     let part = &request.part.0[..];
     let mut found = history.events.iter().filter(|event| {
@@ -161,7 +163,8 @@ fn show(request: &Request) -> Value {
     let view = View { shows_secrets: request.reveal, shows_managed_fields: false };
     let [old, new] =
         [&request.before, &request.value].map(|value| value.as_ref().map(|value| &value.0[..]));
-    let (before, value) = (old.unwrap_or_default(), new.unwrap_or_default());
+    let before = old.unwrap_or_default();
+    let value = new.unwrap_or_default();
     let decoded = etch_values::decode(value);
     let is_secret = etch_values::is_secret(key, value, decoded.as_ref());
     if request.compare {

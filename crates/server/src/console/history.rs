@@ -140,8 +140,8 @@ impl Totals {
         let latency = |histogram: &Histogram, added: &[u64]| {
             histogram.quantile(QUANTILE, added).map(|seconds| rounded(seconds * 1e3))
         };
-        let (reads, writes) =
-            (added(&self.reads, &before.reads), added(&self.writes, &before.writes));
+        let reads = added(&self.reads, &before.reads);
+        let writes = added(&self.writes, &before.writes);
         let disk = &metrics.disk;
         Sample {
             at: unix_ms(),

@@ -50,7 +50,8 @@ impl Cgroup {
         // A line is `number:controllers:path`; version 2 has the number 0 and no controllers.
         let lines = listed.lines().filter_map(|line| {
             let mut parts = line.splitn(3, ':');
-            let (number, controllers) = (parts.next()?, parts.next()?);
+            let number = parts.next()?;
+            let controllers = parts.next()?;
             let (names, top) = match (number, controllers) {
                 ("0", "") => (&V2, root.to_owned()),
                 _ if controllers.split(',').any(|c| c == "memory") => (&V1, root.join("memory")),

@@ -198,7 +198,8 @@ impl Memory {
             Need::Bytes(bytes) => (bytes, false),
             Need::Urgent(bytes) => (bytes, true),
         };
-        let (limit, used) = (self.limit(), self.used());
+        let limit = self.limit();
+        let used = self.used();
         let with_these = |reserved: u64| {
             let rest = limit.saturating_sub(used).saturating_sub(reserved);
             let most = if self.is_near() { rest / NEAR_SHARE_DIVISOR } else { rest };

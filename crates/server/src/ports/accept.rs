@@ -132,7 +132,8 @@ pub async fn serve(
     let shares = Arc::new(Shares::new(threads.clients.len() + 1));
     let mut ports = JoinSet::new();
     for listener in listeners {
-        let (threads, shares) = (Arc::clone(&threads), Arc::clone(&shares));
+        let threads = Arc::clone(&threads);
+        let shares = Arc::clone(&shares);
         let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
         ports.spawn(acceptor.run(stop.clone()));
     }

@@ -30,7 +30,8 @@ pub fn archived_moment(
     timeline: u32,
     Mark { index, revision, time_ms, .. }: Mark,
 ) -> ArchivedMoment {
-    let (time, age_seconds) = (format_time(time_ms), unix_ms().saturating_sub(time_ms) / 1000);
+    let time = format_time(time_ms);
+    let age_seconds = unix_ms().saturating_sub(time_ms) / 1000;
     ArchivedMoment { timeline, index, revision, time, age_seconds, warnings: Vec::new() }
 }
 
@@ -43,7 +44,8 @@ pub async fn look_up<T: Send + 'static>(
     join: &JoinState,
     query: impl FnOnce(&Archive) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, String> {
-    let (flags, cancel) = (join.config.archive.store.clone(), Cancel::default());
+    let flags = join.config.archive.store.clone();
+    let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     let read = async {
         // Allow only one archive read at a time, since this endpoint needs no login.
@@ -70,7 +72,8 @@ fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error
         return Err(Error::Damaged(problem.into()));
     }
     let Some(newest) = timelines.iter().next_back() else { return Ok(None) };
-    let (number, range) = (newest.number, archive.range(newest)?);
+    let number = newest.number;
+    let range = archive.range(newest)?;
     // The surviving member's data may predate a restore, and so have another cluster ID.
     if newest.cluster != cluster {
         return Err(Error::Refused(format!(

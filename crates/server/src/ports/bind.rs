@@ -17,7 +17,8 @@ use super::secure::Secure;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
 pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartError> {
-    let (reuse_port, reuse_address) = (config.socket_reuse_port, config.socket_reuse_address);
+    let reuse_port = config.socket_reuse_port;
+    let reuse_address = config.socket_reuse_address;
     if reuse_port || reuse_address {
         log_info!(log, "configuring socket options", "reuse-address" => reuse_address, "reuse-port" => reuse_port);
     }

@@ -80,7 +80,9 @@ pub(super) fn serve_during<T, F: Future<Output = Option<Response<Bytes>>>>(
         .map_err(|why| format!("cannot start a runtime: {why}"))?;
     Ok(runtime.block_on(async {
         let reader = Reader { handshakes: HandshakeLimiter::new(Bounds::default()), handler };
-        let (mut task, mut done, mut connections) = (pin!(task), None, FuturesUnordered::new());
+        let mut task = pin!(task);
+        let mut done = None;
+        let mut connections = FuturesUnordered::new();
         let result = loop {
             for listener in listeners.iter().filter(|l| l.port.kind == PortKind::Peer) {
                 while connections.len() < CONNECTIONS_MAX

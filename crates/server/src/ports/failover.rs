@@ -52,7 +52,9 @@ impl Failover {
         peer: &Peer,
         dismissal: &Rc<Dismissal>,
     ) -> impl Future<Output = ()> + use<> {
-        let (this, remote, dismissal) = (Arc::clone(self), peer.remote, Rc::clone(dismissal));
+        let this = Arc::clone(self);
+        let remote = peer.remote;
+        let dismissal = Rc::clone(dismissal);
         async move {
             loop {
                 dismissal.happened().await;

@@ -185,9 +185,12 @@ pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<
     if net.shared.source.is_off {
         return error(StatusCode::SERVICE_UNAVAILABLE, FEED_IS_OFF).map(whole);
     }
-    let (net, peer, (to, response)) = (Rc::clone(net), Rc::clone(peer), duplex::outgoing());
+    let net = Rc::clone(net);
+    let peer = Rc::clone(peer);
+    let (to, response) = duplex::outgoing();
     tokio::task::spawn_local(async move {
-        let (mut from, log) = (Receiver::new(body), &net.member.log);
+        let mut from = Receiver::new(body);
+        let log = &net.member.log;
         let hello = timeout(
             Duration::from_millis(net.member.request_timeout_ms),
             frames::receive_first(&mut from),
@@ -218,7 +221,8 @@ async fn admit(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<T
 }
 
 async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End {
-    let (member, shared) = (&net.member, &net.shared);
+    let member = &net.member;
+    let shared = &net.shared;
     let (link, outbox) = member.peers.links.open(&member.inbox, None);
     // Count the replica as a client, so that shutdown keeps the raft transport running for its last
     // proposals.
@@ -306,7 +310,8 @@ async fn send(
     mut outbox: Outbox,
     to: &Sender,
 ) -> Result<Infallible, End> {
-    let (member, mut batch) = (&net.member, Vec::new());
+    let member = &net.member;
+    let mut batch = Vec::new();
     let (quota_bytes, needs_certificates) = inherited(net);
     let welcome = Welcome {
         database_bytes: member.sizes().0,

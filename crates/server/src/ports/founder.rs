@@ -39,7 +39,8 @@ pub fn check_not_called(
 ) -> Result<(), String> {
     let Some(time) = listening_time(config) else { return Ok(()) };
     log_info!(log, "listening for members of an existing cluster before starting a new one", "timeout" => time);
-    let (found, called) = (RefCell::new(None), Notify::new());
+    let found = RefCell::new(None);
+    let called = Notify::new();
     let handler = |request: Request<Bytes>| {
         if let Some(caller) = Caller::of(request.headers(), us.identity.member)
             && us.is_known_to(&caller)

@@ -46,8 +46,10 @@ impl HttpApis {
     /// Builds the endpoints that the flags enable.
     pub fn new(config: &Config, shared: &Shared, limits: &Limits) -> Self {
         let member = &shared.member;
-        let (metrics, log) = (Arc::clone(&member.metrics), member.log.clone());
-        let (console, clients_have_json) = (Console::new(config), config.enable_grpc_gateway);
+        let metrics = Arc::clone(&member.metrics);
+        let log = member.log.clone();
+        let console = Console::new(config);
+        let clients_have_json = config.enable_grpc_gateway;
         let json = (clients_have_json || console.is_some()).then(|| {
             Arc::new(Common {
                 gateway: Gateway::new(),

@@ -65,7 +65,8 @@ impl NetThread {
         let runtime = runtime().unwrap_or_else(|e| panic!("no runtime for a net thread: {e}"));
         runtime.block_on(async {
             let doorbell = Doorbell::new(Arc::new(MailboxWaker(Arc::clone(&self.mailbox))));
-            let (shared, stats) = (Arc::clone(&self.shared), Arc::clone(&self.stats));
+            let shared = Arc::clone(&self.shared);
+            let stats = Arc::clone(&self.stats);
             let net = Net::new(shared, self.number, doorbell, stats);
             tokio::select! {
                 biased;
@@ -97,7 +98,8 @@ impl NetThread {
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
             tasks.spawn_local(open_files_task(Rc::clone(&net)));
-            let (apis, shared) = (Arc::clone(&self.apis), Arc::clone(&net.shared));
+            let apis = Arc::clone(&self.apis);
+            let shared = Arc::clone(&net.shared);
             tasks.spawn_local(async move {
                 if let Some(console) = &apis.console {
                     console.record(&shared).await;

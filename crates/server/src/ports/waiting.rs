@@ -57,8 +57,11 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
             .damaged
             .set((report.borrow().state == etch_auto_join::State::Damaged).into());
     });
-    let (settings, opener) = (Settings::new(&join.config), Opener::new(&join.log));
-    let (limits, stats, failover) = (Rc::new(limits), Stats::default(), Arc::default());
+    let settings = Settings::new(&join.config);
+    let opener = Opener::new(&join.log);
+    let limits = Rc::new(limits);
+    let stats = Stats::default();
+    let failover = Arc::default();
     let waiting = Rc::new(Waiting { join, metrics, settings, opener, failover, limits, stats });
     let (early, clients) = listeners.into_iter().partition(|l| l.port.kind.opens_early());
     tokio::join!(
@@ -74,7 +77,8 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
     let mut member_ports = waiting.join.member_ports.subscribe();
     let mut connections = JoinSet::new();
     while member_ports.wait_for(|served| *served < ports).await.is_ok() {
-        let ((sender, mut accepted), stop) = (mpsc::unbounded_channel(), watch::Sender::new(false));
+        let (sender, mut accepted) = mpsc::unbounded_channel();
+        let stop = watch::Sender::new(false);
         let handle = NetThreadHandle { sender, connections: Arc::default() };
         let threads = Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle });
         let log = waiting.join.log.clone();
@@ -98,7 +102,8 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
 async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Receiver<bool>) {
     let protocol = async |established: Established, kind, slot: Arc<Slot>| {
         let Established { mut io, protocol, peer, secured } = established;
-        let (stopped, dismissal) = (stopped(stop.clone()), Rc::new(Dismissal::default()));
+        let stopped = stopped(stop.clone());
+        let dismissal = Rc::new(Dismissal::default());
         let handler = Refuser {
             waiting: Rc::clone(&waiting),
             kind,
@@ -114,7 +119,8 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             return;
         }
         let answer = async |request: Request<Incoming>| {
-            let (_busy, (head, body)) = (slot.busy(), request.into_parts());
+            let _busy = slot.busy();
+            let (head, body) = request.into_parts();
             let response = handler.respond(&peer, head, Box::pin(body.map_err(Into::into))).await;
             dismissal.withhold_response().await;
             response
@@ -162,7 +168,8 @@ impl Refuser {
         head: &Parts,
         body: PlainBody,
     ) -> Option<Response<Bytes>> {
-        let (join, path) = (&self.waiting.join, head.uri.path());
+        let join = &self.waiting.join;
+        let path = head.uri.path();
         if operator::has_page(path) {
             join.current().probers.note(&head.headers);
             return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
@@ -196,7 +203,8 @@ impl Refuser {
     }
 
     fn probe_page(&self, head: &Parts) -> Option<Response<Bytes>> {
-        let (join, down) = (&self.waiting.join, StatusCode::SERVICE_UNAVAILABLE);
+        let join = &self.waiting.join;
+        let down = StatusCode::SERVICE_UNAVAILABLE;
         Some(match head.uri.path() {
             "/livez" | "/livez/serializable_read" => text("ok\n".into()),
             "/readyz" => {

@@ -61,7 +61,8 @@ impl Host {
         + Send
         + 'static,
     ) -> Result<Arc<Member>, StartError> {
-        let (join, deployment) = (Arc::clone(&self.join), self.deployment);
+        let join = Arc::clone(&self.join);
+        let deployment = self.deployment;
         let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
         let started = blocking(move || {
             let stopped = recover(&config, &join.log)?;
@@ -84,7 +85,8 @@ impl Host {
         });
         let (member, threads) = started.await?;
         self.join.member_ports.send_replace(MemberPorts::Early);
-        let (join, server) = (Arc::clone(&self.join), Arc::clone(&self.lifecycle));
+        let join = Arc::clone(&self.join);
+        let server = Arc::clone(&self.lifecycle);
         tokio::task::spawn_local(follow(Arc::clone(&threads.0), join, server));
         self.threads.replace(Some(threads));
         Ok(member)
@@ -111,7 +113,8 @@ impl Host {
     /// Stops the member, and waits until its files are closed.
     pub async fn stop(&self) {
         self.end_member().await;
-        let (threads, member) = (self.threads.take(), self.join.current().member.take());
+        let threads = self.threads.take();
+        let member = self.join.current().member.take();
         let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
         blocking(move || drop((threads, member))).await;
         // A peer's hash request may still be reading the database, which keeps the file locked.
@@ -165,8 +168,8 @@ pub fn start<R: Role>(
     threads.0.spawn(R::THREAD, move || {
         let made = thread::runtime().map_err(|why| format!("cannot start a runtime: {why}"));
         let made = made.and_then(|runtime| {
-            let (listeners, lifecycle) =
-                (listeners.iter().map(Arc::downgrade).collect(), Arc::clone(&lifecycle));
+            let listeners = listeners.iter().map(Arc::downgrade).collect();
+            let lifecycle = Arc::clone(&lifecycle);
             let host = Host { join, lifecycle, deployment, listeners, threads: RefCell::default() };
             Ok((runtime, R::new(host, requests)?))
         });
@@ -188,7 +191,8 @@ async fn live(
     lifecycle: &Lifecycle,
     mut on_event: impl FnMut(Event<'_>),
 ) {
-    let (host, join) = (role.host(), &role.host().join);
+    let host = role.host();
+    let join = &role.host().join;
     let mut running = Box::pin(role.run());
     tokio::select! {
         why = &mut running => {

@@ -339,10 +339,8 @@ impl JoinState {
     /// Returns the status of this replica, followed by that of its downstream replicas.
     pub fn replicas(&self) -> Vec<Replica> {
         let Status { name, version, .. } = bare_status(&self.config);
-        let (client_urls, lag_ms) = (
-            etch_config::urls::strings(&self.config.advertise_client_urls),
-            self.lag.get().as_millis() as u64,
-        );
+        let client_urls = etch_config::urls::strings(&self.config.advertise_client_urls);
+        let lag_ms = self.lag.get().as_millis() as u64;
         let source = self.current().source.clone();
         let id = self.current().instance;
         let mut us =
@@ -386,7 +384,8 @@ impl JoinState {
             metrics.replica.lag.set_size(us.lag_ms);
             metrics.replica.lag_entries.set_size(us.lag_entries);
         });
-        let (report, repairs) = (self.report.subscribe(), Arc::clone(&self.repairs));
+        let report = self.report.subscribe();
+        let repairs = Arc::clone(&self.repairs);
         metrics.add_source(move |metrics| {
             let now = report.borrow().state;
             metrics.integrity.repairs.set(repairs.get());

@@ -45,7 +45,8 @@ fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
         && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes.saturating_sub(freed)
     {
         // Round the size, because the message is logged again whenever its text changes.
-        let (parent, megabytes) = (parent.display(), bytes.div_ceil(100_000_000) * 100);
+        let parent = parent.display();
+        let megabytes = bytes.div_ceil(100_000_000) * 100;
         return Err(format!(
             "{parent} has no room for a new copy of the data: it needs up to {megabytes} MB of free space"
         ));

@@ -341,7 +341,8 @@ async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Rep
     if !matches!(net.shared.guard.tokens, TokenKind::Jwt(_)) {
         return Ok(done);
     }
-    let (shared, user) = (Arc::clone(&net.shared), user.to_owned());
+    let shared = Arc::clone(&net.shared);
+    let user = user.to_owned();
     let sign = move || match &shared.guard.tokens {
         TokenKind::Jwt(jwt) => jwt.sign(&user, revision, unix_ms() as f64 / 1e3),
         _ => Err(BAD_OPTIONS.to_owned()),
@@ -372,7 +373,8 @@ pub async fn check_password(
         return Err(Status::new(Code::Unknown, NO_PASSWORD_USER));
     }
     let hashed = user.map(|user| user.password_hash().to_vec());
-    let (name, password) = (&request.name, request.password.clone());
+    let name = &request.name;
+    let password = request.password.clone();
     let passwords = &net.shared.guard.passwords;
     match passwords.check(name, from, password, hashed, || failed(&Error::AuthFailed)).await {
         Ok(true) => {

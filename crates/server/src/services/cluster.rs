@@ -199,7 +199,8 @@ pub async fn promote(
 ) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
-    let (member, token) = (&net.member, Metadata::of(info).token.clone());
+    let member = &net.member;
+    let token = Metadata::of(info).token.clone();
     let promoted = loop {
         let promoted = if member.is_leader() {
             promote_as_leader(net, request.id).await

@@ -120,7 +120,8 @@ pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     let member = Arc::clone(&net.member);
     // Update the metrics inside the job, which keeps running if the call is canceled.
     let job = move || {
-        let (began, disk) = (Instant::now(), &member.metrics.disk);
+        let began = Instant::now();
+        let disk = &member.metrics.disk;
         disk.defrag_inflight.add(1);
         let shrunk = shrink_all(member.backend.as_ref());
         disk.defrag_inflight.add(-1);

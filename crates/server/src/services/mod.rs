@@ -124,7 +124,9 @@ pub fn unary(
     let tracker = &net.shared.usage;
     let sample_weight = tracker.traffic.next(began);
     let usage = (sample_weight > 0 || tracker.records_all()).then(Box::default);
-    let (claim, counts_as, reservation) = (Claim::anonymous(), None, None);
+    let claim = Claim::anonymous();
+    let counts_as = None;
+    let reservation = None;
     let call =
         Call { method, began_ms, claim, usage, sample_weight, counts_as, reservation, reply };
     if let Err(status) = admit(net, method, &info, &message) {

@@ -92,7 +92,8 @@ async fn send(
     chunks: &mut RangeChunks,
     permits: &mut Vec<Permit>,
 ) -> Result<(), Status> {
-    let (mut sending, began) = (pin!(sender.send(message)), Instant::now());
+    let mut sending = pin!(sender.send(message));
+    let began = Instant::now();
     loop {
         if let Ok(sent) = tokio::time::timeout(HOLD_MAX, &mut sending).await {
             return sent;
@@ -117,7 +118,8 @@ async fn next_chunk(
         let read = move || (chunks.next_chunk(Paging::Wait), chunks);
         (chunk, chunks) = net.cold_read().await.run(read).await?;
     }
-    let (ops, took) = (&net.member.metrics.ops, began.elapsed());
+    let ops = &net.member.metrics.ops;
+    let took = began.elapsed();
     match &chunk {
         Ok(None) => {}
         // Counting the keys beyond the limit is recorded as a second range.

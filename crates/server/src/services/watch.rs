@@ -84,7 +84,8 @@ pub async fn watch(
     let registration = Registration::new(Rc::clone(&net));
     let config = stream_config(&net, registration.token);
     let now = net.member.clock.now_ms();
-    let (hub, token) = (&net.member.hub, registration.token);
+    let hub = &net.member.hub;
+    let token = registration.token;
     // Box the state, since every future that it is moved through would otherwise reserve space for
     // it.
     let mut state = Box::new(StreamState::new(hub, net.doorbell(), token, now, config));

@@ -79,7 +79,8 @@ impl Busiest {
         let least = (first..first + WAYS).min_by_key(|at| weight(*at)).unwrap_or(first);
         let weight = self.rows[least].as_ref().map_or(0, |row| row.weight);
         self.hashes[least] = hash;
-        let (name, since) = (name.to_vec(), Instant::now());
+        let name = name.to_vec();
+        let since = Instant::now();
         self.rows[least].insert(Row { name, since, load: Load::default(), weight })
     }
 

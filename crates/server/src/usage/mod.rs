@@ -152,7 +152,8 @@ impl UsageTracker {
         let access_log = match config.open_access_log()? {
             None => None,
             Some(file) => {
-                let (metrics, log) = (Arc::clone(metrics), log.clone());
+                let metrics = Arc::clone(metrics);
+                let log = log.clone();
                 let started =
                     AccessLog::start(file, config.access_log_sample, metrics, log, threads);
                 Some(started.map_err(|error| error.to_string())?)

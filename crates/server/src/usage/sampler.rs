@@ -72,8 +72,10 @@ mod tests {
 
     /// Samples two alternating kinds of requests. Returns the number of samples of each, and the sum of their weights.
     fn sampled(requests: u32, in_a_window: u32) -> ([u32; 2], [u32; 2]) {
-        let (mut sampler, began) = (Sampler::new(), Instant::now());
-        let (mut counted, mut weights) = ([0; 2], [0; 2]);
+        let mut sampler = Sampler::new();
+        let began = Instant::now();
+        let mut counted = [0; 2];
+        let mut weights = [0; 2];
         for request in 0..requests {
             let at = began + WINDOW * request / in_a_window;
             let sample_weight = sampler.next(at);
@@ -91,7 +93,8 @@ mod tests {
     #[test]
     fn after_a_burst_each_request_is_counted_again() {
         for burst in 3990..4010 {
-            let (mut sampler, began) = (Sampler::new(), Instant::now());
+            let mut sampler = Sampler::new();
+            let began = Instant::now();
             for request in 0..3 * burst {
                 sampler.next(began + WINDOW * request / burst);
             }

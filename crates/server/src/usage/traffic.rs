@@ -222,7 +222,8 @@ impl Traffic {
         times: u32,
         sent: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
     ) {
-        let (mut own, mut all) = (self.own(), Load::default());
+        let mut own = self.own();
+        let mut all = Load::default();
         for (keys, events, bytes) in sent {
             let load = Load { events: events as u64, sent: bytes as u64, ..Load::default() };
             let load = load.times(times);
@@ -238,7 +239,8 @@ impl Traffic {
 
     /// Collects the counts of all threads.
     pub fn top(&self) -> Top {
-        let (mut sums, mut total) = (locked(&self.sums), Load::default());
+        let mut sums = locked(&self.sums);
+        let mut total = Load::default();
         // Load that is added from here on may be in this answer or in the next.
         let now = Instant::now();
         for counted in &self.counted {
@@ -322,7 +324,8 @@ mod tests {
 
     #[test]
     fn a_large_batch_of_events_always_has_weight_1() {
-        let (traffic, now) = (Traffic::new(Levels::default()), Instant::now());
+        let traffic = Traffic::new(Levels::default());
+        let now = Instant::now();
         let busy = |_| traffic.next_events(now + Duration::from_millis(150), 1, 10);
         (0..100_000).for_each(|_| _ = traffic.next_events(now, 1, 10));
         assert!((0..10_000).map(busy).any(|sample_weight| sample_weight > 100));

@@ -127,7 +127,8 @@ impl Applying<'_> {
     }
 
     fn auth_status(&self) -> Vec<u8> {
-        let (enabled, auth_revision) = (self.auth.is_enabled(), self.auth.revision());
+        let enabled = self.auth.is_enabled();
+        let auth_revision = self.auth.revision();
         pb::AuthStatusResponse { header: None, enabled, auth_revision }.encode_to_vec()
     }
 

@@ -142,7 +142,8 @@ impl Auth {
     }
 
     pub(crate) fn publish(&self, view: Arc<View>) {
-        let (enabled, revision) = (view.is_enabled(), view.revision());
+        let enabled = view.is_enabled();
+        let revision = view.revision();
         *self.view.write().unwrap_or_else(PoisonError::into_inner) = view;
         self.revision.store(revision, Ordering::Release);
         self.enabled.store(enabled, Ordering::Release);

@@ -113,7 +113,8 @@ impl Ranges {
             OPEN => b"",
             end => end,
         };
-        let (asked, mut seen) = (Span { start: key, end }, Seen(None));
+        let asked = Span { start: key, end };
+        let mut seen = Seen(None);
         let whole = self.search(self.root, asked, &mut seen);
         let reaches =
             |seen: Span<'_>| order(seen.end, end).is_ge() && order(seen.start, key).is_le();
@@ -157,7 +158,8 @@ impl Ranges {
     /// Computes the greatest end of each subtree.
     fn update_max_end(&mut self, at: u32) {
         let Some(node) = self.nodes.get(at as usize) else { return };
-        let (mut max_end, children) = (node.end.clone(), node.children);
+        let mut max_end = node.end.clone();
+        let children = node.children;
         for child in children {
             self.update_max_end(child);
             if let Some(child) = self.nodes.get(child as usize)
@@ -172,7 +174,8 @@ impl Ranges {
     /// Adds a node where it belongs by start and end, and balances the tree above it.
     fn insert(&mut self, start: Bytes, end: Bytes) {
         // The path from the root: each node, and the side taken there.
-        let (mut path, mut at) = (Vec::new(), self.root);
+        let mut path = Vec::new();
+        let mut at = self.root;
         while let Some(node) = self.nodes.get(at as usize) {
             let here = order(&start, &node.start).then_with(|| order(&end, &node.end));
             let side = usize::from(here.is_ge());

@@ -190,7 +190,8 @@ fn what_cannot_be_done_is_said_in_etcds_words_and_changes_nothing() {
     let user = |name: &str| pb::AuthUserAddRequest { name: name.into(), ..Default::default() };
     assert_eq!(world.by("", K::AuthUserAdd, &user("")).unwrap_err(), Error::UserEmpty);
     assert_eq!(world.by("", K::AuthUserAdd, &user("ann")).unwrap_err(), Error::UserAlreadyExist);
-    let (long, longer) = ("x".repeat(32_768), "x".repeat(32_769));
+    let long = "x".repeat(32_768);
+    let longer = "x".repeat(32_769);
     assert_eq!(world.by("", K::AuthUserAdd, &user(&longer)).unwrap_err(), Error::InvalidAuthMgmt);
     let role = pb::AuthRoleAddRequest { name: longer };
     assert_eq!(world.by("", K::AuthRoleAdd, &role).unwrap_err(), Error::InvalidAuthMgmt);
@@ -355,7 +356,8 @@ fn i11651_a_restart_brings_the_same_users_at_the_same_revision() {
     let mut world = World::enabled();
     world.user_with("ann", &[(Type::Readwrite, "a", "b"), (Type::Read, "c", "\0")]);
     world.commit();
-    let (before, index) = (world.shown(), world.state.index());
+    let before = world.shown();
+    let index = world.state.index();
     world.restart();
     assert_eq!((world.shown(), world.state.index()), (before, index));
     // Entries that were not yet committed to the database are replayed, with the same result.
@@ -412,7 +414,8 @@ fn i14571_permissions_are_those_of_the_snapshot() {
     let mut follower = World::enabled();
     follower.user_with("ann", &[(Type::Readwrite, "x", "y")]);
     follower.state.auth().replace(View::load(&world.backend.snapshot()).unwrap());
-    let (there, here) = (world.state.auth().view(), follower.state.auth().view());
+    let there = world.state.auth().view();
+    let here = follower.state.auth().view();
     let who = Who { username: "ann", revision: here.revision() };
     assert!(here.check_read(who, b"a", b"b").is_ok());
     assert!(denied(&here.check_read(who, b"x", b"y")));
@@ -539,8 +542,8 @@ fn the_checks_for_the_keys_of_a_lease_count_as_work() {
     (0..1000).for_each(|n| drop(world.by("root", K::Put, &put(n)).unwrap()));
     for (username, applied) in [("root", 10), ("app", 1)] {
         let header = Header { id: 9, username, auth_revision: world.state.auth().revision() };
-        let (data, mut done) =
-            (encode_entry_from(&header, K::Put, &put(0).encode_to_vec()), vec![]);
+        let data = encode_entry_from(&header, K::Put, &put(0).encode_to_vec());
+        let mut done = vec![];
         let entries = (world.state.index() + 1..).take(10).map(|index| (index, 2, &data));
         world.state.apply_awaited(entries, &(..), 100_000, &mut done);
         assert_eq!(done.len(), applied, "{username}");

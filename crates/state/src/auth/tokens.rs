@@ -111,7 +111,8 @@ impl SimpleTokens {
     pub(super) fn assign(&self, prefix: &str, index: u64, user: &str) -> String {
         let before = index - 1;
         let text = format!("{prefix}.{before}");
-        let (kept, user) = (text.clone().into_boxed_str(), user.into());
+        let kept = text.clone().into_boxed_str();
+        let user = user.into();
         self.write(|table| {
             if table.on {
                 let token = Token { text: kept, user, ends_ms: AtomicU64::new(UNARMED) };

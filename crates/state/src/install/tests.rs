@@ -96,8 +96,10 @@ impl Member {
     fn send(&mut self, to: &Arc<MemDisk>) -> io::Result<PathBuf> {
         self.commit();
         let path = Snapshotter::new(to.clone(), Path::new(DIR)).db_path(self.state.index());
-        let (root, file) = (self.backend.snapshot(), to.open(&path, Open::Create)?);
-        let (mut at, mut buf) = (0, vec![0; 10_000]);
+        let root = self.backend.snapshot();
+        let file = to.open(&path, Open::Create)?;
+        let mut at = 0;
+        let mut buf = vec![0; 10_000];
         loop {
             match root.read_at(at, &mut buf)? {
                 0 => break,
@@ -130,7 +132,8 @@ impl Member {
 
     /// Formats the member's whole persistent state as text, for comparisons.
     fn shown(&self) -> String {
-        let (state, store) = (&self.state, self.state.store());
+        let state = &self.state;
+        let store = self.state.store();
         let mut leases = state.lessor().leases(0);
         leases.sort_unstable();
         let leases: Vec<_> = leases.into_iter().map(|id| (id, state.lessor().keys(id))).collect();
@@ -168,7 +171,8 @@ fn stream(state: &State) -> StreamState {
 }
 
 fn watch(stream: &mut StreamState, state: &State, id: i64, start_revision: i64) {
-    let (key, range_end) = ("key0".into(), "key1".into());
+    let key = "key0".into();
+    let range_end = "key1".into();
     let request = pb::WatchCreateRequest {
         key,
         range_end,
@@ -231,8 +235,10 @@ fn i13922_everybody_who_shares_a_part_sees_the_new_content() {
     short.push(K::LeaseGrant, &pb::LeaseGrantRequest { id: 5, ttl: 100 });
     short.rounds(1..3);
     follower.follow(&short);
-    let (backend, store) = (Arc::clone(&follower.backend), Arc::clone(follower.state.store()));
-    let (lessor, quota) = (Arc::clone(follower.state.lessor()), Arc::clone(follower.state.quota()));
+    let backend = Arc::clone(&follower.backend);
+    let store = Arc::clone(follower.state.store());
+    let lessor = Arc::clone(follower.state.lessor());
+    let quota = Arc::clone(follower.state.quota());
     let mut begun = store.range(&all()).unwrap();
 
     follower.install_from(&mut leader).unwrap();
@@ -304,11 +310,13 @@ fn a_batch_for_the_old_file_keeps_a_snapshot_out() {
 #[test]
 fn i15271_watchers_go_on_without_a_gap_a_repeat_or_a_step_back() {
     let mut log = Log::default();
-    let (mut leader, mut follower) = (Member::new(), Member::new());
+    let mut leader = Member::new();
+    let mut follower = Member::new();
     log.rounds(1..4);
     leader.follow(&log);
     follower.follow(&log);
-    let (store, mut stream) = (Arc::clone(follower.state.store()), stream(&follower.state));
+    let store = Arc::clone(follower.state.store());
+    let mut stream = stream(&follower.state);
     watch(&mut stream, &follower.state, 1, 0);
     watch(&mut stream, &follower.state, 2, 3);
     watch(&mut stream, &follower.state, 3, 12);
@@ -334,10 +342,12 @@ fn i15271_watchers_go_on_without_a_gap_a_repeat_or_a_step_back() {
 #[test]
 fn watchers_below_the_snapshots_compaction_are_told_so() {
     let mut log = Log::default();
-    let (mut leader, mut follower) = (Member::new(), Member::new());
+    let mut leader = Member::new();
+    let mut follower = Member::new();
     log.rounds(1..4);
     follower.follow(&log);
-    let (store, mut stream) = (Arc::clone(follower.state.store()), stream(&follower.state));
+    let store = Arc::clone(follower.state.store());
+    let mut stream = stream(&follower.state);
     watch(&mut stream, &follower.state, 1, 0);
     watch(&mut stream, &follower.state, 2, 9);
     watch(&mut stream, &follower.state, 3, 20);
@@ -362,17 +372,20 @@ fn watchers_below_the_snapshots_compaction_are_told_so() {
 #[test]
 fn nobody_sees_an_empty_an_older_or_a_mixed_state() {
     let mut log = Log::default();
-    let (mut leader, mut follower) = (Member::new(), Member::new());
+    let mut leader = Member::new();
+    let mut follower = Member::new();
     log.rounds(1..3);
     follower.follow(&log);
     let stop = AtomicBool::new(false);
-    let (store, hub) = (Arc::clone(follower.state.store()), Arc::clone(follower.state.hub()));
+    let store = Arc::clone(follower.state.store());
+    let hub = Arc::clone(follower.state.hub());
     let backend = Arc::clone(&follower.backend);
     let mut stream = stream(&follower.state);
     watch(&mut stream, &follower.state, 1, 2);
     thread::scope(|scope| {
         let reader = || {
-            let (mut last, mut reads) = (0, 0);
+            let mut last = 0;
+            let mut reads = 0;
             while !stop.load(Ordering::Acquire) || reads == 0 {
                 let (revision, values) = read(&store, 0);
                 assert!(revision >= last, "{revision} after {last}");
@@ -475,7 +488,9 @@ fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
 #[test]
 fn a_snapshot_or_a_lack_of_space_overrides_the_hold_of_a_read() {
     for gets_snapshot in [true, false] {
-        let (mut log, mut leader, mut member) = (Log::default(), Member::new(), Member::new());
+        let mut log = Log::default();
+        let mut leader = Member::new();
+        let mut member = Member::new();
         let config = StateConfig { quota_bytes: 1 << 20, ..StateConfig::default() };
         member.state = State::open(member.backend.clone(), &config).unwrap();
         for key in 1..30 {

@@ -98,7 +98,8 @@ impl Lessor {
             return;
         };
         let Some(arming) = state else { return };
-        let (first_shard, mut leases) = (arming.next_shard, Vec::new());
+        let first_shard = arming.next_shard;
+        let mut leases = Vec::new();
         while arming.next_shard < SHARDS && leases.len() < ARM_STEP_LEASES {
             self.table.collect_shard(arming.next_shard, &mut leases);
             arming.next_shard += 1;
@@ -234,7 +235,8 @@ impl Lessor {
         let Some(wheel) = leader.wheel.as_mut() else {
             return Vec::new();
         };
-        let (due, expiry_ms) = (&mut leader.due, self.expiry_time(now_ms));
+        let due = &mut leader.due;
+        let expiry_ms = self.expiry_time(now_ms);
         wheel.advance(expiry_ms, |entry| due.push_back(entry));
         for (id, number) in leader.fresh.drain(..) {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
@@ -320,7 +322,9 @@ fn spread(spans: Vec<u64>, rate: u64) -> Vec<u64> {
         return delays;
     }
     let a_second = (rate * 3 / 4).max(1);
-    let (mut window, mut end, mut count) = (spans[0], spans[0] + 1000, 0);
+    let mut window = spans[0];
+    let mut end = spans[0] + 1000;
+    let mut count = 0;
     for (span, delay) in spans.into_iter().zip(&mut delays) {
         if span > end {
             (window, end, count) = (span, span + 1000, 1);

@@ -211,7 +211,8 @@ fn i13508_each_later_leader_knows_what_is_left() {
 #[test]
 fn a_lease_is_not_renewed_while_a_checkpoint_of_it_is_on_its_way() {
     let config = LessorConfig { checkpoint_interval_ms: Some(1000), ..Default::default() };
-    let (lessor, mut batch) = (Lessor::new(config), Batch::new());
+    let lessor = Lessor::new(config);
+    let mut batch = Batch::new();
     grant(&lessor, 1, 3);
     lessor.promote(0, 0);
     assert_eq!(lessor.renew(1, 500), Ok(3));
@@ -307,7 +308,8 @@ fn max_bounds_one_answer_and_loses_nothing() {
 
 #[test]
 fn the_leases_of_a_snapshot_take_the_place_of_these() {
-    let (lessor, other) = (lessor(), lessor());
+    let other = lessor();
+    let lessor = lessor();
     grant(&lessor, 1, 10);
     lessor.attach_key(1, b"k");
     lessor.promote(0, 0);

@@ -21,7 +21,8 @@ impl Store {
     /// The newest `max` changes of a key up to a revision, newest first: each revision, with its version or `None` for a
     /// deletion. The version that was alive at the compact revision is the last.
     pub fn versions(&self, key: &[u8], until: i64, max: usize) -> Vec<(i64, Option<Version>)> {
-        let (until, compacted) = (until.min(self.revision()), self.compact_revision());
+        let until = until.min(self.revision());
+        let compacted = self.compact_revision();
         let index = self.index();
         // A running compaction may not have removed the versions before `base` yet.
         let base = index.get(key, compacted).map(|version| version.modified.main);
@@ -44,7 +45,8 @@ impl Store {
         let mut found = Matches { keys: Vec::new(), next: after };
         // The lock is released between the steps, for the writer.
         for _ in 0..budget.div_ceil(WALK) {
-            let (keys, at) = (&mut found.keys, self.revision());
+            let keys = &mut found.keys;
+            let at = self.revision();
             let walked =
                 self.index().walk(range, found.next.as_deref(), at, WALK, |key, version| {
                     if finder.find(key).is_some() {

@@ -231,7 +231,8 @@ impl Job {
         while seen < keys
             && let Phase::Index(compaction) = &mut self.phase
         {
-            let (part, mut dropped) = (WALK.min(keys - seen), Vec::new());
+            let part = WALK.min(keys - seen);
+            let mut dropped = Vec::new();
             let mut index = store.index.write().expect("a thread panicked with the index locked");
             let is_done = index.compact_step(compaction, part, &mut dropped);
             drop(index);
@@ -284,7 +285,8 @@ impl Job {
         let Hashing { hasher, next, any_kept, .. } = hash;
         Tree::new(store.backend().snapshot())
             .read_ahead(*next, allowed.bytes + READ_AHEAD_BYTES)?;
-        let (dropped, mut read) = (&mut self.dropped, Work::default());
+        let dropped = &mut self.dropped;
+        let mut read = Work::default();
         let more =
             store.scan(*next, self.at, allowed.rows, &mut |revision, tombstone, key, value| {
                 hasher.add((revision, tombstone), key, value, || {

@@ -90,7 +90,9 @@ impl Event {
     pub(super) fn of(revision: Revision, encoded: Encoded) -> Self {
         let Encoded { kind, field, kv_len, key, chunk } = encoded;
         let kv_at = u8::try_from(field.len() - kv_len).expect("a head is a few bytes");
-        let (previous, previous_len, with_previous) = (None, 0, OnceLock::new());
+        let previous = None;
+        let previous_len = 0;
+        let with_previous = OnceLock::new();
         Self { revision, kind, key, previous, previous_len, field, kv_at, chunk, with_previous }
     }
 
@@ -121,7 +123,8 @@ impl Event {
 
     /// Encodes the field with this `KeyValue` as `prev_kv`.
     pub(crate) fn encode_with(&self, previous: &[u8]) -> Bytes {
-        let (kv, rest) = (self.kv(), wire::field_bytes_len(PREV_KV, previous.len()));
+        let kv = self.kv();
+        let rest = wire::field_bytes_len(PREV_KV, previous.len());
         let mut out = BytesMut::with_capacity(HEAD + kv.len() + rest);
         self.kind.head(kv.len(), rest, &mut out);
         out.extend_from_slice(kv);

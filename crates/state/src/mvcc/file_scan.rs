@@ -395,7 +395,8 @@ impl FileScan {
 
     /// Adds what a compaction would keep of the changes up to the compacted revision. Returns whether it keeps any key.
     fn hash_old(&self, hasher: &mut Hasher) -> io::Result<bool> {
-        let (mut from, mut any) = (Some(Revision::new(1, 0)), false);
+        let mut from = Some(Revision::new(1, 0));
+        let mut any = false;
         while let Some(start) = from {
             let stretch = self.stretch(start, hasher)?;
             if stretch.keeps_any() {
@@ -430,7 +431,8 @@ impl FileScan {
     /// The stretch that begins at a revision, with all later changes applied.
     fn stretch(&self, start: Revision, hasher: &Hasher) -> io::Result<Stretch> {
         let mut stretch = Stretch::new();
-        let (mut open, room) = (true, self.room);
+        let mut open = true;
+        let room = self.room;
         self.rows(start, |row| {
             let main = row.revision.main;
             if open && (main > hasher.compacted || stretch.is_full(room)) {

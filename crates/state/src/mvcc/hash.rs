@@ -110,7 +110,8 @@ struct Stored {
 impl Stored {
     fn scan(self, f: Visit<'_>) -> io::Result<Option<Revision>> {
         let Self { from, to, max, tree, boundary, tail } = self;
-        let (mut seen, mut next) = (0, None);
+        let mut seen = 0;
+        let mut next = None;
         tree.scan(from, &mut |revision, tombstone, key, value| {
             if revision.main > to || revision.main >= boundary {
                 return ControlFlow::Break(());
@@ -171,7 +172,8 @@ impl Store {
         }
         let (mut hasher, current, kept, stored) =
             self.read(Reading::Blocking(is_canceled), |view| {
-                let (current, compacted) = (view.revision(), view.compact_revision());
+                let current = view.revision();
+                let compacted = view.compact_revision();
                 if revision > 0 && revision < compacted {
                     return Err(Error::Compacted.into());
                 }
@@ -259,7 +261,8 @@ impl Store {
     /// The hash of the whole file for the Hash call, and the store's revision. It covers all buckets, except the
     /// applied index, its term and the storage version. Uncommitted changes are not included: commit first.
     pub fn hash(&self) -> io::Result<(u32, i64)> {
-        let (snapshot, revision) = (self.recent().backend.snapshot(), self.revision());
+        let snapshot = self.recent().backend.snapshot();
+        let revision = self.revision();
         let mut crc = 0;
         let mut buckets = Bucket::ALL;
         buckets.sort_by_key(|bucket| bucket.name());

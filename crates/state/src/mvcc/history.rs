@@ -236,7 +236,8 @@ impl Store {
         (from, to): (i64, i64),
         gather: &mut Gather,
     ) -> io::Result<Option<i64>> {
-        let (mut stopped, mut broken) = (None, None);
+        let mut stopped = None;
+        let mut broken = None;
         let is_needed = |at: Revision, key: &[u8]| at.main <= to && range.contains(key);
         tree.scan_needed(
             Revision::new(from, 0),

@@ -89,7 +89,8 @@ pub(crate) struct Rows {
 impl Rows {
     /// Collects the rows from a snapshot of an open database.
     pub fn scan(snapshot: &Snapshot) -> io::Result<Self> {
-        let (mut rows, mut cursor) = (Self::default(), snapshot.cursor(Bucket::Key)?);
+        let mut rows = Self::default();
+        let mut cursor = snapshot.cursor(Bucket::Key)?;
         while let Some((key, value)) = cursor.next()? {
             rows.push(key, value);
         }
@@ -112,7 +113,9 @@ impl Rows {
             self.unknown.insert(revision, Bytes::copy_from_slice(kv.key));
         }
         note_lease(&mut self.leases, &kv, tombstone);
-        let (created, version, size) = (kv.created, kv.version, value.len() as u32);
+        let created = kv.created;
+        let version = kv.version;
+        let size = value.len() as u32;
         let hash = if tombstone { 0 } else { kv.row_hash() };
         self.builder.push(kv.key, Restored { revision, tombstone, created, version, size, hash });
         Ok(())

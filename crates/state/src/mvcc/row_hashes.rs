@@ -26,7 +26,9 @@ impl Store {
             if at > view.revision() {
                 return Err(Error::FutureRev.into());
             }
-            let (mut folded, mut after, mut changed) = (start.clone(), None, Vec::new());
+            let mut folded = start.clone();
+            let mut after = None;
+            let mut changed = Vec::new();
             loop {
                 let visit = |key: &[u8], written, hash| match hash {
                     Some(hash) => add(&mut folded, key, written, hash),

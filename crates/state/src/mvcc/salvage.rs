@@ -72,7 +72,8 @@ pub fn from_store(store: &Store, to: &dyn Backend) -> io::Result<Losses> {
 /// The keys whose newest committed version is damaged. It reads the values of all live keys.
 pub fn damaged_keys(store: &Store) -> io::Result<Vec<Bytes>> {
     let (root, revision) = newest_root(store)?;
-    let (tree, live) = (Tree::new(root), live_versions(store, revision)?);
+    let tree = Tree::new(root);
+    let live = live_versions(store, revision)?;
     Ok(live.into_iter().filter(|(at, _)| tree.get(*at).is_err()).map(|(_, key)| key).collect())
 }
 
@@ -114,7 +115,9 @@ pub fn from_files(
 /// starts. Returns the revision ranges of the unreadable rows.
 fn copy_history(root: &Snapshot, to: &dyn Backend) -> io::Result<Vec<(i64, i64)>> {
     let mut batch = copy_tables(root)?;
-    let (mut gaps, mut last, mut is_in_gap) = (Vec::new(), 1, false);
+    let mut gaps = Vec::new();
+    let mut last = 1;
+    let mut is_in_gap = false;
     root.salvage(Bucket::Key, &mut |row| {
         let (key, value) = match &row {
             Ok((key, value)) => (*key, Bytes::copy_from_slice(value)),
@@ -144,7 +147,8 @@ fn copy_live(
     doubtful_until: i64,
 ) -> io::Result<Losses> {
     let (root, revision) = newest_root(store)?;
-    let (mut batch, tree) = (copy_tables(&root)?, Tree::new(root));
+    let mut batch = copy_tables(&root)?;
+    let tree = Tree::new(root);
     let live = live_versions(store, revision)?;
     let count = live.len();
     for (at, key) in live {
@@ -167,7 +171,8 @@ fn copy_live(
 
 /// The newest snapshot of the B+tree, and its revision.
 fn newest_root(store: &Store) -> io::Result<(Snapshot, i64)> {
-    let (published, recent) = (store.revision(), store.recent());
+    let published = store.revision();
+    let recent = store.recent();
     let committed = recent.tail.first().map_or(published, |first| first - 1);
     let root = recent.backend.snapshot();
     drop(recent);
@@ -182,7 +187,9 @@ fn newest_root(store: &Store) -> io::Result<(Snapshot, i64)> {
 fn live_versions(store: &Store, revision: i64) -> io::Result<BTreeMap<Revision, Bytes>> {
     let all = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     let live = store.read(Paging::Wait.into(), |view| {
-        let (at, mut live, mut after) = (resolve(view, revision)?, BTreeMap::new(), None);
+        let at = resolve(view, revision)?;
+        let mut live = BTreeMap::new();
+        let mut after = None;
         loop {
             let walked = view.visit(&all, at, after.as_deref(), WALK, &mut |key, version| {
                 live.insert(version.modified, Bytes::copy_from_slice(key));

@@ -96,7 +96,8 @@ fn begin(
     if let Some(reply) = progress.step(view, query)? {
         return Ok(Searched::Found(reply));
     }
-    let (request, _hold) = (request.clone(), view.store.holds.hold(|| at));
+    let request = request.clone();
+    let _hold = view.store.holds.hold(|| at);
     Ok(Searched::More(Box::new(Search { request, range, at, step, progress, attempt, _hold })))
 }
 
@@ -161,7 +162,8 @@ impl Progress {
         let body = if !selection.keys.is_empty() {
             Body::Keys(take(&mut selection.keys))
         } else if !selection.items.is_empty() {
-            let (items, recent) = (take(&mut selection.items), take(&mut self.recent));
+            let items = take(&mut selection.items);
+            let recent = take(&mut self.recent);
             Body::Items(Box::new(Items::new(items, recent, tree)))
         } else {
             Body::Empty

@@ -86,7 +86,8 @@ impl<'a> Query<'a> {
 
 /// Whether a request's filters let a version through.
 pub(super) fn passes(request: &RangeRequest, version: &Version) -> bool {
-    let (modified, created) = (version.modified.main, version.created);
+    let modified = version.modified.main;
+    let created = version.created;
     (request.max_mod_revision == 0 || modified <= request.max_mod_revision)
         && (request.min_mod_revision == 0 || modified >= request.min_mod_revision)
         && (request.max_create_revision == 0 || created <= request.max_create_revision)
@@ -245,10 +246,13 @@ impl Selection {
     /// Collects keys in index order.
     fn find(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
         let Query { range, at, .. } = query;
-        let (limit, index_limit) = (query.limit(), query.index_limit() as u64);
+        let limit = query.limit();
+        let index_limit = query.index_limit() as u64;
         let keys_only = query.request.keys_only;
         let mut block = Block::with_capacity(if keys_only { 0 } else { self.room(query.step) });
-        let (mut count, mut passed, last) = (self.count, self.passed, &mut self.last);
+        let mut count = self.count;
+        let mut passed = self.passed;
+        let last = &mut self.last;
         let mut unknown = None;
         let walked =
             view.visit(range, at, self.after.as_deref(), query.step, &mut |key, version| {
@@ -280,10 +284,12 @@ impl Selection {
     /// Collects keys for a custom order.
     fn find_ranked(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
         let Query { range, at, .. } = query;
-        let (target, descending) = (query.target(), query.is_descending());
+        let target = query.target();
+        let descending = query.is_descending();
         let by_value = target == SortTarget::Value;
         let step = if by_value { query.step.div_ceil(VALUE_COST_FACTOR) } else { query.step };
-        let (mut run, mut count) = (Vec::with_capacity(self.room(step)), self.count);
+        let mut run = Vec::with_capacity(self.room(step));
+        let mut count = self.count;
         let index_limit = query.index_limit() as u64;
         let mut unknown = None;
         let walked = view.visit(range, at, self.after.as_deref(), step, &mut |key, version| {
@@ -346,7 +352,8 @@ impl Selection {
     }
 
     fn count(&mut self, view: &impl View, query: Query<'_>) -> Phase {
-        let (Query { range, at, .. }, count) = (query, &mut self.count);
+        let Query { range, at, .. } = query;
+        let count = &mut self.count;
         let walked = view.visit(range, at, self.after.as_deref(), query.step, &mut |_, _| {
             *count += 1;
             ControlFlow::Continue(())

@@ -51,7 +51,8 @@ impl Tail {
     fn position(&self, revision: Revision) -> usize {
         let Some(first) = self.first() else { return 0 };
         let distance = usize::try_from(revision.main.saturating_sub(first)).unwrap_or(0);
-        let (mut low, mut high) = (distance.min(self.events.len()), self.events.len());
+        let mut low = distance.min(self.events.len());
+        let mut high = self.events.len();
         if low < high && self.events[low].revision >= revision {
             return low;
         }

@@ -132,7 +132,8 @@ impl Model {
         let keep = self.kept(to);
         let mut crc = crc32c::crc32c(b"key");
         for change in self.stored() {
-            let (main, tombstone) = (change.at.main, change.kv.is_none());
+            let main = change.at.main;
+            let tombstone = change.kv.is_none();
             let kept = keep.get(&change.key).is_some_and(|(at, _)| *at == change.at);
             if main > to
                 || (main <= self.compacted && !keep.is_empty() && !kept)
@@ -359,7 +360,8 @@ impl Run {
             bytes: 1 + self.rng.below(300) as usize,
             visited: 1 + self.rng.below(50) as usize,
         };
-        let (mut next, mut events) = (from, Vec::new());
+        let mut next = from;
+        let mut events = Vec::new();
         while next <= self.model.revision {
             let piece =
                 self.world.store.history(&range, next, i64::MAX, budget, Paging::Wait).unwrap();
@@ -371,7 +373,8 @@ impl Run {
             events.extend(piece.events);
             next = piece.next;
         }
-        let (stored, compacted) = (self.model.stored(), self.model.compacted);
+        let stored = self.model.stored();
+        let compacted = self.model.compacted;
         // Until a compaction's deletes are committed, history still has versions that were
         // overwritten within the transaction at the compacted revision.
         events.retain(|event: &Arc<Event>| {
@@ -634,7 +637,9 @@ fn a_stream_is_the_range_in_pieces() {
         let request = RangeRequest { limit, keys_only, ..all() };
         let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
         let mut chunks = world.store.range_stream(&request, 2000);
-        let (mut merged, mut sizes, mut headers) = (BytesMut::new(), Vec::new(), 0);
+        let mut merged = BytesMut::new();
+        let mut sizes = Vec::new();
+        let mut headers = 0;
         while let Some(chunk) = chunks.next_chunk(Paging::Wait).unwrap() {
             assert_eq!(headers, 0, "a chunk after the last");
             headers += usize::from(chunk.header_revision.is_some());

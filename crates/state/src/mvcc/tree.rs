@@ -127,7 +127,9 @@ impl<'t> Reader<'t> {
     /// The encoded `KeyValue`s of at most [`AT_ONCE`] versions, in their order.
     pub fn get(&mut self, revisions: &[Revision]) -> io::Result<[&'t [u8]; AT_ONCE]> {
         let mut kvs = [&[][..]; AT_ONCE];
-        let (mut keys, mut places, mut far) = ([[0; REVISION_LEN]; AT_ONCE], [0; AT_ONCE], 0);
+        let mut keys = [[0; REVISION_LEN]; AT_ONCE];
+        let mut places = [0; AT_ONCE];
+        let mut far = 0;
         for (place, revision) in revisions.iter().enumerate() {
             let last = std::mem::replace(&mut self.last, revision.main);
             if last.abs_diff(revision.main) < CURSOR_DISTANCE_MAX {

@@ -56,7 +56,8 @@ impl Largest {
             let by_size = order.of(&b.usage).cmp(&order.of(&a.usage));
             by_size.then_with(|| (&a.prefix, a.is_rest).cmp(&(&b.prefix, b.is_rest)))
         });
-        let (mut named, mut text) = (0, 0);
+        let mut named = 0;
+        let mut text = 0;
         let is_other = |group: &mut Group| {
             // A prefix that does not fit is counted among the others; shorter ones may follow.
             let is_other = named == limit || text + group.prefix.len() > PREFIX_BYTES_MAX;
@@ -91,7 +92,8 @@ impl Store {
         is_wanted: impl Fn() -> bool,
     ) -> Option<Largest> {
         let mut pass = Groups::new(prefix, levels);
-        let (mut largest, mut text) = (Largest::default(), 0);
+        let mut largest = Largest::default();
+        let mut text = 0;
         while is_wanted() {
             let take = |group: Group| {
                 text += group.prefix.len();

@@ -247,7 +247,9 @@ impl WriteBatch<'_> {
             return u64::from(self.delete(leases, key));
         }
         // Delete in steps, to avoid copying all keys at once.
-        let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
+        let mut keys = Vec::new();
+        let mut after = None;
+        let mut count = 0;
         loop {
             let at = self.read_revision();
             self.count_visited(WALK as u64);

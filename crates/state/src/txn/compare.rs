@@ -25,7 +25,8 @@ pub(super) struct Choice<'a> {
 
 /// Chooses the branches of a transaction.
 pub(super) fn choose<'a>(view: &impl View, request: &'a TxnRequest) -> io::Result<Choice<'a>> {
-    let (mut succeeded, mut compared) = (true, 0);
+    let mut succeeded = true;
+    let mut compared = 0;
     for compare in &request.compare {
         compared += 1;
         if !holds(view, compare)? {
@@ -75,7 +76,9 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     if let KeyRange::Single(key) = &range {
         return view.get(key, at).map_or_else(|| Ok(absent()), |version| version_passes(&version));
     }
-    let (mut found, mut after, mut is_empty) = (Vec::new(), None, true);
+    let mut found = Vec::new();
+    let mut after = None;
+    let mut is_empty = true;
     loop {
         let walked = view.visit(&range, at, after.as_deref(), WALK, &mut |_, version| {
             found.push(*version);

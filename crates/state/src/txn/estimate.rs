@@ -153,7 +153,8 @@ impl<'s> Estimator<'s> {
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> Estimate {
-        let (key, range_end) = (request.key.clone(), request.range_end.clone());
+        let key = request.key.clone();
+        let range_end = request.range_end.clone();
         let all = RangeRequest { key, range_end, ..RangeRequest::default() };
         let answer = if request.prev_kv { self.range(&all) } else { Estimate::default() };
         let Estimate { keys, response, .. } = self.range(&RangeRequest { keys_only: true, ..all });
@@ -167,7 +168,8 @@ impl<'s> Estimator<'s> {
             return Estimate::default();
         }
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let (usage, longest) = (store.usage(&range), store.longest());
+        let usage = store.usage(&range);
+        let longest = store.longest();
         let (all, bytes) = match (is_past, &range) {
             (false, _) => (usage.keys, usage.live_bytes),
             (true, KeyRange::Single(_)) => (usage.versions.min(1), usage.bytes),

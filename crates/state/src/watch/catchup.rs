@@ -188,7 +188,8 @@ impl StreamState {
         };
         let start = history.events.partition_point(|event| event.revision.main < from);
         let end = history.events.partition_point(|event| event.revision.main <= to);
-        let (events, shape) = (Events::Past(&history, start..end), watcher.shape);
+        let events = Events::Past(&history, start..end);
+        let shape = watcher.shape;
         let batch = batch(events, shape, 1, &mut self.eager_left, source)?;
         let watcher = self.watchers[at as usize].as_mut().expect("it was just looked at");
         watcher.next = history.next.min(to + 1);

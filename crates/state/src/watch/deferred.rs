@@ -130,7 +130,8 @@ impl EventReader {
     ///
     /// As [`fill`](Self::fill).
     pub fn detach(&mut self) -> io::Result<()> {
-        let (mut copy, remaining) = (BytesMut::new(), self.remaining);
+        let mut copy = BytesMut::new();
+        let remaining = self.remaining;
         self.fill(&mut copy, remaining)?;
         *self = Self { rest: None, previous: None, begun: copy.freeze(), remaining };
         Ok(())

@@ -254,7 +254,9 @@ impl Events<'_> {
             Self::Past(history, span) => (Arc::clone(history), span),
         };
         let deferred = Deferred { history, span, shape, count: 0 };
-        let (mut count, mut len, mut last) = (0, 0, 0);
+        let mut count = 0;
+        let mut len = 0;
+        let mut last = 0;
         for (_, event) in deferred.events() {
             count += 1;
             len += event.field_len(shape.previous);
@@ -313,7 +315,8 @@ pub(super) fn send(
         watcher.progress = Some(false);
     }
     watcher.resumes_at = batch.last + 1;
-    let (watch_id, fragment) = (watcher.id, watcher.shape.fragment);
+    let watch_id = watcher.id;
+    let fragment = watcher.shape.fragment;
     let message = OutMessage { revision, watch_id, events: Some(batch), ..OutMessage::default() };
     if fragment {
         fragments(message, config.header_len, config.fragment_limit, out);

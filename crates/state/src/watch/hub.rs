@@ -217,7 +217,8 @@ impl Inner {
 
     /// Moves the staged events into the queues. Returns their number, and the doorbells to ring.
     fn flush(&mut self) -> (i64, Vec<Arc<Doorbell>>) {
-        let (mut queued, mut bells) = (0, Vec::new());
+        let mut queued = 0;
+        let mut bells = Vec::new();
         for at in self.touched.drain(..) {
             let slot = self.slots[at as usize].as_mut().expect("a touched stream has a slot");
             let appended = slot.queue.append(&mut slot.staged);

@@ -166,7 +166,8 @@ impl<V: Default> RangeMap<V> {
         if at == NIL {
             return NIL;
         }
-        let (left, right) = (self.nodes[at as usize].left, self.nodes[at as usize].right);
+        let left = self.nodes[at as usize].left;
+        let right = self.nodes[at as usize].right;
         match self.order(start, end, at) {
             Ordering::Less => {
                 let left = self.delete(left, start, end);
@@ -217,7 +218,8 @@ impl<V: Default> RangeMap<V> {
 
     /// Recomputes a node's height and farthest end from its children.
     fn update(&mut self, at: u32) {
-        let (left, right) = (self.nodes[at as usize].left, self.nodes[at as usize].right);
+        let left = self.nodes[at as usize].left;
+        let right = self.nodes[at as usize].right;
         let mut farthest = at;
         for child in [left, right].into_iter().filter(|&child| child != NIL) {
             let reach = self.nodes[child as usize].farthest;
@@ -234,17 +236,19 @@ impl<V: Default> RangeMap<V> {
 
     fn balance(&mut self, at: u32) -> u32 {
         self.update(at);
-        let (left, right) = (self.nodes[at as usize].left, self.nodes[at as usize].right);
+        let left = self.nodes[at as usize].left;
+        let right = self.nodes[at as usize].right;
         if self.height(left) > self.height(right) + 1 {
-            let (outer, inner) = (self.nodes[left as usize].left, self.nodes[left as usize].right);
+            let outer = self.nodes[left as usize].left;
+            let inner = self.nodes[left as usize].right;
             if self.height(inner) > self.height(outer) {
                 self.nodes[at as usize].left = self.rotate_left(left);
             }
             return self.rotate_right(at);
         }
         if self.height(right) > self.height(left) + 1 {
-            let (inner, outer) =
-                (self.nodes[right as usize].left, self.nodes[right as usize].right);
+            let inner = self.nodes[right as usize].left;
+            let outer = self.nodes[right as usize].right;
             if self.height(inner) > self.height(outer) {
                 self.nodes[at as usize].right = self.rotate_right(right);
             }

@@ -486,7 +486,8 @@ impl StreamState {
 
     /// Registers a new watcher as synced or unsynced. Returns the store's revision at its creation.
     fn place(&mut self, mut watcher: Watcher, source: &dyn HistorySource) -> i64 {
-        let (start, id) = (watcher.start, watcher.id);
+        let start = watcher.start;
+        let id = watcher.id;
         self.hub.counters().watchers.fetch_add(1, Ordering::Relaxed);
         self.notifying += usize::from(watcher.progress.is_some());
         let mut live = start == 0 || start > source.revision();

@@ -61,7 +61,8 @@ fn verdict(trusted: &[&[u8]], leaf: &[u8], sent: &[&[u8]]) -> String {
     }
     let parse = |der| Certificate::parse(der).expect("a certificate");
     let sent: Vec<_> = sent.iter().map(|der| parse(der)).collect();
-    let (leaf, now) = (parse(leaf), UnixTime::now());
+    let leaf = parse(leaf);
+    let now = UnixTime::now();
     match all.verify(&leaf, &sent, Purpose::Client, now, algorithms()) {
         Ok(_) => "yes".to_owned(),
         Err(why) => crate::reasons::of_io(&std::io::Error::other(rustls::Error::from(why)))

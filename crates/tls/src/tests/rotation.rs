@@ -16,7 +16,8 @@ struct Rotation {
 
 impl Rotation {
     fn new() -> Rotation {
-        let (old, new) = (Files::new(), Files::new());
+        let old = Files::new();
+        let new = Files::new();
         old.sign("ann", "ann", &[], |_| {});
         new.sign("ann", "new ann", &[], |_| {});
         Rotation { old, new, events: Arc::default() }

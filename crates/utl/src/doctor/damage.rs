@@ -47,7 +47,8 @@ impl Faults {
 /// Runs the check `read`. Returns a summary of the damage, and a summary of the keys whose lease is
 /// missing.
 fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<String>) {
-    let (mut damage, mut leases) = (Faults::default(), Faults::default());
+    let mut damage = Faults::default();
+    let mut leases = Faults::default();
     let mut say = |kind, what: &str| match kind {
         Kind::Note => {}
         Kind::Damage => damage.add(what),
@@ -66,7 +67,8 @@ pub fn look(
     out: &mut Vec<Finding>,
 ) -> Option<u64> {
     let mut read = None;
-    let (mut log, mut files) = (None, None);
+    let mut log = None;
+    let mut files = None;
     if let Input::Member { snap, wal } = input {
         if is_empty(wal) {
             out.push(no_log(wal, targets));

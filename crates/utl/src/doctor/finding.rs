@@ -85,7 +85,8 @@ pub struct Finding {
 impl Finding {
     /// Creates a finding without effects. Add them with [`Self::on`].
     pub fn new(code: &'static str, what: impl Into<String>, action: impl Into<String>) -> Self {
-        let (what, action) = (what.into(), action.into());
+        let what = what.into();
+        let action = action.into();
         Self { code, what, effects: Vec::new(), action, can_repair: false }
     }
 

@@ -138,7 +138,8 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
         let key = KEYS.iter().find(|(key, ..)| setting.form == Form::Key && *key == setting.name);
         let name = key.map_or(setting.name.as_str(), |(_, flag, _)| flag);
         if let Some((since, _, instead)) = GONE.iter().find(|(_, names, _)| names.contains(&name)) {
-            let (code, instead) = ("removed-flag", key.map_or(instead, |(.., instead)| instead));
+            let code = "removed-flag";
+            let instead = key.map_or(instead, |(.., instead)| instead);
             // etch still accepts the `experimental-` flags that etcd 3.7 removed.
             let is_renamed = *since == 7 && name.starts_with("experimental-");
             out.push(unknown(setting, code, instead, targets, |target| {

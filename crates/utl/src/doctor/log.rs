@@ -101,7 +101,8 @@ impl Start {
         let before = index.saturating_sub(self.note.index());
         let members = self.members.iter().flat_map(|found| &found.members);
         let first = members.map(|m| {
-            let (name, client_urls) = (m.name.clone(), m.client_urls.clone());
+            let name = m.name.clone();
+            let client_urls = m.client_urls.clone();
             (m.id, Attributes { name, client_urls })
         });
         let later = summary.published.iter().filter(|(position, ..)| *position < before);
@@ -199,7 +200,8 @@ impl Entries for LogSummary {
         if self.terms.last().is_none_or(|(_, term)| *term != entry.term()) {
             self.terms.push((self.count, entry.term()));
         }
-        let (kind, data) = (entry.r#type(), entry.data.unwrap_or_default());
+        let kind = entry.r#type();
+        let data = entry.data.unwrap_or_default();
         if kind == EntryType::EntryConfChange {
             self.changes.extend(ConfChange::decode(data).ok().map(|change| (self.count, change)));
         } else if kind == EntryType::EntryNormal && !data.is_empty() {

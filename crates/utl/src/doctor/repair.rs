@@ -72,7 +72,8 @@ pub fn run(
     }
     let _repaired = outcome.map_err(failed)?;
     for swap in &swaps {
-        let (new, old) = (swap.original.display(), swap.kept.display());
+        let new = swap.original.display();
+        let old = swap.kept.display();
         eprintln!(
             "Repaired {new}. The files from before are in {old}: remove them once the member runs."
         );
@@ -164,7 +165,8 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     let term = log.start.term(&log.summary, data.applied);
     let lower = lower(doctor, &data, &log)?;
 
-    let (mut members, mut batch) = (data.members.clone(), Batch::new());
+    let mut members = data.members.clone();
+    let mut batch = Batch::new();
     members.correct(&log.differences, &mut batch);
     for (id, published) in log.start.attributes(&log.summary, data.applied) {
         // Up to etcd 3.5, the database has the names of only the cluster's initial members.

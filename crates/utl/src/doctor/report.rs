@@ -86,7 +86,8 @@ impl Report {
         let row = |finding: &Finding| {
             let severity = finding.severity().unwrap_or(Severity::Note).to_string();
             let effects: Vec<String> = finding.effects.iter().map(line).collect();
-            let (code, what) = (finding.code.to_owned(), finding.what.clone());
+            let code = finding.code.to_owned();
+            let what = finding.what.clone();
             vec![severity, code, what, effects.join("\n"), finding.action.clone()]
         };
         let rows: Vec<Vec<String>> = self.findings.iter().map(row).collect();

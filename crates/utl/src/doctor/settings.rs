@@ -193,7 +193,10 @@ fn flag(word: &str) -> Option<(&str, &str)> {
 /// Splits a line of a shell script, systemd unit or YAML file into words. Quoted text is not split,
 /// unless it contains flags and so is a command line itself.
 fn words(line: &str) -> Vec<String> {
-    let (mut out, mut word, mut quote, mut before) = (Vec::new(), String::new(), None, ' ');
+    let mut out = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
+    let mut before = ' ';
     let mut rest = line.chars().peekable();
     while let Some(c) = rest.next() {
         let next = rest.peek().copied().unwrap_or(' ');

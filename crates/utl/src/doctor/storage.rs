@@ -76,7 +76,8 @@ pub fn look_around(
 /// Returns a finding if the free bytes `wal` cannot hold another 64 MB segment, or the free bytes
 /// `snap` cannot hold the second database that etcd's defragmentation writes.
 fn no_room(wal: u64, snap: u64, size: u64, targets: &[Target]) -> Option<Finding> {
-    let (segment, database) = (wal < SEGMENT_BYTES, snap < size);
+    let segment = wal < SEGMENT_BYTES;
+    let database = snap < size;
     if !segment && !database {
         return None;
     }

@@ -47,8 +47,8 @@ pub fn plan(snap: &Path, wal: &Path) -> Result<Vec<Swap>, String> {
 
 impl Swap {
     fn of(original: PathBuf) -> Self {
-        let (copy, kept) =
-            (beside(&original, "repair-copy"), free_name(&original, "before-repair"));
+        let copy = beside(&original, "repair-copy");
+        let kept = free_name(&original, "before-repair");
         // The database counts twice, because the kept old files get a separate copy of it.
         let database = fs::metadata(original.join("snap/db")).map_or(0, |file| file.len());
         Self { copy, kept, size: size_of(&original) + database, original }
@@ -145,7 +145,8 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
     files::disk().create_dir_all(to).map_err(at(to))?;
     for entry in fs::read_dir(from).map_err(at(from))? {
         let entry = entry.map_err(at(from))?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         let kind = entry.file_type().map_err(at(&source))?;
         if kind.is_symlink() {
             // Allow only a symlink to a directory that is copied itself, such as a separate WAL
@@ -226,9 +227,11 @@ pub fn take_place(
         _ => format!("cannot exchange the files for the repaired ones: {error}"),
     };
     for swap in swaps {
-        let (original, kept) = (&swap.original, &swap.kept);
+        let original = &swap.original;
+        let kept = &swap.kept;
         if done.contains(&swap) && exchange(original, kept).is_err() {
-            let (new, old) = (original.display(), kept.display());
+            let new = original.display();
+            let old = kept.display();
             why += &format!("\n{new} has the repaired files, and {old} the old ones");
         } else if error.kind() == ErrorKind::Unsupported {
             let _ = fs::remove_file(kept.join("snap").join(UNTOUCHED));
@@ -257,7 +260,8 @@ fn by_hand(swaps: &[Swap]) -> String {
                     the repaired files in their place:"
         .to_owned();
     for swap in swaps.iter().rev() {
-        let (original, kept) = (quoted(&swap.original), quoted(&swap.kept));
+        let original = quoted(&swap.original);
+        let kept = quoted(&swap.kept);
         let repaired = quoted(&repaired(swap));
         text += &format!("\n  mv {original} {kept} && mv {repaired} {original}");
     }

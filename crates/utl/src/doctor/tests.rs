@@ -58,7 +58,8 @@ fn member() -> Dir {
 /// The database lists all members as voters.
 fn member_of(version: Version, changes: &[ConfChangeType]) -> Dir {
     let dir = Dir::new();
-    let (disk, snap) = (files::disk(), dir.at("data/member/snap"));
+    let disk = files::disk();
+    let snap = dir.at("data/member/snap");
     disk.create_dir_all(&snap).unwrap();
     let named = |id| Member { id, name: format!("m{id}"), ..Member::default() };
     let all: Vec<Member> = (1..).zip(changes).map(|(id, _)| named(id)).collect();
@@ -100,7 +101,8 @@ fn member_of(version: Version, changes: &[ConfChangeType]) -> Dir {
 
 /// Runs `doctor` with the extra arguments `more`, and returns its exit status.
 fn doctor(dir: &Dir, more: &[&str]) -> u8 {
-    let (data, log) = (dir.at("data"), dir.at("log"));
+    let data = dir.at("data");
+    let log = dir.at("log");
     let words = ["doctor", data.to_str().unwrap(), "--wal-dir", log.to_str().unwrap()];
     let words: Vec<String> = words.iter().chain(more).map(|word| (*word).to_owned()).collect();
     crate::run("etchutl", &words)
@@ -108,7 +110,8 @@ fn doctor(dir: &Dir, more: &[&str]) -> u8 {
 
 /// All files below a directory, with their content.
 fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let (mut found, mut open) = (Vec::new(), vec![dir.to_owned()]);
+    let mut found = Vec::new();
+    let mut open = vec![dir.to_owned()];
     while let Some(next) = open.pop() {
         for path in fs::read_dir(&next).unwrap().map(|entry| entry.unwrap().path()) {
             match path.is_dir() {
@@ -222,7 +225,8 @@ fn a_database_that_the_next_start_replaces_is_not_repaired() {
 #[test]
 fn a_hard_link_to_the_database_stays_whole() {
     let dir = member();
-    let (database, link) = (dir.at("data/member/snap/db"), dir.at("backup"));
+    let database = dir.at("data/member/snap/db");
+    let link = dir.at("backup");
     fs::hard_link(&database, &link).unwrap();
     let old = fs::read(&database).unwrap();
     assert_eq!(doctor(&dir, REPAIR), 2);
@@ -232,7 +236,8 @@ fn a_hard_link_to_the_database_stays_whole() {
 #[test]
 fn no_repair_goes_through_a_link() {
     let dir = member();
-    let (database, elsewhere) = (dir.at("data/member/snap/db"), dir.at("elsewhere"));
+    let database = dir.at("data/member/snap/db");
+    let elsewhere = dir.at("elsewhere");
     fs::rename(&database, &elsewhere).unwrap();
     std::os::unix::fs::symlink(&elsewhere, &database).unwrap();
     let old = fs::read(&elsewhere).unwrap();
@@ -264,7 +269,8 @@ fn text(path: PathBuf) -> String {
 #[test]
 fn an_exchange_that_fails_half_way_is_taken_back() {
     let dir = Dir::new();
-    let (swaps, calls) = (swaps(&dir), RefCell::new(Vec::new()));
+    let swaps = swaps(&dir);
+    let calls = RefCell::new(Vec::new());
     let fails = |one: &Path, other: &Path| {
         calls.borrow_mut().push(one.file_name().unwrap().to_owned());
         if one.ends_with("member") {
@@ -291,7 +297,8 @@ fn an_exchange_that_fails_half_way_is_taken_back() {
 #[test]
 fn the_old_files_have_their_last_name_from_the_exchange_on() {
     let dir = Dir::new();
-    let (swaps, seen) = (swaps(&dir), Cell::new(0));
+    let swaps = swaps(&dir);
+    let seen = Cell::new(0);
     let look = |one: &Path, other: &Path| {
         exchange(one, other)?;
         seen.set(seen.get() + 1);
@@ -341,7 +348,8 @@ fn a_quota_is_compared_with_the_pages_in_use() {
 #[test]
 fn the_lock_is_that_of_the_file_with_the_name() {
     let dir = Dir::new();
-    let (path, other) = (dir.at("db"), dir.at("other"));
+    let path = dir.at("db");
+    let other = dir.at("other");
     fs::write(&path, "old").unwrap();
     fs::write(&other, "new").unwrap();
     let server = files::disk().open(&path, Open::Read).unwrap();

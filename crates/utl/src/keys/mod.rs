@@ -119,7 +119,8 @@ fn export(matches: &Matches) -> Result<(), Failure> {
 }
 
 fn request(matches: &Matches, is_prefix: bool) -> Result<RangeRequest, Failure> {
-    let (key, revision) = (matches.args[1].clone(), matches.number("rev"));
+    let key = matches.args[1].clone();
+    let revision = matches.number("rev");
     let refuse = |why| Err(Failure::new(exit::BAD_ARGS, why));
     let (key, range_end) = match is_prefix {
         _ if revision < 0 => return refuse("--rev cannot be negative"),

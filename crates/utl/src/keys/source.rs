@@ -43,8 +43,9 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let wal_dir = given.map_or_else(|| files::wal_dir(path), PathBuf::from);
     let in_log =
         |why: String| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
-    let (disk, snap_dir, mut state) =
-        (files::disk(), path.join("member").join("snap"), load(root)?);
+    let disk = files::disk();
+    let snap_dir = path.join("member").join("snap");
+    let mut state = load(root)?;
     let newest =
         wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.to_string()))?;
     let index = newest.map_or(0, |snapshot| snapshot.index());

@@ -226,7 +226,8 @@ impl Request {
 /// Applies a membership change, or refuses it as the server did.
 fn reconfigure(store: &mut Store, change: &ConfChange) -> Result<Result<(), Refused>, String> {
     let id = format!("{:x}", change.node_id());
-    let (member, removed) = (format!("{MEMBERS}/{id}"), format!("{REMOVED}/{id}"));
+    let member = format!("{MEMBERS}/{id}");
+    let removed = format!("{REMOVED}/{id}");
     if store.get(&removed).is_some() {
         return Ok(Err(Refused));
     }
@@ -239,7 +240,8 @@ fn reconfigure(store: &mut Store, change: &ConfChange) -> Result<Result<(), Refu
     let forever = Expiry::default();
     Ok(match change.r#type() {
         ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode => {
-            let (told, value) = (told()?, raft_attributes(&told()?));
+            let told = told()?;
+            let value = raft_attributes(&told);
             if told.is_promote {
                 store.update(&raft, &value, forever)
             } else if is_member || is_taken(store, &told.peer_urls, &id) {

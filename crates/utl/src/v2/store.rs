@@ -149,7 +149,8 @@ impl Store {
 
     /// Updates the expiry time of an existing node, and the value if the node is a file.
     pub fn update(&mut self, path: &str, value: &[u8], expiry: Expiry) -> Result<(), Refused> {
-        let (path, index) = (clean(path), self.index + 1);
+        let path = clean(path);
+        let index = self.index + 1;
         let node = self.find(&path).map_err(|_| Refused)?;
         if path == "/" || node.is_dir() && !value.is_empty() {
             return Err(Refused);

@@ -42,7 +42,8 @@ pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> Result<Vec<KeyValue>,
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().map_err(|e| go::io_error("fork/exec", program, &e))?;
     let input: Vec<u8> = nodes.iter().flat_map(|listed| json(listed).into_bytes()).collect();
-    let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
     // Write the input on another thread while reading the output, or full pipes could deadlock.
     let writer = thread::spawn(move || {
         // A write error is ignored, because the program may stop reading early.

@@ -34,7 +34,8 @@ pub fn header(prefix: &[u8], revision: i64) -> String {
 
 /// Formats the export line for one key.
 pub fn line(key: &[u8], value: &[u8], lease: i64) -> String {
-    let (key, value) = (bytes_field("key", key, is_text), bytes_field("value", value, is_text));
+    let key = bytes_field("key", key, is_text);
+    let value = bytes_field("value", value, is_text);
     let lease = if lease == 0 { String::new() } else { format!(r#","lease":"{lease:016x}""#) };
     ascii_line(&format!("{key},{value}{lease}"))
 }

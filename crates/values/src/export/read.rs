@@ -38,7 +38,9 @@ pub fn read(
 }
 
 fn describe(error: &serde_json::Error) -> String {
-    let (line, column, text) = (error.line(), error.column(), error.to_string());
+    let line = error.line();
+    let column = error.column();
+    let text = error.to_string();
     let why = text.trim_end_matches(&format!(" at line {line} column {column}"));
     match column {
         _ if error.is_io() => text,
@@ -151,7 +153,8 @@ fn exported_key(fields: &Fields) -> Result<Record, String> {
         (None, Some(bytes)) => Ok(bytes),
         _ => Err(format!("expected either \"{name}\" or \"{encoded}\"")),
     };
-    let (key, value) = (bytes("key", "key_base64")?, bytes("value", "value_base64")?);
+    let key = bytes("key", "key_base64")?;
+    let value = bytes("value", "value_base64")?;
     Ok(Record { key, value, has_lease: has_lease(fields) })
 }
 

@@ -85,7 +85,8 @@ impl Lmdb {
 
 /// Appends `COMMIT` rows in one commit, starting at revision `from`.
 pub fn append(bolt: &Bolt, from: u64) {
-    let (mut batch, value) = (Batch::new(), bytes::Bytes::from_static(&VALUE));
+    let mut batch = Batch::new();
+    let value = bytes::Bytes::from_static(&VALUE);
     for main in from..from + COMMIT {
         batch.put(Bucket::Key, revision(main), value.clone());
     }
@@ -118,7 +119,8 @@ fn filled_lmdb() -> (Dir, Lmdb) {
 /// Runs all backend benchmarks.
 pub fn all(c: &mut Criterion) {
     appends(c);
-    let ((_b, bolt), (_l, lmdb)) = (filled_bolt(), filled_lmdb());
+    let (_b, bolt) = filled_bolt();
+    let (_l, lmdb) = filled_lmdb();
     reads(c, &bolt, &lmdb);
     halves(c);
 }
@@ -165,7 +167,8 @@ fn reads(c: &mut Criterion, bolt: &Bolt, lmdb: &Lmdb) {
 
 /// Scans all rows in order.
 pub fn scan(bolt: &Bolt) {
-    let (snapshot, mut bytes) = (bolt.snapshot(), 0);
+    let snapshot = bolt.snapshot();
+    let mut bytes = 0;
     let mut cursor = snapshot.cursor(Bucket::Key).expect("the file is whole");
     let mut row = cursor.first().expect("the file is whole");
     while let Some(found) = row {

@@ -75,7 +75,8 @@ fn etch() -> [Cost; WORKS.len()] {
     let bolt = dir.bolt();
     let appended = cost(|| commits().for_each(|from| append(&bolt, from)));
     let read = cost(|| {
-        let (snapshot, mut numbers) = (bolt.snapshot(), Numbers(4));
+        let snapshot = bolt.snapshot();
+        let mut numbers = Numbers(4);
         for _ in 0..READS {
             let key = revision(numbers.below(ROWS));
             let found = snapshot.get(Bucket::Key, &key).expect("the file is whole");
@@ -110,7 +111,8 @@ fn every_second(from: u64) -> impl Iterator<Item = u64> {
 }
 
 fn cost(work: impl FnOnce()) -> Cost {
-    let (cpu, written) = (used(), handed_over());
+    let cpu = used();
+    let written = handed_over();
     work();
     Cost { cpu: used() - cpu, written: handed_over() - written }
 }

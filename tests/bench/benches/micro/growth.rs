@@ -37,7 +37,8 @@ fn with_keys(keys: u64) {
     let mut machine = Machine::filled(keys, 32);
     let fill = (used() - began).as_secs_f64() * 1e6 / keys as f64;
     let memory = anonymous_kb().saturating_sub(before) / 1024;
-    let (mut numbers, value) = (Numbers(5), [b'y'; 32]);
+    let mut numbers = Numbers(5);
+    let value = [b'y'; 32];
     let puts = each(CALLS / 100, |_| {
         let puts = (0..100).map(|_| put(key(numbers.below(keys)), &value)).collect();
         machine.apply(&machine.entries(puts));

@@ -14,7 +14,8 @@ const KEYS: u64 = 100_000;
 const SIZE: u32 = 300;
 
 fn filled(rounds: u64) -> (Index, i64) {
-    let (mut index, mut revision) = (Index::new(), 1);
+    let mut index = Index::new();
+    let mut revision = 1;
     for _ in 0..rounds {
         for number in 0..KEYS {
             revision += 1;
@@ -66,7 +67,8 @@ pub fn all(c: &mut Criterion) {
 }
 
 fn compacted(mut index: Index, at: i64) -> (Index, usize) {
-    let (mut compaction, mut dropped) = (Compaction::new(at), Vec::new());
+    let mut compaction = Compaction::new(at);
+    let mut dropped = Vec::new();
     while !index.compact_step(&mut compaction, 1000, &mut dropped) {}
     assert_eq!(dropped.len() as u64, KEYS);
     (index, dropped.len())

@@ -17,7 +17,8 @@ pub fn all(c: &mut Criterion) {
 
 fn apply(c: &mut Criterion, machine: &mut Machine) {
     let mut group = c.benchmark_group("apply");
-    let (mut numbers, value) = (Numbers(2), [b'y'; 256]);
+    let mut numbers = Numbers(2);
+    let value = [b'y'; 256];
     for batch in [1, 100] {
         group.throughput(Throughput::Elements(batch));
         group.bench_function(format!("puts of 256 B, {batch} a batch"), |b| {
@@ -39,7 +40,8 @@ fn apply(c: &mut Criterion, machine: &mut Machine) {
 
 fn read(c: &mut Criterion, machine: &Machine) {
     let mut group = c.benchmark_group("read and encode");
-    let (store, mut numbers) = (machine.state.store(), Numbers(3));
+    let store = machine.state.store();
+    let mut numbers = Numbers(3);
     let answer = |request: &pb::RangeRequest| {
         let reply = store.range(request).expect("it is a good request");
         reply.into_bytes().expect("the file can be read")

@@ -67,7 +67,8 @@ pub fn opened(machine: &Machine, watchers: u64, watched: fn(u64) -> Vec<u8>) -> 
 
 /// Drains and encodes a stream's responses, and returns their size in bytes.
 pub fn sent(machine: &Machine, stream: &mut StreamState) -> usize {
-    let (mut out, mut bytes) = (Vec::<OutMessage>::new(), 0);
+    let mut out = Vec::<OutMessage>::new();
+    let mut bytes = 0;
     while stream.poll(machine.state.store().as_ref(), 1 << 20, &mut out).expect("it can be read") {}
     for message in &out {
         let mut fields = BytesMut::new();

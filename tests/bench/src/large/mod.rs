@@ -79,11 +79,13 @@ pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> Resu
 
 /// Writes until the database has this size, and returns the number of objects.
 fn fill(server: &Server, bytes: u64) -> Result<u64, String> {
-    let (addr, mut objects) = (server.addr(), 0);
+    let addr = server.addr();
+    let mut objects = 0;
     thread::scope(|scope| {
         let mut compactions = Vec::new();
         for stage in 1..=STAGES {
-            let (before, target) = (objects, bytes / STAGES * stage);
+            let before = objects;
+            let target = bytes / STAGES * stage;
             while let Some(missing) = target.checked_sub(server.status()?.db_size as u64) {
                 let txns = (missing / OBJECT_BYTES / objects::PER_TXN).max(16);
                 let mut next = objects..;

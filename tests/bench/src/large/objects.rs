@@ -35,7 +35,8 @@ pub fn txns(mut next: impl FnMut() -> u64 + 'static) -> Requests {
 }
 
 fn drawn(message: &impl Message, objects: u64, seed: u64) -> Requests {
-    let (template, mut random) = (Template::new(message), Random::new(seed));
+    let template = Template::new(message);
+    let mut random = Random::new(seed);
     Box::new(move |out| template.write(out, || name(random.below(objects))))
 }
 
@@ -51,6 +52,7 @@ pub fn gets(objects: u64, seed: u64) -> Requests {
 
 /// Generates lists of 500 keys that start at a random object.
 pub fn pages(objects: u64, seed: u64) -> Requests {
-    let (key, range_end) = (key().into(), END.into());
+    let key = key().into();
+    let range_end = END.into();
     drawn(&pb::RangeRequest { key, range_end, limit: 500, ..Default::default() }, objects, seed)
 }

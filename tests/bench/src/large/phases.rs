@@ -122,7 +122,9 @@ impl Run<'_> {
 
     /// 1,000 gets a second of a few objects: alone, and beside 1,000 gets and 2 pages a second from all over the store.
     fn reads(&mut self) -> Result<(), String> {
-        let (addr, all, time) = (self.server.addr(), self.objects, self.time * 2);
+        let addr = self.server.addr();
+        let all = self.objects;
+        let time = self.time * 2;
         let few = all.min(HOT_OBJECTS);
         let warm =
             Lane { path: RANGE, connections: 4, streams: 4, requests: objects::gets(few, 1) };
@@ -157,7 +159,9 @@ impl Run<'_> {
         [duration, tail]: [Measure; 2],
         work: impl FnOnce() -> Result<(), String>,
     ) -> Result<(), String> {
-        let (addr, all, term) = (self.server.addr(), self.objects, self.server.status()?.raft_term);
+        let addr = self.server.addr();
+        let all = self.objects;
+        let term = self.server.status()?.raft_term;
         let is_done = AtomicBool::new(false);
         let puts = || -> Result<Outcome, String> {
             let pace = Pace { rate: 500.0, burst: 1, time: call::LIMIT };
@@ -165,7 +169,8 @@ impl Run<'_> {
             closed::offer_paced(&mut Engine::connect(addr, 10)?, PUT, requests, pace, &is_done)
         };
         let (took, puts, is_lost) = thread::scope(|scope| {
-            let (puts, lease) = (scope.spawn(puts), scope.spawn(|| loses_lease(addr, &is_done)));
+            let puts = scope.spawn(puts);
+            let lease = scope.spawn(|| loses_lease(addr, &is_done));
             let began = Instant::now();
             let took = work().map(|()| began.elapsed());
             is_done.store(true, Ordering::Relaxed);

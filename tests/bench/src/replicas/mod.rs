@@ -34,7 +34,8 @@ impl Replicas {
     fn start(cluster: &Server, count: usize) -> Result<Replicas, String> {
         let mut all = Replicas(Vec::new());
         for (nth, source) in cluster.members().iter().cycle().take(count).enumerate() {
-            let (at, ports) = (cluster.members().len() + nth, free_ports(1)?.0[0]);
+            let at = cluster.members().len() + nth;
+            let ports = free_ports(1)?.0[0];
             let mut replica = Member::new(at, ports, cluster.dir(), Duration::ZERO)?;
             let flags = [format!("--replica-of={}", source.peer_url())];
             replica.launch(Command::new(cluster.program()), &replica.peer(), &flags)?;
@@ -77,7 +78,8 @@ fn meter(processes: &[Member]) -> Result<Meter, String> {
 
 /// Runs the read replica benchmarks, and prints their three tables.
 pub fn run(watchers: usize, [etcd, etch]: &[Subject; 2], options: &Options) -> Result<(), String> {
-    let (clients, time) = (watchers.div_ceil(WATCHERS), options.scale.time);
+    let clients = watchers.div_ceil(WATCHERS);
+    let time = options.scale.time;
     println!(
         "{clients} clients at once list {KEYS} keys of {VALUE_BYTES} B, and resume {WATCHERS} watches each that have \
          missed up to {MISSED_MAX} puts"
@@ -134,10 +136,12 @@ fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, S
     let replicas = Replicas::start(cluster, replicas)?;
     let addrs = if replicas.0.is_empty() { cluster.addrs() } else { replicas.addrs() };
     let mut storm = Storm::new(clients, cluster.status()?.header.unwrap_or_default().revision);
-    let (voters, began) = (meter(cluster.members())?, Instant::now());
+    let voters = meter(cluster.members())?;
+    let began = Instant::now();
     let mut engine = Engine::connect_all(&addrs, clients)?;
     let outcome = engine.run(&mut storm, LIMIT);
-    let (took, cost) = (began.elapsed().as_secs_f64(), voters.stop()?);
+    let took = began.elapsed().as_secs_f64();
+    let cost = voters.stop()?;
     let rest = match outcome.map_err(|why| format!("only {} were served: {why}", storm.served)) {
         Ok(()) => String::new(),
         Err(why) if cluster.is_etch() => return Err(why),
@@ -151,11 +155,13 @@ fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, S
 fn write(cluster: &Server, count: usize, time: Duration) -> Result<String, String> {
     let replicas = Replicas::start(cluster, count)?;
     let mut engine = Engine::connect(cluster.addr(), 20)?;
-    let (followers, voters) = (meter(&replicas.0)?, meter(cluster.members())?);
+    let followers = meter(&replicas.0)?;
+    let voters = meter(cluster.members())?;
     let requests = requests::puts(KEYS, VALUE_BYTES, 2);
     let puts = closed::run_open(&mut engine, PUT, requests, PUTS_PER_SECOND, time)?.calls as f64;
     replicas.catch_up(cluster)?;
-    let (voters, followers) = (voters.stop()?, followers.stop()?);
+    let voters = voters.stop()?;
+    let followers = followers.stop()?;
     Ok(format!(
         "{:.0} | {:.0} | {:.0}",
         voters.sent_bytes as f64 / puts,
@@ -168,13 +174,15 @@ fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> Resul
     let replica = Replicas::start(cluster, 1)?;
     // Discard the memory peak of the replica's initial database copy.
     replica.peak();
-    let (empty, mut begun) = (replica.peak(), None);
+    let empty = replica.peak();
+    let mut begun = None;
     let mut engine = Engine::connect_all(&replica.addrs(), clients + 1)?;
     let begin = || begun = Some((replica.peak(), meter(&replica.0)));
     let events = streams::fan_out(&mut engine, each, 1, time, begin)?.events as f64;
     let (idle, meter) = begun.ok_or("the watches were not created")?;
     let cost = meter?.stop()?;
     let [idle, busy] = [idle, replica.peak()].map(|peak| (peak - empty) / (clients * each) as f64);
-    let (cpu, sent) = (cost.cpu.as_micros() as f64 / events, cost.sent_bytes as f64 / events);
+    let cpu = cost.cpu.as_micros() as f64 / events;
+    let sent = cost.sent_bytes as f64 / events;
     Ok(format!("{idle:.0} | {busy:.0} | {cpu:.2} | {sent:.0}"))
 }

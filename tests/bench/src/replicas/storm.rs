@@ -57,7 +57,8 @@ impl Driver for Storm {
         if client.list_stream.is_some() {
             return;
         }
-        let (mut list, mut stream) = (Vec::new(), None);
+        let mut list = Vec::new();
+        let mut stream = None;
         requests::lists()(&mut list);
         client.list_stream = Some(link.open(RANGE, &list, true));
         let missed = 1 + conn as u64 % MISSED_MAX;

@@ -120,7 +120,8 @@ fn read_all_of(tree: &Arc<Bolt>) -> std::io::Result<()> {
 fn rows(input: &[u8]) {
     let disk = MemDisk::new();
     let tree = open(&disk).expect("a new file");
-    let (mut bits, mut batch) = (Bits(input), Batch::new());
+    let mut bits = Bits(input);
+    let mut batch = Batch::new();
     while !bits.is_empty() {
         let bucket = Bucket::ALL[bits.below(Bucket::ALL.len())];
         let key = bits.piece();

@@ -103,8 +103,8 @@ fn apply(input: &[u8]) {
         let _ = state.compaction_step(3);
     }
     commit(&mut state);
-    let (revision, hash) =
-        (state.store().revision(), state.store().hash_kv(state.store().revision()));
+    let revision = state.store().revision();
+    let hash = state.store().hash_kv(state.store().revision());
     drop(state);
     let tree: Arc<dyn Backend> = db::open(&disk).expect("what was committed can be opened");
     let again = State::open(tree, &db::config()).expect("what was committed is good");

@@ -34,7 +34,8 @@ fn exchange(input: &[u8]) -> Vec<u8> {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let json =
             JsonHandler::new(Arc::clone(&COMMON), Rc::new(Echo::default()), Rc::default(), stopped);
-        let (limits, mut output) = (Http1Limits::default(), Vec::new());
+        let limits = Http1Limits::default();
+        let mut output = Vec::new();
         let serve = serve_http1(server, &limits, pending(), |request| respond(&json, request));
         let all = async { tokio::join!(to.write_all(input), serve, from.read_to_end(&mut output)) };
         let _ = turns::within(32, all).await;

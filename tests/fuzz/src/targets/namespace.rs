@@ -15,7 +15,8 @@ pub const TARGET: Target = Target { name: "namespace", run, seeds, memory: 64 <<
 fn run(input: &[u8]) {
     let mut bits = Bits(input);
     let method = Method::ALL[bits.below(Method::ALL.len())];
-    let (keys, message) = (Keys::new("p/"), Bytes::copy_from_slice(bits.0));
+    let keys = Keys::new("p/");
+    let message = Bytes::copy_from_slice(bits.0);
     let _ = Keys::new("").request(method, message.clone());
     let _ = keys.answer(method, message.clone());
     let Ok(sent) = keys.request(method, message) else { return };

@@ -46,7 +46,9 @@ fn address_seeds() -> Vec<Vec<u8>> {
 fn tunnel(input: &[u8]) -> Option<&[u8]> {
     let mut parts = input.splitn(4, |byte| *byte == b'\n');
     let mut line = || parts.next().map(String::from_utf8_lossy);
-    let (host, proxy, exempt) = (line()?, line()?, line()?);
+    let host = line()?;
+    let proxy = line()?;
+    let exempt = line()?;
     let env = |name: &str| match name {
         "HTTPS_PROXY" => Some(proxy.to_string()),
         "NO_PROXY" => Some(exempt.to_string()),

@@ -43,7 +43,9 @@ fn play(input: &[u8]) -> Vec<Result<usize, Code>> {
         let (client, mut server) = duplex(32 << 10);
         let (channel, connection) = Channel::new(client, "member", false);
         spawn_local(connection);
-        let (mut script, mut calls, mut is_stalled) = (Bits(input), Vec::new(), false);
+        let mut script = Bits(input);
+        let mut calls = Vec::new();
+        let mut is_stalled = false;
         let mut requests = vec![0; 32 << 10];
         for _ in 0..MAX_STEPS {
             if script.is_empty() {
@@ -108,7 +110,8 @@ async fn call(channel: Channel, is_unary: bool, request: Bytes) -> Result<usize,
         Answer::Large(first, payload) => {
             // A slow reader: the response fills the stream's receive window.
             channel.spent().await;
-            let (len, message) = (payload.message_len(), payload.into_bytes()?);
+            let len = payload.message_len();
+            let message = payload.into_bytes()?;
             assert!(message.len() == len && message.starts_with(&first), "a message has changed");
             Ok(len)
         }
@@ -156,7 +159,8 @@ fn seeds() -> Vec<Vec<u8>> {
     );
 
     // Responses of 32 KiB and of 320 KiB. The larger response exceeds the initial window.
-    let (small, large) = (send(0, 8, 1, b"\x01\0\0\0\x80\0\0"), send(0, 0, 1, b"\0\0\x05\0\0"));
+    let small = send(0, 8, 1, b"\x01\0\0\0\x80\0\0");
+    let large = send(0, 0, 1, b"\0\0\x05\0\0");
     seed(&[&[UNARY, 0], &head, &small, &[FILL, 0, 1, 2], &ok(1)], &[Ok(32 << 10)]);
     seed(&[&[STREAM, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
     seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[lost]);

@@ -13,7 +13,8 @@ pub const TARGET: Target = Target { name: "v2", run, seeds, memory: 64 << 20 };
 
 fn run(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == b'\n');
-    let (snapshot, rest) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let snapshot = parts.next().unwrap_or_default();
+    let rest = parts.next().unwrap_or_default();
     let _ = fuzzing::replay_v2(snapshot, rest);
     let _ = fuzzing::replay_v2(snapshot, &segment(rest));
     let _ = fuzzing::read_keys(rest);
@@ -21,7 +22,10 @@ fn run(input: &[u8]) {
 
 /// Encodes a segment. In `entries`, each entry is one byte for its type and a piece with its data.
 fn segment(entries: &[u8]) -> Vec<u8> {
-    let (mut bits, mut out, mut crc, mut index) = (Bits(entries), Vec::new(), 0, 0);
+    let mut bits = Bits(entries);
+    let mut out = Vec::new();
+    let mut crc = 0;
+    let mut index = 0;
     while !bits.is_empty() {
         index += 1;
         let r#type = Some(i32::from(bits.byte() % 2));
@@ -55,7 +59,10 @@ fn snapshot() -> String {
 
 fn seeds() -> Vec<Vec<u8>> {
     // Fields of a request.
-    let (prev_exist, expiration, recursive, time) = (8, 9, 12, 15);
+    let prev_exist = 8;
+    let expiration = 9;
+    let recursive = 12;
+    let time = 15;
     let request = |method: &str, path: &str, numbers: &[(u32, u64)]| {
         let request = message(numbers, &[(2, method.as_bytes()), (3, path.as_bytes()), (4, b"{}")]);
         (EntryType::EntryNormal, message(&[], &[(2, &request)]))
@@ -80,7 +87,8 @@ fn seeds() -> Vec<Vec<u8>> {
         entries.push(*kind as u8);
         Bits::put(&mut entries, data);
     }
-    let (snapshot, segment) = (snapshot().into_bytes(), segment(&entries));
+    let snapshot = snapshot().into_bytes();
+    let segment = segment(&entries);
     assert_eq!(fuzzing::replay_v2(&snapshot, &segment), Ok(log.len()));
     let key = b"\n\x03\0\0\0\0\0\0\0\x0a\x01k".to_vec();
     vec![[snapshot.clone(), entries].concat(), [snapshot, segment].concat(), key]

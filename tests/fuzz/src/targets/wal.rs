@@ -60,7 +60,9 @@ fn segment(input: &[u8]) {
 }
 
 fn records(input: &[u8]) {
-    let (mut bits, mut crc, mut bytes) = (Bits(input), 0, Vec::new());
+    let mut bits = Bits(input);
+    let mut crc = 0;
+    let mut bytes = Vec::new();
     frame(&mut bytes, 4, 0, b"");
     frame_data(&mut bytes, &mut crc, 1, b"");
     frame_data(&mut bytes, &mut crc, 5, &walpb::Snapshot::of(0, 0, None).encode_to_vec());

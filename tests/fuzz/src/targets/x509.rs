@@ -44,7 +44,8 @@ static CHAINS: LazyLock<Vec<Chain>> =
 
 fn run(input: &[u8]) {
     let mut bits = Bits(input);
-    let (flags, crl) = (bits.byte(), bits.piece());
+    let flags = bits.byte();
+    let crl = bits.piece();
     let role = if flags & SERVER == 0 { Role::Client(crl) } else { Role::Server(HOST) };
     let pieces = std::iter::from_fn(|| (!bits.is_empty()).then(|| bits.piece())).take(DEPTH);
     if flags & SIGN == 0 {
@@ -227,7 +228,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let roles = [(SERVER, vec![]), (0, vec![]), (0, revoking(1)), (0, revoking(9))];
     for Chain { root, issued } in CHAINS.iter() {
         for (flags, crl) in &roles {
-            let (mut sent, mut unsigned) = (vec![*flags], vec![flags | SIGN]);
+            let mut sent = vec![*flags];
+            let mut unsigned = vec![flags | SIGN];
             Bits::put(&mut sent, crl);
             Bits::put(&mut unsigned, crl);
             Bits::put(&mut unsigned, signed_part(root));
@@ -252,7 +254,8 @@ mod tests {
                 assert_eq!(&sign(signed_part(der), depth), der);
             }
             let check = |role| verify(root, &leaf_first(issued.clone()), role, NOW);
-            let (with_first, with_none) = (revoking(1), revoking(9));
+            let with_first = revoking(1);
+            let with_none = revoking(9);
             for role in [Role::Server(HOST), Role::Client(&[]), Role::Client(&with_none)] {
                 match (check(role), case.error) {
                     (Err(why), Some(part)) => assert!(why.contains(part), "{why}: not {part}"),

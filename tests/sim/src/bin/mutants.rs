@@ -235,7 +235,8 @@ fn all(arguments: &Arguments) -> ExitCode {
         Some(mutant) => vec![mutant],
         None => Mutant::ALL.iter().filter(left).copied().collect(),
     };
-    let (next, rows) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let rows = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {

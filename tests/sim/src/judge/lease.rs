@@ -50,7 +50,8 @@ pub fn check(history: &History, replay: &Replay, evidence: &Evidence<'_>, report
                 shown(op, asked.id, alive, keys, replay, evidence, report);
                 if told.ttl > told.granted_ttl.saturating_add((LATEST_NS / SECOND) as i64) {
                     let what = show::operation(op);
-                    let (ttl, granted) = (told.ttl, told.granted_ttl);
+                    let ttl = told.ttl;
+                    let granted = told.granted_ttl;
                     let why = format!("{what}; {ttl} s are left of {granted} s");
                     report.broken(Rule::LeaseAlive, why);
                 }
@@ -109,7 +110,8 @@ fn early(
     };
     let due = last + life.ttl as u64 * SECOND;
     if at + SLACK_NS + history.clock_ahead_ns < due {
-        let (at, last) = (show::time(at), show::time(last));
+        let at = show::time(at);
+        let last = show::time(last);
         let index = replay.steps[ended].index;
         report.broken(
             Rule::LeaseEarly,
@@ -127,7 +129,8 @@ fn late(history: &History, (id, life): (i64, &Life), renewals: &[Renewal], repor
     let last = renewals.iter().map(|r| r.ended).max().unwrap_or(0).max(healed);
     let end = end_of(history);
     if last + life.ttl as u64 * SECOND + LATEST_NS < end {
-        let (last, end) = (show::time(last), show::time(end));
+        let last = show::time(last);
+        let end = show::time(end);
         report.broken(
             Rule::LeaseLate,
             format!("lease {id} of {} s, not renewed since {last}, still lives at {end}", life.ttl),
@@ -187,7 +190,8 @@ fn shown(
 
 /// The sets of keys that a lease held in a window of time.
 fn held<'a>(life: &'a Life, window: &Window) -> impl Iterator<Item = &'a [bytes::Bytes]> {
-    let (from, to) = (window.from, window.to);
+    let from = window.from;
+    let to = window.to;
     let before = life.keys.iter().rev().find(|(at, _)| from.is_some_and(|from| *at <= from));
     let first = before.map_or(&[][..], |(_, keys)| &keys[..]);
     let later = life.keys.iter().filter(move |(at, _)| from.is_none_or(|from| *at > from));

@@ -44,7 +44,8 @@ pub fn monotone(history: &History, report: &mut Report) {
         let mut ended: Vec<_> = shown.iter().map(|&(_, end, revision)| (end, revision)).collect();
         ended.sort_unstable();
         shown.sort_unstable();
-        let (mut next, mut highest) = (0, (0, 0));
+        let mut next = 0;
+        let mut highest = (0, 0);
         for (sent, _, revision) in shown {
             while next < ended.len() && ended[next].0 < sent {
                 let (at, revision) = ended[next];
@@ -54,7 +55,8 @@ pub fn monotone(history: &History, report: &mut Report) {
                 next += 1;
             }
             if revision < highest.1 {
-                let (asked, before) = (show::time(sent), show::time(highest.0));
+                let asked = show::time(sent);
+                let before = show::time(highest.0);
                 report.broken(
                     Rule::RevisionFell,
                     format!(
@@ -72,7 +74,8 @@ pub fn monotone(history: &History, report: &mut Report) {
 fn compactions_monotone(history: &History, report: &mut Report) {
     let mut highest: BTreeMap<Life, i64> = BTreeMap::new();
     for seen in &history.observations {
-        let (member, now) = (seen.member, seen.compact_revision);
+        let member = seen.member;
+        let now = seen.compact_revision;
         let life = life(history, member, seen.at_ns);
         let last = highest.entry(life).or_insert(now);
         if now < *last {
@@ -99,7 +102,8 @@ fn hashes(history: &History) -> Vec<Told> {
     for op in &history.operations {
         if let Outcome::Ok(Response::HashKv(told)) = &op.outcome {
             let who = show::operation(op);
-            let (revision, compacted) = (told.hash_revision, told.compact_revision);
+            let revision = told.hash_revision;
+            let compacted = told.compact_revision;
             all.push(Told { revision, compacted, hash: told.hash, who });
         }
     }
@@ -155,7 +159,8 @@ pub fn check(history: &History, replay: &Replay, report: &mut Report) {
     }
     for seen in &history.observations {
         if let Some((rule, why)) = observed(seen, replay) {
-            let (member, at) = (seen.member, show::time(seen.at_ns));
+            let member = seen.member;
+            let at = show::time(seen.at_ns);
             report.broken(rule, format!("member {member:x} at {at}: {why}"));
         }
     }

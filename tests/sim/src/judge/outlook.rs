@@ -45,7 +45,8 @@ impl Outlook {
     ) -> Outlook {
         let mut all = Outlook::default();
         for kv in sightings.puts() {
-            let (created, at) = (kv.create_revision, kv.mod_revision);
+            let created = kv.create_revision;
+            let at = kv.mod_revision;
             let needs = &mut all.0.entry(kv.key.clone()).or_default().needs;
             if kv.version > 1 {
                 needs.insert(at - 1, Need::Version(created, kv.version - 1));

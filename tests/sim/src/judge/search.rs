@@ -153,7 +153,8 @@ impl<'a> Search<'a> {
             grants(history).map(|op| (op.sent_ns, op.request.clone())).collect();
         grants.sort_by_key(|(sent, _)| *sent);
         let last = rows.last_key_value().map_or(1, |(revision, _)| *revision);
-        let (sightings, forks) = (Sightings::new(history), forks(history));
+        let sightings = Sightings::new(history);
+        let forks = forks(history);
         let pinned = forks.iter().filter_map(|fork| Some((fork.made?, &fork.request)));
         let mut known: BTreeMap<i64, &Request> = pinned.collect();
         for (revision, row) in &rows {
@@ -258,7 +259,8 @@ impl<'a> Search<'a> {
     /// Whether the model's newest revision matches all observations, and later observed states
     /// remain reachable.
     fn is_as_seen(&self) -> bool {
-        let (revision, changes) = (self.model.revision(), self.model.changes());
+        let revision = self.model.revision();
+        let changes = self.model.changes();
         let first = changes.iter().rposition(|change| change.revision() < revision);
         self.sightings.allow(revision, &changes[first.map_or(0, |at| at + 1)..])
             && self.outlook.has_hope(&self.model)
@@ -403,7 +405,8 @@ impl fmt::Display for Stuck<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Stuck::Two(revision, one, two) => {
-                let (one, two) = (show::operation(one), show::operation(two));
+                let one = show::operation(one);
+                let two = show::operation(two);
                 write!(f, "two made revision {revision}: {one}; {two}")
             }
             Stuck::TooLate(revision, op) => {
@@ -418,7 +421,8 @@ impl fmt::Display for Stuck<'_> {
                     Ok(response) => show::response(response),
                     Err(why) => format!("`{why}`"),
                 };
-                let (op, told) = (show::operation(op), show::response(told));
+                let op = show::operation(op);
+                let told = show::response(told);
                 write!(f, "{op}; told {told}, but right is {right}")
             }
             Stuck::Unseen(revision, op) => {

@@ -237,7 +237,8 @@ impl Sightings {
     /// Records a watch's events. Returns the revision interval `(after, to]` that the watch covered
     /// completely.
     fn watch(&mut self, watch: &Watch) -> Option<(i64, i64)> {
-        let (mut after, mut to) = (None, i64::MIN);
+        let mut after = None;
+        let mut to = i64::MIN;
         for (_, response) in &watch.responses {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             if response.created {

@@ -106,7 +106,8 @@ fn answers_match(history: &History, replay: &Replay, op: usize, step: usize) -> 
 /// Whether the response `told` matches the expected response `right`. Of the header, only the
 /// revision is compared.
 pub fn same_answer(told: &Response, right: &Response) -> bool {
-    let (shown, due) = (revision_of(told), revision_of(right));
+    let shown = revision_of(told);
+    let due = revision_of(right);
     let body = match (told, right) {
         (Response::Range(a), Response::Range(b)) => {
             (&a.kvs, a.more, a.count) == (&b.kvs, b.more, b.count)
@@ -143,7 +144,8 @@ fn assign(
     let mut given = Vec::new();
     for &step in &same.steps {
         let fits = |&(_, &(op, (from, to))): &(usize, &(usize, (Option<usize>, usize)))| {
-            let (asked, applied) = (&history.operations[op], replay.steps[step].applied_ns);
+            let asked = &history.operations[op];
+            let applied = replay.steps[step].applied_ns;
             let in_time = |at: u64| asked.sent_ns <= at && at <= asked.ended_ns;
             from.is_none_or(|from| from < step)
                 && step < to
@@ -196,7 +198,8 @@ fn wrong_answer(op: &Operation, step: &Step) -> String {
         Ok(response) => show::response(response),
         Err(why) => format!("`{why}`"),
     };
-    let (what, index) = (show::operation(op), step.index);
+    let what = show::operation(op);
+    let index = step.index;
     format!("{what}; told {told}, but entry {index} makes it {right}, or is not in its time")
 }
 

@@ -43,10 +43,12 @@ impl Rng {
 }
 
 fn put(rng: &mut Rng, number: u64) -> pb::PutRequest {
-    let (ignore_value, ignore_lease) = (rng.one_in(8), rng.one_in(8));
+    let ignore_value = rng.one_in(8);
+    let ignore_lease = rng.one_in(8);
     let value = if ignore_value { Bytes::new() } else { format!("v{number}").into() };
     let lease = if ignore_lease || rng.one_in(2) { 0 } else { 1 + rng.below(4) as i64 };
-    let (key, prev_kv) = (rng.key(), rng.one_in(2));
+    let key = rng.key();
+    let prev_kv = rng.one_in(2);
     pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
 }
 
@@ -67,7 +69,8 @@ fn range(rng: &mut Rng, newest: i64) -> pb::RangeRequest {
 }
 
 fn delete(rng: &mut Rng) -> pb::DeleteRangeRequest {
-    let (key, range_end) = (rng.key(), rng.end());
+    let key = rng.key();
+    let range_end = rng.end();
     pb::DeleteRangeRequest { key, range_end, prev_kv: rng.one_in(2) }
 }
 
@@ -96,7 +99,8 @@ fn txn(rng: &mut Rng, number: u64, newest: i64, deep: u64) -> pb::TxnRequest {
         let op = |i| op(rng, number * 100 + salt + i, newest, deep);
         (0..count).map(op).collect()
     };
-    let (success, failure) = (ops(0), ops(50));
+    let success = ops(0);
+    let failure = ops(50);
     pb::TxnRequest { compare, success, failure }
 }
 
@@ -123,7 +127,8 @@ fn request(rng: &mut Rng, number: u64, newest: i64) -> Request {
             Request::Compact(pb::CompactionRequest { revision, physical: false })
         }
         _ => {
-            let (id, ttl) = (1 + rng.below(4) as i64, rng.below(9) as i64);
+            let id = 1 + rng.below(4) as i64;
+            let ttl = rng.below(9) as i64;
             Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })
         }
     }
@@ -180,7 +185,9 @@ fn real() -> State {
 }
 
 fn same(seed: u64) {
-    let (mut rng, mut model, mut state) = (Rng::from_state(seed), Model::new(5), real());
+    let mut rng = Rng::from_state(seed);
+    let mut model = Model::new(5);
+    let mut state = real();
     let mut index = 0;
     for number in 0..600 {
         let request = request(&mut rng, number, model.revision());

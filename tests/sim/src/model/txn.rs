@@ -99,7 +99,8 @@ impl Model {
     fn run(&mut self, chosen: &Chosen<'_>, start: usize) -> pb::TxnResponse {
         let mut responses = Vec::new();
         for (op, nested) in &chosen.ops {
-            let (main, sub) = (self.revision + 1, (self.changes.len() - start) as i64);
+            let main = self.revision + 1;
+            let sub = (self.changes.len() - start) as i64;
             let told = match (&op.request, nested) {
                 (Some(Asked::RequestRange(range)), _) => {
                     let now = self.inside(start);

@@ -82,7 +82,8 @@ impl Flood {
         }
         self.compacted.push(compacted);
         let Some(due) = self.compacted.iter().nth_back(COMMITS_BEHIND_MAX) else { return Ok(None) };
-        let (mut rows, mut left) = (file.cursor(Bucket::Key)?, 0);
+        let mut rows = file.cursor(Bucket::Key)?;
+        let mut left = 0;
         while rows.next()?.is_some_and(|(key, _)| revision(key) < *due) {
             left += 1;
         }

@@ -58,7 +58,8 @@ impl World {
         kind: RequestKind,
         body: Bytes,
     ) {
-        let (asked, m) = (&self.history.operations[operation], &mut self.members[member]);
+        let asked = &self.history.operations[operation];
+        let m = &mut self.members[member];
         let Some(process) = &mut m.process else { return };
         let is_unique = matches!(&asked.request, Request::Put(put) if !put.value.is_empty());
         let ended = Ended::default();

@@ -47,7 +47,8 @@ impl World {
     }
 
     pub(super) fn push_client(&mut self) -> &mut Client {
-        let (client, number) = (self.clients.len(), self.next_client_number());
+        let client = self.clients.len();
+        let number = self.next_client_number();
         self.clients.push(Client {
             number,
             rng: Rng::new(self.options.seed, 1000 + client as u64),

@@ -19,7 +19,8 @@ impl World {
     pub(super) fn check_digests(&mut self, member: usize, from: u64) {
         let m = &self.members[member];
         let Some(process) = m.process.as_ref().filter(|p| p.has_digest()) else { return };
-        let (era, digests) = (&mut self.eras[m.era], process.node.state().digests());
+        let era = &mut self.eras[m.era];
+        let digests = process.node.state().digests();
         let ours = (from.max(1)..=digests.latest().index).filter_map(|index| digests.at(index));
         let with_first = |ours: Digest| (ours, *era.digests.entry(ours.index).or_insert(ours));
         if let Some((ours, first)) = ours.map(with_first).find(|(ours, first)| ours != first)

@@ -110,7 +110,8 @@ impl World {
     fn peer_hash(&self, member: usize, id: u64, revision: i64) -> Option<PeerHash> {
         let other = self.peer(member, id)?;
         let m = &self.members[other];
-        let (us, them) = (Endpoint::Member(member), Endpoint::Member(other));
+        let us = Endpoint::Member(member);
+        let them = Endpoint::Member(other);
         if m.paused_until > self.now
             || self.network.is_cut(us, them)
             || self.network.is_cut(them, us)

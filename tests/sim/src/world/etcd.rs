@@ -249,7 +249,8 @@ mod tests {
     use super::*;
 
     fn message(kind: Kind, term: u64) -> Message {
-        let (from, to) = (Some(1), Some(2));
+        let from = Some(1);
+        let to = Some(2);
         Message { r#type: Some(kind.into()), from, to, term: Some(term), ..Message::default() }
     }
 

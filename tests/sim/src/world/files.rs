@@ -42,7 +42,8 @@ fn difference(a: &Rows, b: &Rows) -> Option<String> {
         row.map_or("nothing".into(), |row| format!("`{}`", row.escape_ascii()))
     };
     let key = a.keys().chain(b.keys()).find(|key| a.get(key) != b.get(key))?;
-    let (bucket, name) = (key.0, key.1.escape_ascii());
+    let bucket = key.0;
+    let name = key.1.escape_ascii();
     Some(format!("{bucket:?} `{name}`: {} and {}", shown(a, key), shown(b, key)))
 }
 
@@ -73,7 +74,8 @@ impl World {
         }
         for pair in all.windows(2) {
             if let Some(what) = difference(&pair[0].1, &pair[1].1) {
-                let (a, b) = (pair[0].0, pair[1].0);
+                let a = pair[0].0;
+                let b = pair[1].0;
                 self.violation(format!("the files of members {a} and {b} differ in {what}"));
             }
         }

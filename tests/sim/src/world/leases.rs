@@ -42,7 +42,8 @@ impl World {
             return;
         }
         let m = &self.members[member];
-        let (epoch, now_ms) = (m.epoch, m.now_ms(self.now));
+        let epoch = m.epoch;
+        let now_ms = m.now_ms(self.now);
         let Some(process) = &m.process else { return };
         let frontend = process.frontend();
         let (id, step) = match &self.history.operations[operation].request {
@@ -100,7 +101,8 @@ impl World {
             return;
         }
         let m = &self.members[member];
-        let (epoch, leader) = (m.epoch, m.process.as_ref().map_or(0, |p| p.view.leader()));
+        let epoch = m.epoch;
+        let leader = m.process.as_ref().map_or(0, |p| p.view.leader());
         self.after(AGAIN, Event::AskLease { member, epoch, operation });
         let Some(leader) = self.peer(member, leader) else { return };
         let epoch = self.members[leader].epoch;

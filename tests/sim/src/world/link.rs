@@ -40,8 +40,8 @@ impl Link {
         while let Some((_, size)) = queue.waiting.pop_front_if(|(begins, _)| *begins < now) {
             queue.bytes -= size;
         }
-        let (entries, data) =
-            (message.entries.len(), message.entries.iter().map(data_bytes).sum::<usize>());
+        let entries = message.entries.len();
+        let data = message.entries.iter().map(data_bytes).sum::<usize>();
         let size = size_of::<Message>() + entries * size_of::<Entry>() + data;
         if queue.bytes > 0 && queue.bytes + size > bound {
             return None;

@@ -383,7 +383,8 @@ impl World {
             self.stats.count("torn tails cut");
         }
         self.note(|| format!("member {member} starts; torn: {torn:?}"));
-        let (applied, snapshot_index) = (parts.state.index(), parts.snapshot_index);
+        let applied = parts.state.index();
+        let snapshot_index = parts.snapshot_index;
         let revision = parts.state.store().revision();
         if let Err(why) = self.check_files(member, door.as_ref(), applied, snapshot_index) {
             return self.violation(format!("member {member} after a restart: {why}"));

@@ -43,7 +43,9 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
     if rng.chance(LAST_HANGS) && !options.is_auto_join {
         // This fault comes last but gets index 0, so that its index stays the same when the run is
         // shortened.
-        let (at, lasts, rng) = (end.saturating_sub(1), FOR_GOOD, Rng::new(rng.number(), 0));
+        let at = end.saturating_sub(1);
+        let lasts = FOR_GOOD;
+        let rng = Rng::new(rng.number(), 0);
         faults.push(Fault { at, kind: Kind::HungDisk, member: 0, lasts, rng, links: Vec::new() });
     }
     let mut at = 500 * MS;
@@ -51,7 +53,8 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
     loop {
         at += rng.delay(params.faults.every);
         while let Some(focus) = params.focus.filter(|_| focus_at < at.min(end)) {
-            let (kind, mut rng) = (Kind::Focus(focus), Rng::new(rng.number(), 0));
+            let kind = Kind::Focus(focus);
+            let mut rng = Rng::new(rng.number(), 0);
             let member = rng.below(60) as usize;
             faults.push(Fault { at: focus_at, kind, member, lasts: 0, rng, links: Vec::new() });
             focus_at += SECOND;

@@ -36,7 +36,8 @@ impl Network {
     /// Creates a network without partitions.
     pub fn new(seed: u64, params: &Params) -> Self {
         let delays = params.delays.clone();
-        let (rng, order) = (Rng::new(seed, 3), params.order);
+        let rng = Rng::new(seed, 3);
+        let order = params.order;
         Self {
             rng,
             delays,
@@ -96,7 +97,8 @@ impl Network {
 
     /// The times at which copies of one of raft's messages arrive, which has left at `sent`.
     pub fn send_raft(&mut self, from: usize, to: usize, is_append: bool, sent: u64) -> Vec<u64> {
-        let (here, there) = (Endpoint::Member(from), Endpoint::Member(to));
+        let here = Endpoint::Member(from);
+        let there = Endpoint::Member(to);
         let mut copies = self.send(here, there);
         copies.iter_mut().for_each(|delay| *delay += sent);
         if self.order != Order::Free || self.is_reliable(here, there) {
@@ -117,8 +119,8 @@ impl Network {
 
     /// Cuts all links between one of `members` and the others, and returns them.
     pub fn isolate(&mut self, member: usize, members: usize) -> Vec<(Endpoint, Endpoint)> {
-        let (us, others) =
-            (Endpoint::Member(member), (0..members).filter(|other| *other != member));
+        let us = Endpoint::Member(member);
+        let others = (0..members).filter(|other| *other != member);
         let links: Vec<_> =
             others.map(Endpoint::Member).flat_map(|other| [(us, other), (other, us)]).collect();
         self.cut.extend(&links);

@@ -105,7 +105,8 @@ impl World {
 
     /// When a message will have left; none if the transport drops it.
     fn enqueue(&mut self, from: usize, to: usize, message: &Message) -> Option<u64> {
-        let (bandwidth, reaches) = (self.bandwidth_to(to), self.reaches(from, to));
+        let bandwidth = self.bandwidth_to(to);
+        let reaches = self.reaches(from, to);
         let links = &mut self.members[from].process.as_mut()?.links;
         if !reaches {
             // A broken connection discards its send queues.

@@ -50,7 +50,8 @@ impl World {
             return self
                 .tell(member, Command::SnapshotSent { member: message.to(), delivered: false });
         };
-        let (number, to_epoch) = (self.planned, self.members[to].epoch);
+        let number = self.planned;
+        let to_epoch = self.members[to].epoch;
         let Some(process) = &mut self.members[member].process else { return };
         process.sending.push(Sending { number, to, to_epoch, message, file, bytes: Vec::new() });
         self.stats.count("snapshots sent");
@@ -71,7 +72,8 @@ impl World {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(at) = process.sending.iter().position(|s| s.number == number) else { return };
         let sending = &mut process.sending[at];
-        let (to, to_epoch) = (sending.to, sending.to_epoch);
+        let to = sending.to;
+        let to_epoch = sending.to_epoch;
         let size = sending.file.size() as usize;
         let from = sending.bytes.len();
         sending.bytes.resize(size.min(from + size.div_ceil(parts)), 0);
@@ -88,7 +90,8 @@ impl World {
             filled += read;
         }
         let whole = filled == size;
-        let (here, there) = (Endpoint::Member(member), Endpoint::Member(to));
+        let here = Endpoint::Member(member);
+        let there = Endpoint::Member(to);
         let cut = self.network.is_cut(here, there) || self.network.is_cut(there, here);
         let listen = self.members[member].is_listening() && self.members[to].is_listening();
         let gone = !listen || self.members[to].epoch != to_epoch;
@@ -140,7 +143,8 @@ impl World {
         let step = match download {
             Some(download) => process.installer.step(download).map(Some),
             None => {
-                let (disk, number) = (Arc::new(m.disk.clone()), self.planned);
+                let disk = Arc::new(m.disk.clone());
+                let number = self.planned;
                 Download::create(disk, SNAP_DIR.as_ref(), number, &arrived.message)
                     .and_then(|new| download.insert(new).file().write_at(&arrived.bytes, 0))
                     .map(|()| None)

@@ -536,7 +536,8 @@ impl World {
         let end =
             if s.server.is_some() { "both ends are there" } else { "its member's end is gone" };
         let blocked = if s.blocked { ", blocked" } else { "" };
-        let (unread, arrived) = (s.unread, s.arrived.len());
+        let unread = s.unread;
+        let arrived = s.arrived.len();
         Some(format!("stream {at}: {end}{blocked}, {unread} unread, {arrived} of them arrived"))
     }
 

@@ -252,7 +252,8 @@ fn forge(world: &mut World, wrong: usize) {
 #[test]
 fn a_wrong_member_and_its_copy_do_not_outvote_the_intact_one() {
     let (mut world, wrong) = checked();
-    let (copy, intact) = ((wrong + 1) % 3, (wrong + 2) % 3);
+    let copy = (wrong + 1) % 3;
+    let intact = (wrong + 2) % 3;
     (world.params.check_every, world.params.node.catchup_entries) = (None, 1);
     let findings = |world: &World| {
         [wrong, copy, intact].map(|member| {
@@ -359,8 +360,9 @@ fn a_long_apply_costs_neither_the_leader_nor_a_lease() {
     let mut world = quiet();
     world.network.heal();
     world.run_to(5 * SECOND);
-    let (leader, terms, id) =
-        (world.leader().expect("there is one by now"), world.terms(), 1 << 40);
+    let leader = world.leader().expect("there is one by now");
+    let terms = world.terms();
+    let id = 1 << 40;
     world.propose_alone(leader, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 3 });
     world.run_to(6 * SECOND);
     // No client goes on with requests of its own.
@@ -383,7 +385,8 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
     let mut world = World::new(Options { load_ms: 300_000, ..quiet_options() });
     world.network.heal();
     world.run_to(5 * SECOND);
-    let (leader, terms) = (world.leader().expect("there is one by now"), world.terms());
+    let leader = world.leader().expect("there is one by now");
+    let terms = world.terms();
     (world.healed, world.all_disks_slow_until) = (true, u64::MAX);
     world.params.patience = world.params.node.request_timeout_ms * MS;
     let write = |world: &mut World, member: usize| {

@@ -99,7 +99,8 @@ impl World {
             process.before_snapshot.append(&unapplied.collect::<Vec<_>>());
         }
         let commands = process.inbox.drain(..).inspect(|c| self.stats.count(counter(c)));
-        let (mut out, mut refused) = (Output::default(), None);
+        let mut out = Output::default();
+        let mut refused = None;
         let refuse = |_, why| refused = Some(why);
         let result = driver::turn(&mut process.node, now_ms, commands, &mut out, refuse);
         match (result, refused) {
@@ -260,7 +261,8 @@ impl World {
     /// members.
     fn note_applied(&mut self, member: usize) {
         let Some(process) = &mut self.members[member].process else { return };
-        let (from, to) = (process.applied + 1, process.node.view().applied());
+        let from = process.applied + 1;
+        let to = process.node.view().applied();
         process.applied = to;
         self.check_digests(member, from - 1);
         if let Err(why) = (from..=to).try_for_each(|index| self.note_entry(member, index)) {
@@ -325,7 +327,8 @@ impl World {
     /// The WAL thread begins its next step, if it is idle.
     fn plan_log_step(&mut self, member: usize) {
         let m = &mut self.members[member];
-        let (epoch, delays) = (m.epoch, &self.params.delays);
+        let epoch = m.epoch;
+        let delays = &self.params.delays;
         let Some(process) = m.process.as_mut().filter(|p| p.log_step.is_none()) else { return };
         process.log_step = process.log_writer.next_step();
         let (mean, extra) = match process.log_step {
@@ -350,7 +353,8 @@ impl World {
     }
 
     fn plan_commit_step(&mut self, member: usize) {
-        let (m, delays) = (&self.members[member], &self.params.delays);
+        let m = &self.members[member];
+        let delays = &self.params.delays;
         let mean = match m.process.as_ref().and_then(|process| process.commit_steps.front()) {
             None => return,
             Some(CommitStep::Commit(_)) => delays.commit,

@@ -84,7 +84,8 @@ pub fn claim(auth: &Auth, user: &str) -> Claim {
 fn first_users() -> Vec<(K, Vec<u8>)> {
     let mut all = Vec::new();
     for name in [ROOT, CLIENT] {
-        let (user, role) = (name.to_owned(), name.to_owned());
+        let user = name.to_owned();
+        let role = name.to_owned();
         let add = pb::AuthUserAddRequest {
             name: user.clone(),
             hashed_password: "eA==".into(),

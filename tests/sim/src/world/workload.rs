@@ -87,7 +87,8 @@ pub fn range(rng: &mut Rng, keys: u64) -> (Bytes, Bytes) {
     match rng.below(10) {
         0..=4 => (key(rng, keys), Bytes::new()),
         5..=6 => {
-            let (a, b) = (key(rng, keys), key(rng, keys));
+            let a = key(rng, keys);
+            let b = key(rng, keys);
             if a < b { (a, b) } else { (b, a) }
         }
         7 => (key(rng, keys), Bytes::from_static(b"\0")),

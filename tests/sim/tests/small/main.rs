@@ -22,7 +22,8 @@ use world::{World, wal_dir};
 
 /// Runs a test and prints a summary, bypassing the test harness's output capture.
 fn report(what: &str, run: impl FnOnce(&mut Tally) -> Result<String, String>) {
-    let (began, mut tally) = (Instant::now(), Tally::default());
+    let began = Instant::now();
+    let mut tally = Tally::default();
     let told = run(&mut tally).unwrap_or_else(|e| panic!("{what}: {e}"));
     let crashes = match tally {
         Tally { cases: 0, .. } => String::new(),
@@ -86,7 +87,8 @@ fn the_operations_do_what_they_say() {
     assert!(disk.unsynced() > 0, "the power failed in the midst of a write");
     assert!(lost.models.len() == 1 && lost.seen().revision <= base.seen().revision + 1);
     let mut fragmented = World::new();
-    let (size, moved) = (fragmented.backend.size(), fragmented.defragment());
+    let size = fragmented.backend.size();
+    let moved = fragmented.defragment();
     assert!(moved >= 2 && fragmented.backend.size() < size / 2, "{moved} pages of {size} bytes");
     let (_, put) = done(Op::Put);
     let calls = put.disk.disk.calls();

@@ -75,7 +75,8 @@ impl Request {
 }
 
 fn put(key: &str, value: &[u8], lease: i64) -> PutRequest {
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value));
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = Bytes::copy_from_slice(value);
     PutRequest { key, value, lease, ..PutRequest::default() }
 }
 

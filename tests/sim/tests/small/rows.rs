@@ -322,7 +322,8 @@ pub fn i17780_the_revision_does_not_fall() -> Outcome {
 /// Checks recovery from a database as etcd up to 3.5 leaves it. The tombstone at the compacted
 /// revision is gone, so only the compaction metadata records the newest revision.
 fn without_tombstone(world: &World) -> Result<(), String> {
-    let (left, known) = (world.disk.disk.crash(Crash::KeepAll), world.known());
+    let left = world.disk.disk.crash(Crash::KeepAll);
+    let known = world.known();
     let door: Arc<dyn Disk> = Arc::new(left.clone());
     let tree = Bolt::open(door, &snap_dir().join("db"), recovery().backend);
     let tree = tree.map_err(|e| e.to_string())?;

@@ -129,7 +129,8 @@ fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> Result<(), String> {
 /// Every sequence of up to `longest` operations.
 pub fn all(longest: usize, tally: &mut Tally) -> Result<u64, String> {
     let base = World::new();
-    let (mut ops, mut sequences) = (vec![0], 0);
+    let mut ops = vec![0];
+    let mut sequences = 0;
     // Enumerate the sequences like an odometer: [0], [1], ..., [0, 0], [0, 1], ...
     while ops.len() <= longest {
         let named: Vec<Op> = ops.iter().map(|i| OPS[*i]).collect();

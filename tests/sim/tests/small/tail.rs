@@ -96,7 +96,8 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
         }
         more.pop().ok_or(format!("workload {number}: {units} units"))?;
     };
-    let (disk, known) = (&world.disk.disk, world.known());
+    let disk = &world.disk.disk;
+    let known = world.known();
     if units < 3 || known.models.len() != first.len() + more.len() + 1 {
         return Err(format!("workload {number}: {units} units, {} requests", known.models.len()));
     }
@@ -113,7 +114,8 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
 pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
     let mut world = begin();
     // Where each request's write ends.
-    let (seq, mut ends) = (world.log.wal().tail_seq(), vec![world.log.wal().tail_bytes()]);
+    let seq = world.log.wal().tail_seq();
+    let mut ends = vec![world.log.wal().tail_bytes()];
     for request in requests(&world, number) {
         world.ask(request);
         ends.push(world.log.wal().tail_bytes());

@@ -36,10 +36,12 @@ impl Mock {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
-        let (answer, calls) = (Arc::new(answer), Arc::new(AtomicUsize::new(0)));
+        let answer = Arc::new(answer);
+        let calls = Arc::new(AtomicUsize::new(0));
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (answer, calls) = (answer.clone(), calls.clone());
+                let answer = answer.clone();
+                let calls = calls.clone();
                 tokio::spawn(async move {
                     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
                     while let Some(Ok((request, respond))) = connection.accept().await {

@@ -42,11 +42,14 @@ impl Proxy {
         let (mode, seen) = watch::channel(Mode::Pass);
         let open = Arc::new(AtomicUsize::new(0));
         let to: SocketAddr = to.parse().expect("an address");
-        let (counter, asked) = (open.clone(), Arc::new(AtomicUsize::new(0)));
+        let counter = open.clone();
+        let asked = Arc::new(AtomicUsize::new(0));
         let bytes = asked.clone();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (seen, counter, bytes) = (seen.clone(), counter.clone(), bytes.clone());
+                let seen = seen.clone();
+                let counter = counter.clone();
+                let bytes = bytes.clone();
                 tokio::spawn(async move {
                     counter.fetch_add(1, Ordering::SeqCst);
                     serve(client, to, seen, &bytes).await;

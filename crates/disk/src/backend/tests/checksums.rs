@@ -32,7 +32,8 @@ impl Sample {
             (1..=rows).map(|n| ((Bucket::Key, revision(n)), value(n, len(n)))).collect();
         model.extend((0..100).map(|n| ((Bucket::Lease, vec![1, n]), vec![n; 40])));
         model.insert((Bucket::Meta, b"term".to_vec()), vec![7; 8]);
-        let (sample, mut batch) = (Self { dir: tempfile::tempdir().unwrap(), model }, Batch::new());
+        let sample = Self { dir: tempfile::tempdir().unwrap(), model };
+        let mut batch = Batch::new();
         for ((bucket, key), value) in &sample.model {
             batch.put(*bucket, &key[..], Bytes::from(value.clone()));
         }
@@ -66,7 +67,8 @@ impl Sample {
     /// Removes all checksums, as if etcd had written the file. With `is_full`, the last value of
     /// each leaf in the `key` bucket is extended over the former trailer, so that no checksums fit.
     fn strip(&mut self, is_full: bool) {
-        let (root, mut bytes) = (self.open(Checks::Strict).unwrap().root(), self.bytes());
+        let root = self.open(Checks::Strict).unwrap().root();
+        let mut bytes = self.bytes();
         for id in root.census.heads.within(0..root.meta.high) {
             let page = root.view().page(id).unwrap();
             let node = &mut bytes[id as usize * PAGE..][..page.bytes.len()];
@@ -130,19 +132,23 @@ fn read_all_ways(snapshot: &Snapshot, model: &Model) -> bool {
 #[test]
 fn each_change_of_a_used_byte_is_found_by_each_check() {
     let sample = Sample::new(120, |n| if n % 40 == 0 { 11_000 } else { 30 + n as usize });
-    let (whole, mut dice) = (sample.bytes(), Dice(5));
+    let whole = sample.bytes();
+    let mut dice = Dice(5);
     let root = sample.open(Checks::Strict).unwrap().root();
     let mut used = Vec::new();
     for id in root.census.heads.within(0..root.meta.high) {
-        let (page, start) = (root.view().page(id).unwrap(), id as usize * PAGE);
-        let (end, rows) = (start + page.bytes.len(), usize::from(page.leaf) * page.count);
+        let page = root.view().page(id).unwrap();
+        let start = id as usize * PAGE;
+        let end = start + page.bytes.len();
+        let rows = usize::from(page.leaf) * page.count;
         used.extend([start..start + page.table().len(), start..start + page.used().unwrap()]);
         used.push(end - TRAILER - rows * SUM..end);
     }
     drop(root);
     for round in 0..1500 {
         sample.write(0, &whole);
-        let (bolt, mut bytes) = (sample.open(Checks::Strict).unwrap(), whole.clone());
+        let bolt = sample.open(Checks::Strict).unwrap();
+        let mut bytes = whole.clone();
         let part = &used[dice.roll(used.len() as u64) as usize];
         let at = part.start + dice.roll(part.len() as u64) as usize;
         let from = dice.roll((whole.len() / PAGE) as u64) as usize * PAGE;
@@ -172,7 +178,8 @@ fn each_change_of_a_used_byte_is_found_by_each_check() {
 #[test]
 fn a_damaged_value_is_named_and_stays_damaged_until_it_is_deleted() {
     let mut sample = Sample::new(3, |_| 50);
-    let (bolt, calls) = (sample.open(Checks::Strict).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let bolt = sample.open(Checks::Strict).unwrap();
+    let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     bolt.on_damage(move || _ = counted.fetch_add(1, Ordering::Relaxed));
     sample.write(sample.place_of(2), b"!");
@@ -203,7 +210,8 @@ fn a_damaged_value_is_named_and_stays_damaged_until_it_is_deleted() {
 #[test]
 fn a_changed_name_is_not_kept_and_no_commit_copies_it() {
     let sample = Sample::new(3, |_| 50);
-    let (bolt, mut batch) = (sample.open(Checks::Strict).unwrap(), Batch::new());
+    let bolt = sample.open(Checks::Strict).unwrap();
+    let mut batch = Batch::new();
     sample.write(sample.place_of(2) - 1, b"3");
     batch.delete(Bucket::Key, &revision(1)[..]);
     assert!(bolt.commit(&mut batch).is_err());
@@ -213,8 +221,8 @@ fn a_changed_name_is_not_kept_and_no_commit_copies_it() {
 }
 
 fn salvaged(sample: &Sample) -> Vec<Result<u8, Option<u8>>> {
-    let (snapshot, mut seen) =
-        (open_read_only(&RealDisk::new(), &sample.path()).unwrap(), Vec::new());
+    let snapshot = open_read_only(&RealDisk::new(), &sample.path()).unwrap();
+    let mut seen = Vec::new();
     let visited = snapshot.salvage(Bucket::Key, &mut |row| {
         seen.push(row.map(|(key, _)| key[7]).map_err(|damage| damage.row.map(|row| row.key[7])));
         Ok(())
@@ -227,7 +235,8 @@ fn a_changed_element_of_a_branch_costs_one_child() {
     let sample = Sample::new(10, |_| 1500);
     let root = sample.open(Checks::Strict).unwrap().root();
     let branch = root.start(root.view(), Bucket::Key).unwrap().unwrap();
-    let (start, bytes) = (branch.id as usize * PAGE, sample.bytes());
+    let start = branch.id as usize * PAGE;
+    let bytes = sample.bytes();
     for (at, byte) in bytes.iter().enumerate().skip(start).take(branch.used().unwrap()).skip(16) {
         sample.write(at, &[byte ^ 1]);
         let seen = salvaged(&sample);
@@ -266,7 +275,8 @@ fn a_flipped_bit_in_a_leaf_costs_at_most_its_row_and_gives_no_wrong_row() {
 
 #[test]
 fn findings_end_with_their_file() {
-    let (old, new) = (Sample::new(3, |_| 50), Sample::new(3, |_| 50));
+    let old = Sample::new(3, |_| 50);
+    let new = Sample::new(3, |_| 50);
     let (bolt, disk): (_, Arc<dyn Disk>) =
         (old.open(Checks::Strict).unwrap(), Arc::new(RealDisk::new()));
     let reader = bolt.snapshot();

@@ -10,7 +10,8 @@ const ROWS: u32 = 2000;
 const VALUE_BYTES: usize = 5000;
 
 fn filled(disk: &MemDisk) -> Arc<Bolt> {
-    let (bolt, mut batch) = (open(disk), Batch::new());
+    let bolt = open(disk);
+    let mut batch = Batch::new();
     for row in 0..ROWS {
         batch.put(Bucket::Key, row.to_be_bytes(), Bytes::from(vec![row as u8; VALUE_BYTES]));
     }

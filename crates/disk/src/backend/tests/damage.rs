@@ -36,7 +36,9 @@ fn look(bytes: &[u8]) -> bool {
 }
 
 fn sample(seed: u64) -> Vec<u8> {
-    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(seed), Model::new());
+    let disk = MemDisk::new();
+    let mut dice = Dice(seed);
+    let mut model = Model::new();
     let bolt = Bolt::open(Arc::new(disk), db(), Options { grow: 0, ..OPTIONS }).unwrap();
     for _ in 0..8 {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 1_000)).unwrap();

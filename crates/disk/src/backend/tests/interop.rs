@@ -27,7 +27,8 @@ fn bbolt_accepts_what_we_write() {
     let dir = tempfile::tempdir().unwrap();
     for (seed, page_size) in [(31, 4096), (32, 4096), (33, 8192), (34, 65536)] {
         let path = dir.path().join(format!("db{seed}"));
-        let (mut dice, mut model) = (Dice(seed), Model::new());
+        let mut dice = Dice(seed);
+        let mut model = Model::new();
         drop(real(&path, page_size));
         check(&bbolt, &path);
         for round in 0..120 {

@@ -85,7 +85,8 @@ fn a_reader_sends_one_root_and_need_not_hold_it() {
         let sent = model.clone();
         let mut reader = DatabaseReader::new(Arc::clone(&bolt));
         assert!(!reader.holds_space());
-        let (mut bytes, mut buf) = (Vec::new(), vec![0; 50_000]);
+        let mut bytes = Vec::new();
+        let mut buf = vec![0; 50_000];
         loop {
             if copies_at.is_some_and(|at| bytes.len() >= at) {
                 reader.copy_rest(door.as_ref(), dir()).unwrap();
@@ -110,7 +111,8 @@ fn a_long_rest_is_not_copied_to_save_little_space() {
     const MIB: u64 = 1 << 20;
     let bolt = open(&MemDisk::new());
     let write = |keys: std::ops::Range<u8>| {
-        let (mut batch, value) = (Batch::new(), Bytes::from(vec![1; MIB as usize]));
+        let mut batch = Batch::new();
+        let value = Bytes::from(vec![1; MIB as usize]);
         keys.for_each(|key| batch.put(Bucket::Key, [key], value.clone()));
         bolt.commit(&mut batch).unwrap();
     };
@@ -139,7 +141,8 @@ fn the_rest_is_copied_while_it_is_read() {
     };
     rewrite(0);
     let whole = |reader: &mut DatabaseReader| {
-        let (mut bytes, mut buf) = (Vec::new(), vec![0; MIB / 2]);
+        let mut bytes = Vec::new();
+        let mut buf = vec![0; MIB / 2];
         loop {
             if reader.holds_more_than_rest() {
                 reader.copy_piece(door.as_ref(), dir()).unwrap();

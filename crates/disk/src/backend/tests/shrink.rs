@@ -3,11 +3,14 @@
 use super::*;
 
 fn filled(disk: &MemDisk, keys: u64) -> (Arc<Bolt>, Model) {
-    let (bolt, mut model, mut dice) = (open(disk), Model::new(), Dice(8));
+    let bolt = open(disk);
+    let mut model = Model::new();
+    let mut dice = Dice(8);
     let mut batch = Batch::new();
     for i in 0..keys {
         let bucket = [Bucket::Key, Bucket::Key, Bucket::Lease][i as usize % 3];
-        let (key, value) = (i.to_be_bytes(), vec![i as u8; 100 + dice.roll(300) as usize]);
+        let key = i.to_be_bytes();
+        let value = vec![i as u8; 100 + dice.roll(300) as usize];
         batch.put(bucket, key, Bytes::from(value.clone()));
         model.insert((bucket, key.to_vec()), value);
         if i % 500 == 499 {
@@ -46,7 +49,8 @@ fn i14685_after_a_mass_delete_the_file_is_near_what_it_holds() {
     delete(&bolt, &mut model, |i| i % 10 != 0);
     shrink_all(&bolt);
     assert_same(&bolt.snapshot(), &model);
-    let (size, in_use) = (bolt.file_size().unwrap(), bolt.size_in_use());
+    let size = bolt.file_size().unwrap();
+    let in_use = bolt.size_in_use();
     assert!(size < full / 4, "{size} of {full}");
     assert!(size <= in_use + in_use / 10 + 300_000, "{size} for {in_use}");
     drop(bolt);
@@ -66,7 +70,8 @@ fn the_file_is_cut_by_many_pages_at_once_and_whole_at_the_end() {
         batch.delete(Bucket::Key, i.to_be_bytes());
     }
     bolt.commit(&mut batch).unwrap();
-    let (mut before, mut cuts) = (bolt.file_size().unwrap(), 0);
+    let mut before = bolt.file_size().unwrap();
+    let mut cuts = 0;
     loop {
         let more = bolt.shrink(256).unwrap().more;
         let now = bolt.file_size().unwrap();
@@ -85,7 +90,8 @@ fn the_file_is_cut_by_many_pages_at_once_and_whole_at_the_end() {
 fn a_reader_keeps_the_end_of_the_file_and_then_it_goes() {
     let disk = MemDisk::new();
     let (bolt, mut model) = filled(&disk, 6_000);
-    let (old, old_model) = (bolt.snapshot(), model.clone());
+    let old = bolt.snapshot();
+    let old_model = model.clone();
     delete(&bolt, &mut model, |i| i % 8 != 0);
     shrink_all(&bolt);
     assert!(bolt.file_size().unwrap() >= old.size(), "the reader may still look there");

@@ -125,7 +125,8 @@ impl Image {
             let at = offset + done as u64;
             let within = (at % SECTOR as u64) as usize;
             let piece = (SECTOR - within).min(buf.len() - done);
-            let (index, bytes) = (at / SECTOR as u64, &buf[done..done + piece]);
+            let index = at / SECTOR as u64;
+            let bytes = &buf[done..done + piece];
             if let Ok(whole) = bytes.try_into() {
                 self.set_sector(index, whole);
             } else {

@@ -78,7 +78,8 @@ fn names_are_durable_when_their_directory_is_synced() {
     assert_eq!(disk.list(Path::new("/")).unwrap(), ["a", "c", "f"]);
     for seed in 0..20 {
         let after = disk.crash(Crash::Seed(seed));
-        let (old, new) = (content(&after, "a/b/g").is_some(), content(&after, "c/g").is_some());
+        let old = content(&after, "a/b/g").is_some();
+        let new = content(&after, "c/g").is_some();
         assert!(old != new, "a rename is whole or not at all");
     }
     disk.remove(Path::new("c/g")).unwrap();
@@ -177,7 +178,8 @@ fn a_view_shows_what_was_written_before_it_however_many_there_were() {
     let mut content = vec![1; 2048];
     let mut kept = Vec::new();
     for round in 0..200u64 {
-        let (at, len) = ((round * 7919 % 40_000) as usize, (round * 31 % 3000) as usize);
+        let at = (round * 7919 % 40_000) as usize;
+        let len = (round * 31 % 3000) as usize;
         file.write_at(&vec![round as u8; len], at as u64).unwrap();
         content.resize(content.len().max(at + len), 0);
         content[at..at + len].fill(round as u8);

@@ -87,7 +87,8 @@ fn i14102_no_flipped_bit_changes_what_was_acknowledged() {
     let mut refused = 0;
     for bit in 0..end * 8 {
         let disk = good.crash(Crash::KeepAll);
-        let (at, mut byte) = (bit / 8, [0]);
+        let at = bit / 8;
+        let mut byte = [0];
         tail(&disk).read_at(&mut byte, at).unwrap();
         tail(&disk).write_at(&[byte[0] ^ 1 << (bit % 8)], at).unwrap();
         let before = image(&disk);
@@ -166,7 +167,9 @@ fn a_crash_at_every_call() {
         let disk = disk();
         let start = disk.calls();
         disk.set_fault(Some(Fault { call: start + call, kind: ErrorKind::Other, forever: true }));
-        let (mut synced, mut written, mut created) = (0, 0, false);
+        let mut synced = 0;
+        let mut written = 0;
+        let mut created = false;
         let lived = (|| -> Result<(), WalError> {
             let mut wal = Wal::create(Arc::new(disk.clone()), dir(), b"meta", SMALL)?;
             created = true;

@@ -90,7 +90,8 @@ impl Monitor<'_> {
     }
 
     async fn round(&mut self) {
-        let (member, shared) = (self.member, &self.member.comparison);
+        let member = self.member;
+        let shared = &self.member.comparison;
         let (mut round, lacks_digests) = ask_voters(member).await;
         let is_sealed = member.backend.is_sealed();
         if shared.judge().is_new_copy(round.copied.as_ref()) {
@@ -122,7 +123,8 @@ impl Monitor<'_> {
 
     /// Acts on a result, and returns whether other voters have confirmed the data.
     fn take(&self, method: Method, round: &Round) -> bool {
-        let (member, shared) = (self.member, &self.member.comparison);
+        let member = self.member;
+        let shared = &self.member.comparison;
         let mut judge = shared.judge();
         let was_outvoted = judge.is_outvoted();
         judge.take(method, round);
@@ -199,15 +201,18 @@ fn store_outvoted(member: &Member) {
 /// Sends this member's digests to the connected voters only, so that an unreachable voter causes no
 /// delay. Also returns whether any voter does not support digests.
 async fn ask_voters(member: &Member) -> (Round, bool) {
-    let (us, shared) = (member.identity.member, &member.comparison);
+    let us = member.identity.member;
+    let shared = &member.comparison;
     let (voters, _) = member.members().voters_and_learners();
     // Read the digests first, because the `copied` marker is set before a snapshot changes the
     // digests.
-    let (digests, copied) = (question(&shared.digests), shared.origin.get());
+    let digests = question(&shared.digests);
+    let copied = shared.origin.get();
     let connected = voters.iter().filter(|id| member.peers.transport.active_since(**id).is_some());
     let asked = connected.map(async |id| (*id, pages::ask_digests(member, *id, &digests).await));
     let answers = join_all(asked).await;
-    let (mut round, mut lacks_digests) = (Round { us, voters, copied, ..Round::default() }, false);
+    let mut round = Round { us, voters, copied, ..Round::default() };
+    let mut lacks_digests = false;
     for (id, answer) in answers {
         lacks_digests |= matches!(answer, Err(Unanswered::NoPage));
         match answer {

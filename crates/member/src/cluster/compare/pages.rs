@@ -49,7 +49,8 @@ async fn ask<A: DeserializeOwned>(
     (path, time): (&'static str, Duration),
     question: impl Serialize,
 ) -> Result<A, Unanswered> {
-    let (cluster, from) = (member.identity.cluster, member.identity.member);
+    let cluster = member.identity.cluster;
+    let from = member.identity.member;
     let body = serde_json::to_vec(&Addressed { cluster, from, to, question }).unwrap_or_default();
     let mut request = Request::new(Bytes::from(body));
     *request.uri_mut() = Uri::from_static(path);

@@ -140,7 +140,8 @@ impl World {
     /// Runs `what` while the node's thread sleeps. Returns the result, and the number of commands
     /// that the thread gets when it wakes.
     fn while_idle<T>(&self, what: impl FnOnce() -> T) -> (T, usize) {
-        let (inbox, clock) = (&self.inbox, self.clock);
+        let inbox = &self.inbox;
+        let clock = self.clock;
         inbox.set_idle(self.idle_for(LONG_MS));
         thread::scope(|threads| {
             let node = threads.spawn(move || {

@@ -31,7 +31,8 @@ struct Carried {
 }
 
 async fn carried() -> Carried {
-    let ((client, near), (server, far)) = (pair().await, pair().await);
+    let (client, near) = pair().await;
+    let (server, far) = pair().await;
     let buffers = Rc::new(Buffers::new(2));
     let relay = Relay::new(near, far, Rc::clone(&buffers), ConnectionGuard::default());
     let traffic = relay.traffic();
@@ -57,7 +58,8 @@ fn every_byte_arrives_in_both_directions_whatever_the_size() {
         let (mut server_out, mut server_in) = server.into_split();
         for len in [1, 100, 16 * 1024 - 1, 16 * 1024, 16 * 1024 + 1, 5_000_000] {
             let sent = noise(len);
-            let (mut up, mut down) = (vec![0; len], vec![0; len]);
+            let mut up = vec![0; len];
+            let mut down = vec![0; len];
             let (a, b, c, d) = tokio::join!(
                 client_in.write_all(&sent),
                 server_in.write_all(&sent),

@@ -83,7 +83,8 @@ impl Member {
 async fn connect(upstream: &Rc<Upstream>, max_streams: u32) -> (Rc<Member>, JoinHandle<String>) {
     let (ours, theirs) = tokio::io::duplex(1000);
     let member = Rc::<Member>::default();
-    let (serving, upstream) = (Rc::clone(&member), Rc::clone(upstream));
+    let serving = Rc::clone(&member);
+    let upstream = Rc::clone(upstream);
     spawn_local(async move {
         let mut connection = server::Builder::new()
             .max_concurrent_streams(max_streams)
@@ -138,7 +139,8 @@ fn messages_of_all_sizes_pass_small_windows_and_few_streams() {
 fn unread_answers_hold_up_no_other_call() {
     run(async |upstream| {
         connect(&upstream, 100).await;
-        let (metadata, message) = (Metadata::default(), Bytes::from(vec![7; 400_000]));
+        let metadata = Metadata::default();
+        let message = Bytes::from(vec![7; 400_000]);
         let mut unread = Vec::new();
         for _ in 0..20 {
             let request = Request { whole: 0, ..Request::own(Method::Range, &metadata, &message) };
@@ -159,7 +161,8 @@ fn unread_answers_hold_up_no_other_call() {
 fn a_call_that_ends_while_it_waits_is_never_sent() {
     run(async |upstream| {
         let (member, _) = connect(&upstream, 1).await;
-        let (link, metadata) = (upstream.link().await.unwrap(), Metadata::default());
+        let link = upstream.link().await.unwrap();
+        let metadata = Metadata::default();
         let blocking = link.main().call(Method::Range.path(), &metadata, None);
         let late = link.main().call(
             Method::Put.path(),
@@ -220,8 +223,8 @@ fn a_member_does_not_serve_while_it_lags() {
 #[test]
 fn what_a_learner_refuses_is_asked_of_a_voter() {
     run(async |upstream| {
-        let ((learner, _), (voter, _)) =
-            (connect(&upstream, 100).await, connect(&upstream, 100).await);
+        let (learner, _) = connect(&upstream, 100).await;
+        let (voter, _) = connect(&upstream, 100).await;
         learner.refusal.set(Some(Error::NotSupportedForLearner));
         for _ in 0..4 {
             call(&upstream, Method::Put, 1).await.unwrap();

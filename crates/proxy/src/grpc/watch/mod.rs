@@ -72,7 +72,8 @@ impl Hub {
     fn with<T>(&self, act: impl FnOnce(&mut Engine) -> T) -> T {
         let mut engine = self.engine.lock().expect("the watch engine has not panicked");
         let result = act(&mut engine);
-        let (wakers, has_commands) = (take(&mut engine.wakers), !engine.commands.is_empty());
+        let wakers = take(&mut engine.wakers);
+        let has_commands = !engine.commands.is_empty();
         drop(engine);
         wakers.into_iter().for_each(Waker::wake);
         if has_commands {
@@ -173,7 +174,9 @@ impl Watches {
         loop {
             sender.ready().await?;
             let deliveries = self.take().await?;
-            let (mut events, mut messages, mut bytes) = (0, 0, 0);
+            let mut events = 0;
+            let mut messages = 0;
+            let mut bytes = 0;
             for Delivery { batch, ids } in &deliveries {
                 events += batch.events * ids.len();
                 for part in &batch.parts {

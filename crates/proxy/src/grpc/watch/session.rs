@@ -34,7 +34,8 @@ const FAILING_MAX: Duration = Duration::from_secs(10);
 /// Drives the watch engine, with one upstream session after another, until the proxy exits.
 pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
     let hub = &proxy.shared.hub;
-    let (mut pause, mut worked) = (BACKOFF.0, Instant::now());
+    let mut pause = BACKOFF.0;
+    let mut worked = Instant::now();
     loop {
         if let Ok(link) = proxy.upstream.link().await {
             let began = Instant::now();
@@ -59,7 +60,8 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
 
 async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
     let hub = &proxy.shared.hub;
-    let (mut calls, mut readers) = (HashMap::new(), JoinSet::new());
+    let mut calls = HashMap::new();
+    let mut readers = JoinSet::new();
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let replaced = proxy.upstream.until_replaced(link, Health::Busy, FAILOVER_DELAY);

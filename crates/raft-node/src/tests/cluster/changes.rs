@@ -122,7 +122,8 @@ fn i11326_leadership_for_a_member_that_is_removed_stays_where_it_is() {
 #[test]
 fn i9333_a_member_that_was_cut_off_unseats_no_leader() {
     let mut cluster = Cluster::new();
-    let (leader, term) = (cluster.id(0), cluster.members[0].node.view().term());
+    let leader = cluster.id(0);
+    let term = cluster.members[0].node.view().term();
     for _ in 0..100 {
         cluster.members.iter_mut().for_each(|m| m.now_ms += 100);
         cluster.exchange(&[0, 1]);

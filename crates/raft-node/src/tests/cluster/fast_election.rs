@@ -33,7 +33,8 @@ fn a_leader_whose_process_ended_is_replaced_within_a_heartbeat() {
 #[test]
 fn the_loss_of_a_leader_says_who_led() {
     let mut cluster = Cluster::new();
-    let (lost, term) = (cluster.id(0), cluster.members[1].node.view().term());
+    let lost = cluster.id(0);
+    let term = cluster.members[1].node.view().term();
     cluster.members[1].node.process_ended(lost);
     cluster.turn(1);
     let notes = &cluster.members[1].out.notes;
@@ -62,7 +63,8 @@ fn a_member_that_misses_entries_gives_way_to_the_next() {
 #[test]
 fn a_false_alarm_changes_nothing() {
     let mut cluster = Cluster::new();
-    let (leader, term) = (cluster.id(0), cluster.members[0].node.view().term());
+    let leader = cluster.id(0);
+    let term = cluster.members[0].node.view().term();
     cluster.members[1].node.process_ended(leader);
     for _ in 0..100 {
         cluster.members.iter_mut().for_each(|m| m.now_ms += 30);
@@ -180,7 +182,8 @@ fn an_early_election_extends_leases_until_the_old_leader_has_stepped_down() {
 #[test]
 fn a_candidate_that_knows_of_no_early_election_gets_no_early_vote() {
     let mut cluster = Cluster::new();
-    let (lost, term) = (cluster.id(0), cluster.members[0].node.view().term());
+    let lost = cluster.id(0);
+    let term = cluster.members[0].node.view().term();
     let last = cluster.members[0].node.view().applied();
     let request = Message {
         r#type: Some(MessageType::MsgPreVote.into()),

@@ -98,7 +98,8 @@ fn only_the_member_of_the_caller_builds_a_response() {
     cluster.put(0, ALL, 1);
     cluster.members.iter_mut().for_each(|member| member.job_stalls = true);
     let delete = DeleteRangeRequest { key: "key".into(), prev_kv: true, ..Default::default() };
-    let (kind, body) = (RequestKind::DeleteRange, delete.encode_to_vec());
+    let kind = RequestKind::DeleteRange;
+    let body = delete.encode_to_vec();
     cluster.members[1].node.propose(&Header::default(), kind, &body, Some(2));
     cluster.exchange(ALL);
     let has_key = |member: &mut World| {

@@ -56,7 +56,8 @@ impl Cluster {
         let header = Header { id: 1, ..Header::default() };
         let data = etch_api::internal::encode_entry_from(&header, RequestKind::Put, &put);
         let entries = vec![raftpb::Entry { data: Some(data), ..Default::default() }];
-        let (before, sent_ms) = (self.members[0].revision(), self.members[2].now_ms - age_ms);
+        let before = self.members[0].revision();
+        let sent_ms = self.members[2].now_ms - age_ms;
         self.members[2].hear_replica(1, Link::Propose(sent_ms, entries));
         self.wait(200, ALL);
         self.members[0].revision() > before
@@ -67,7 +68,9 @@ impl Cluster {
 fn little_is_kept_and_sent_for_a_replica_that_does_not_acknowledge() {
     const MIB: usize = 1 << 20;
     let recovery = Recovery { memory: MemoryShares(1), ..recovery() };
-    let (log_bytes, max_request_bytes, peer_queue_bytes) = (20 * MIB, 2 * MIB, 4 * MIB);
+    let log_bytes = 20 * MIB;
+    let max_request_bytes = 2 * MIB;
+    let peer_queue_bytes = 4 * MIB;
     let config = |id| Config { log_bytes, max_request_bytes, peer_queue_bytes, ..config(id) };
     let mut world = World::start_with(MemDisk::new(), &recovery, config);
     world.settle();
@@ -163,7 +166,8 @@ fn the_same_index_and_term_with_another_entry_is_another_history() {
         cluster.put(0, ALL, 1);
         cluster.members.swap_remove(0)
     });
-    let (position, other) = (ours.position(), theirs.position());
+    let position = ours.position();
+    let other = theirs.position();
     assert_eq!((position.digest, position.term), (other.digest, other.term));
     assert_eq!(ours.resume(1, other), Some(End::OtherHistory));
     let mut damaged = position;
@@ -177,7 +181,8 @@ fn a_replica_resumes_at_an_entry_that_its_source_has_applied_and_not_written() {
     let mut cluster = Cluster::new();
     cluster.members[2].log_stalls = true;
     (1..=3).for_each(|caller| cluster.put(0, ALL, caller));
-    let (position, source) = (cluster.members[0].position(), &mut cluster.members[2]);
+    let position = cluster.members[0].position();
+    let source = &mut cluster.members[2];
     assert!(source.node.raft.log().last() < position.digest.index);
     assert_eq!(source.resume(1, position), None);
 }
@@ -204,7 +209,8 @@ fn a_replica_leaves_a_source_that_follows_it() {
 
 #[test]
 fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() {
-    let (mut replica, mut source) = (World::replica(), World::open(MemDisk::new()));
+    let mut replica = World::replica();
+    let mut source = World::open(MemDisk::new());
     assert_eq!(source.resume(1, source.position()), None);
     let key = "k".repeat(4000);
     (0..200).for_each(|caller| replica.put(&key, caller));

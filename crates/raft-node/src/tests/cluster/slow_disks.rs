@@ -23,7 +23,8 @@ impl Slow {
         self.cluster.members.iter_mut().for_each(|member| member.answers.clear());
         for step in 0..ms / 50 {
             for &number in members {
-                let (member, sync) = (&mut self.cluster.members[number], &mut self.syncs[number]);
+                let member = &mut self.cluster.members[number];
+                let sync = &mut self.syncs[number];
                 member.now_ms += 50;
                 member.node.advance(member.now_ms);
                 if let Some((_, write)) = sync.take_if(|(ends, _)| *ends <= member.now_ms) {
@@ -82,7 +83,8 @@ fn members_with_slow_disks_split_the_vote_only_once() {
     {
         let mut slow = Slow::new([sync_ms; 3]);
         for (number, member) in slow.cluster.members.iter_mut().enumerate() {
-            let (disk, recovery) = (member.disk.crash(Crash::KeepAll), recovery_of(number));
+            let disk = member.disk.crash(Crash::KeepAll);
+            let recovery = recovery_of(number);
             let config = |id| Config { pre_vote: false, seed, ..config(id) };
             *member = World { log_stalls: true, ..World::start_with(disk, &recovery, config) };
         }

@@ -19,7 +19,9 @@ fn catch_up(is_lost: impl Fn(usize) -> bool) -> (usize, usize) {
     (0..ENTRIES).for_each(|_| cluster.members[0].put(&"k".repeat(1000), 0));
     cluster.exchange(&[0, 1]);
     cluster.members[0].node.unreachable(slow);
-    let (link, mut sent, mut queued_max) = (RefCell::new(VecDeque::new()), 0, 0);
+    let link = RefCell::new(VecDeque::new());
+    let mut sent = 0;
+    let mut queued_max = 0;
     let passes = |message: &Message| {
         let is_queued = message.to() == slow && message.r#type() == MessageType::MsgApp;
         link.borrow_mut().extend(is_queued.then(|| message.clone()));

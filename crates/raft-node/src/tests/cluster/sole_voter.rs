@@ -58,7 +58,8 @@ fn the_last_member_reads_without_a_read_index_once_it_is_as_far_as_the_removed_o
 #[test]
 fn a_crash_after_a_shrink_to_one_voter_leaves_a_member_that_serves() {
     for (through, removed) in [(0, 1), (1, 1), (0, 0), (1, 0)] {
-        let (mut cluster, remaining) = (Cluster::of_two(), 1 - removed);
+        let mut cluster = Cluster::of_two();
+        let remaining = 1 - removed;
         cluster.begin_removal(through, removed);
         let is_known = |c: &Cluster| {
             c.outcome(through, 1).is_some() || removed == 1 && c.member_ids(1).len() == 1

@@ -43,7 +43,8 @@ fn i18929_a_read_knows_of_the_removal_before_it() {
 #[test]
 fn i1761_a_late_acknowledgement_takes_nothing_back() {
     let mut cluster = Cluster::new();
-    let (from, to) = (cluster.id(1), cluster.id(0));
+    let from = cluster.id(1);
+    let to = cluster.id(0);
     let matched =
         |cluster: &Cluster| cluster.members[0].node.raft.replica(from).expect("a member").matched;
     let early = matched(&cluster);

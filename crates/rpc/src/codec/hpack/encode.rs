@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn an_answer_is_four_bytes_from_the_second_on() {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new();
         for _ in 0..2 {
             assert_eq!(read(&mut decoder, &head(&mut encoder)), ["200", "application/grpc"]);
             assert_eq!(read(&mut decoder, &end(&mut encoder)), ["0", ""]);
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_other_way_round() {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new();
         for _ in 0..2 {
             assert_eq!(read(&mut decoder, &end(&mut encoder)), ["0", ""]);
             assert_eq!(read(&mut decoder, &head(&mut encoder)), ["200", "application/grpc"]);
@@ -197,7 +199,8 @@ mod tests {
 
     #[test]
     fn smaller_tables_are_confirmed_and_too_small_ones_left_alone() {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new();
         read(&mut decoder, &head(&mut encoder));
         encoder.resize(200);
         let block = head(&mut encoder);
@@ -215,7 +218,8 @@ mod tests {
 
     #[test]
     fn long_strings_and_rare_statuses() {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new();
         let long = "x".repeat(20_000);
         let mut out = Vec::new();
         encoder.status(431, &mut out);

@@ -103,7 +103,8 @@ const fn build() -> Automaton {
         state += 1;
     }
     let mut may_end = [false; END];
-    let (mut at, mut ones) = (0usize, 0);
+    let mut at = 0usize;
+    let mut ones = 0;
     while ones < 8 {
         may_end[at] = true;
         at = nodes[at][1] as usize;
@@ -144,7 +145,9 @@ pub(crate) fn encode(text: &[u8]) -> Vec<u8> {
         }
         code <<= 1;
     }
-    let (mut out, mut held, mut have) = (Vec::new(), 0u64, 0);
+    let mut out = Vec::new();
+    let mut held = 0u64;
+    let mut have = 0;
     for byte in text {
         let length = LENGTHS[usize::from(*byte)];
         held = held << length | u64::from(codes[usize::from(*byte)]);

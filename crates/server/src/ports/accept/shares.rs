@@ -196,10 +196,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_longest_idle_connection_is_evicted_and_never_a_busy_one() {
         let share = Share::new(3, true);
-        let (stream, older) = (share.slot().await, share.slot().await);
+        let stream = share.slot().await;
+        let older = share.slot().await;
         let _busy = stream.busy();
         tokio::time::sleep(EVICTION_POLL_INTERVAL).await;
-        let (newer, began) = (share.slot().await, Instant::now());
+        let newer = share.slot().await;
+        let began = Instant::now();
         let closes = async move { older.evicted().await };
         timeout(LONG, async { tokio::join!(share.slot(), closes) }).await.expect("room is made");
         assert!(

@@ -24,7 +24,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// requested. Refuses an unconfirmed empty start if the archive contains data.
 pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, CommandError> {
     join.current().restored = None;
-    let (join, cancel) = (Arc::clone(join), Cancel::default());
+    let join = Arc::clone(join);
+    let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {
         match &data {
@@ -53,7 +54,8 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
 /// Selects the archive's latest state as the initial data. Returns `None` if no archive is
 /// configured or the archive is empty.
 pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, CommandError> {
-    let (reader, cancel) = (Arc::clone(join), Cancel::default());
+    let reader = Arc::clone(join);
+    let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     if !join.config.archive.has_url() || !blocking(move || has_timeline(&reader, &cancel)).await? {
         return Ok(None);
@@ -113,8 +115,11 @@ fn restore(
     let disk = RealDisk::without_flush();
     disk.create_dir_all(join.config.data_dir.as_ref())
         .map_err(|why| Error::Local(format!("{}: {why}", join.config.data_dir)))?;
-    let (mut percent, mut entries, mut reported) = (0, 0, Instant::now());
-    let (began, mut warnings) = (reported, Vec::new());
+    let mut percent = 0;
+    let mut entries = 0;
+    let mut reported = Instant::now();
+    let began = reported;
+    let mut warnings = Vec::new();
     let mut watcher = |step: Step<'_>| {
         match step {
             Step::Downloaded { done, total } => percent = done * 100 / total,

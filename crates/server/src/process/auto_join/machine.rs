@@ -50,7 +50,8 @@ impl Role for Process {
 
     fn new(host: Host, requests: Requests) -> Result<Self, String> {
         let join = Arc::clone(&host.join);
-        let (config, log) = (&join.config, &join.log);
+        let config = &join.config;
+        let log = &join.log;
         let url = config.initial_advertise_peer_urls.first().ok_or("no peer URL is advertised")?;
         let is_observer = config.mode() == Mode::Observer;
         Ok(Self {

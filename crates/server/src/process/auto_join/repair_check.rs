@@ -95,8 +95,10 @@ async fn reaches_itself(join: &JoinState) -> Result<(), String> {
 
 /// Repeats the dry run of a repair and publishes the results. Never returns.
 pub(super) async fn run(join: &Arc<JoinState>) {
-    let (mut login, mut logged) = (Login::default(), Vec::new());
-    let (mut room, mut room_due) = (Ok(()), Instant::now());
+    let mut login = Login::default();
+    let mut logged = Vec::new();
+    let mut room = Ok(());
+    let mut room_due = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some((inputs, database_bytes)) = inputs(join).await else { continue };
@@ -132,7 +134,9 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
     if !is_published || member.view.leader() == 0 {
         return None;
     }
-    let (admins, via, database_bytes) = (Admins::of(&member), via(&member)?, member.sizes().0);
+    let admins = Admins::of(&member);
+    let via = via(&member)?;
+    let database_bytes = member.sizes().0;
     // Drop the handle before blocking, since the member cannot finish stopping while a handle
     // exists.
     drop(member);
@@ -153,7 +157,8 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
 /// Returns the connected voters that a repair would call: the leader, which promotes learners, or
 /// all other voters if this member is the leader.
 fn via(member: &Member) -> Option<Vec<Row>> {
-    let (us, leader) = (member.identity.member, member.view.leader());
+    let us = member.identity.member;
+    let leader = member.view.leader();
     let is_called = |row: &&Row| row.id != us && !row.is_learner && [us, row.id].contains(&leader);
     let mut via: Vec<Row> = member.members().iter().filter(is_called).cloned().collect();
     via.retain(|row| member.peers.transport.active_since(row.id).is_some());

@@ -16,7 +16,8 @@ const RETRY_MAX: Duration = Duration::from_secs(8);
 /// Tries to create the cluster whenever this process is empty and is first in the member list.
 /// Never returns.
 pub(super) async fn run(join: &Arc<JoinState>) {
-    let (mut pause, mut logged) = (RETRY_MIN, None);
+    let mut pause = RETRY_MIN;
+    let mut logged = None;
     loop {
         let _ = join.report.subscribe().wait_for(|report| report.state == State::Empty).await;
         let is_founder = join.list().entries().first().is_some_and(|e| e.name == join.config.name);

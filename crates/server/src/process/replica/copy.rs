@@ -37,7 +37,8 @@ impl Replica {
         let Connection { welcome, to, from, .. } = connection;
         let copying = async {
             let config = self.configure(welcome);
-            let (checked, bytes) = (config.clone(), welcome.database_bytes);
+            let checked = config.clone();
+            let bytes = welcome.database_bytes;
             let directory = Arc::clone(&self.directory);
             let check_room = move || {
                 room::check(&checked, bytes).map_err(|why| match &directory.kept_files()[..] {

@@ -79,7 +79,8 @@ impl Replica {
     }
 
     async fn follow_sources(&self, member: &Member, mut connection: Connection) -> Discard {
-        let (mut backoff, copied) = (Backoff::default(), connection.welcome.clone());
+        let mut backoff = Backoff::default();
+        let copied = connection.welcome.clone();
         let mut is_restored = false;
         loop {
             // A restored or recovered source may have other settings, or lack the entry that would
@@ -102,7 +103,8 @@ impl Replica {
             join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
             join.source_needs_certificates.store(now.needs_certificates, Ordering::Relaxed);
             join.current().source_shares_ca = now.shares_ca;
-            let (source, began) = (connection.source, Instant::now());
+            let source = connection.source;
+            let began = Instant::now();
             let why = self.follow(member, connection).await;
             log_warn!(member.log, "left a source", "source" => self.urls[source], "error" => why.to_string());
             if self.sources.borrow_mut().ended(source, &why) {
@@ -165,7 +167,8 @@ impl Replica {
         link: &OpenLink,
         from: &mut Receiver,
     ) -> Result<Infallible, End> {
-        let (mut comparisons, mut path) = (0, Vec::new());
+        let mut comparisons = 0;
+        let mut path = Vec::new();
         loop {
             let Frame::Node(message) = frames::receive(from).await? else {
                 return Err("it has sent a wrong frame".into());

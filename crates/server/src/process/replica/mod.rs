@@ -64,7 +64,8 @@ impl Role for Replica {
     const THREAD: &'static str = "replica";
 
     fn new(host: Host, _: Requests) -> Result<Self, String> {
-        let (config, log) = (&host.join.config, &host.join.log);
+        let config = &host.join.config;
+        let log = &host.join.log;
         let urls = config.replica_sources()?;
         let id = host.join.current().instance;
         Ok(Self {
@@ -111,7 +112,9 @@ impl Replica {
     /// Copies the source's database and serves from the copy until it must be discarded. Returns
     /// how long to wait before copying again.
     async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
-        let (join, source, mut has_begun) = (&self.host.join, connection.source, false);
+        let join = &self.host.join;
+        let source = connection.source;
+        let mut has_begun = false;
 
         let mut activity = format!("copies the database of {}", self.urls[source]);
         if let Some(failed) = &join.current().failed_copies {

@@ -60,7 +60,8 @@ mod tests {
 
     /// How many requests of this cost pass within `seconds` if one arrives each millisecond.
     fn passed(seconds: u64, cost: u64, rate: u64) -> u64 {
-        let (bucket, rate) = (Bucket::default(), Rate::new(rate, false));
+        let bucket = Bucket::default();
+        let rate = Rate::new(rate, false);
         let times = (0..seconds * 1000).map(|ms| ms * 1_000_000);
         let passes = times.filter(|now| {
             let gives = bucket.ready_at(rate) <= *now;
@@ -85,7 +86,8 @@ mod tests {
     #[test]
     fn the_debt_of_a_shared_bucket_is_capped() {
         let owes = |is_shared, seconds| {
-            let (bucket, rate) = (Bucket::default(), Rate::new(100, is_shared));
+            let bucket = Bucket::default();
+            let rate = Rate::new(100, is_shared);
             (0..3).for_each(|_| bucket.take(1_000_000, rate, 0));
             bucket.ready_at(rate) > seconds * SECOND
         };

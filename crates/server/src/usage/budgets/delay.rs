@@ -117,7 +117,8 @@ impl Delay {
         let is_range = matches!(request.method, Method::Range | Method::RangeStream | Method::Txn)
             && subject.adds == Adds::Nothing
             && subject.all().any(|keys| !matches!(keys, KeyRange::Single(_)));
-        let (table, generation) = (Arc::clone(&cached.table), cached.generation);
+        let table = Arc::clone(&cached.table);
+        let generation = cached.generation;
         let received = request.received;
         Ok(Box::new(Self { table, generation, positions, received, is_range, until }))
     }
@@ -167,7 +168,8 @@ impl Delay {
             if budgets.generation.load(Ordering::Acquire) != self.generation {
                 return Ok(false);
             }
-            let (now, start) = (budgets.nanos(now()), budget.start_at(locks.is_some()));
+            let now = budgets.nanos(now());
+            let start = budget.start_at(locks.is_some());
             if start <= now {
                 budget.take(1, self.received, now);
                 paid.ranges.extend(locks.and_then(|(range, _head)| range));

@@ -83,14 +83,16 @@ mod tests {
     }
 
     fn request_info(method: Method, subject: &Subject) -> RequestInfo<'_> {
-        let (who, at) = (Who::default(), Instant::now());
+        let who = Who::default();
+        let at = Instant::now();
         RequestInfo { method, who, subject, is_permitted: true, received: 0, at }
     }
 
     #[test]
     fn a_release_is_a_permitted_delete_of_one_key_with_a_lease() {
         let releases = |request| is_release(&request, |_| true, |_| true);
-        let (key, txn) = (about("a"), Subject { is_txn_of_one_delete: true, ..about("a") });
+        let key = about("a");
+        let txn = Subject { is_txn_of_one_delete: true, ..about("a") };
         let compares = Subject { others: vec![KeyRange::All], ..txn.clone() };
         let range = Subject { keys: Some(KeyRange::prefix("a".into())), ..Subject::default() };
         assert!(releases(request_info(Method::DeleteRange, &key)));

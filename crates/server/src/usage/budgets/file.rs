@@ -19,7 +19,8 @@ pub struct LimitsFile {
 impl LimitsFile {
     /// The file at `path`, not read yet.
     pub fn new(path: &str, log: &Logger) -> Self {
-        let (path, log) = (path.to_owned(), log.clone());
+        let path = path.to_owned();
+        let log = log.clone();
         Self { path, last: Mutex::default(), is_invalid: AtomicBool::new(false), log }
     }
 

@@ -161,7 +161,8 @@ mod tests {
             let others = [7, 31].map(|step| ranges[n * step % ranges.len()].clone()).to_vec();
             subjects.extend([Subject { others, ..one.clone() }, one]);
         }
-        let (index, mut found) = (Index::new(&rules), Vec::new());
+        let index = Index::new(&rules);
+        let mut found = Vec::new();
         for (user, certificate) in clients.into_iter().chain([(Some("web"), Some("ann"))]) {
             let who = Who { user, certificate, address: None };
             for subject in &subjects {
@@ -177,7 +178,8 @@ mod tests {
         let rule = |text| Rule { address: Network::parse(text), ..Rule::default() };
         let mut rules = ["10.0.0.5", "10.0.0.0/24", "2001:db8::/32", ""].map(rule).to_vec();
         rules.push(Rule { user: Some("ann".to_owned()), ..rule("10.0.0.5") });
-        let (index, mut found) = (Index::new(&rules), Vec::new());
+        let index = Index::new(&rules);
+        let mut found = Vec::new();
         for (address, user, wanted) in [
             ("10.0.0.5:1", None, &[0, 1, 3][..]),
             ("[::ffff:10.0.0.5]:1", Some("ann"), &[0, 1, 3, 4]),

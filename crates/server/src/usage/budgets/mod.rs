@@ -392,7 +392,8 @@ impl Budgets {
         if !self.are_set() || !is_limited(*method) || is_vital(*method, subject) {
             return Ok(Admission::Now(Vec::new()));
         }
-        let (now, mut cached) = (self.nanos(now()), cached.borrow_mut());
+        let now = self.nanos(now());
+        let mut cached = cached.borrow_mut();
         self.find(&mut cached, who, subject, *is_permitted);
         let adding = reserve_space(&cached, subject, stored)?;
         if *method == Method::Watch {
@@ -423,7 +424,8 @@ impl Budgets {
         if !self.are_set() || ended.sent == 0 || waits || !is_limited(ended.method) {
             return;
         }
-        let (now, mut cached) = (self.nanos(ended.at), cached.borrow_mut());
+        let now = self.nanos(ended.at);
+        let mut cached = cached.borrow_mut();
         self.find(&mut cached, &ended.who, ended.subject, true);
         cached.found().for_each(|budget| budget.take(0, ended.sent, now));
     }

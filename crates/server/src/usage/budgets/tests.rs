@@ -58,7 +58,9 @@ impl Scene {
     }
 
     fn watch(&self, key: &'static str) -> Result<Vec<Permit>, Status> {
-        let (method, who, subject) = (Method::Watch, Who::default(), &about(key));
+        let method = Method::Watch;
+        let who = Who::default();
+        let subject = &about(key);
         let at = Instant::now();
         let request_info =
             RequestInfo { method, who, subject, is_permitted: true, received: 0, at };
@@ -191,7 +193,8 @@ fn a_range_counts_where_it_meets_a_prefix() {
         (range("b0", "\0"), false),
         (range("b/9", "\0"), true),
     ] {
-        let (subject, mut cached) = (Subject { keys: Some(asked), ..about("") }, Cached::default());
+        let subject = Subject { keys: Some(asked), ..about("") };
+        let mut cached = Cached::default();
         scene.budgets.find(&mut cached, &Who::default(), &subject, true);
         assert_eq!(cached.found().count(), usize::from(meets), "{subject:?}");
     }

@@ -29,7 +29,8 @@ fn apply(
     kind: RequestKind,
     request: &impl Message,
 ) -> Option<Result<(), Error>> {
-    let (entry, mut done) = (encode_entry(1, kind, &request.encode_to_vec()), Vec::new());
+    let entry = encode_entry(1, kind, &request.encode_to_vec());
+    let mut done = Vec::new();
     let before = (state.index(), state.store().revision());
     state.apply([(before.0 + 1, 1, &entry)].into_iter(), &mut done);
     assert_eq!(state.stall().is_some(), (state.index(), state.store().revision()) == before);
@@ -114,7 +115,8 @@ fn numbers_come_from_an_intact_version_or_not_at_all() {
 
 #[test]
 fn a_row_that_the_file_lacks_is_damage() {
-    let ((bolt, state), mut batch) = (started(&["1"], 1), Batch::new());
+    let (bolt, state) = started(&["1"], 1);
+    let mut batch = Batch::new();
     batch.delete(Bucket::Key, Revision::new(2, 0).encode());
     bolt.commit(&mut batch).unwrap();
     assert_eq!((numbers(&state, false), bolt.is_damaged()), (None, true));

@@ -32,7 +32,8 @@ impl Index {
         loop {
             let (path, id) = self.tree.find_path(&from);
             let leaf = self.tree.leaf_mut(id);
-            let (mut before, mut after) = (Usage::default(), Usage::default());
+            let mut before = Usage::default();
+            let mut after = Usage::default();
             let compact = |record: &mut Record| {
                 before += record.usage(&self.histories);
                 compaction.finds_kept =

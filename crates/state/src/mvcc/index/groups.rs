@@ -94,7 +94,9 @@ impl Index {
         mut name: impl FnMut(Group),
     ) -> bool {
         loop {
-            let (range, mut key, mut found) = (pass.range.clone(), Vec::new(), None);
+            let range = pass.range.clone();
+            let mut key = Vec::new();
+            let mut found = None;
             let walked = self.pass(&Span::of(&range), None, budget, |leaf, i, record| {
                 key.clear();
                 key.extend_from_slice(leaf.keys.prefix());

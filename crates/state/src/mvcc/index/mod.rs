@@ -104,7 +104,8 @@ impl Index {
         let put = match leaf.keys.search(key) {
             Ok(i) => {
                 let record = &mut leaf.records[i];
-                let (before, replaced) = (record.live(), record.hash);
+                let before = record.live();
+                let replaced = record.hash;
                 let put = record.put(at, measure, &mut self.histories);
                 self.digest -= u64::from(replaced);
                 let after = record.latest();
@@ -129,7 +130,8 @@ impl Index {
         let leaf = self.tree.leaf_mut(id);
         let i = leaf.keys.search(key).ok()?;
         let record = &mut leaf.records[i];
-        let (before, mut hash) = (record.live(), record.hash);
+        let before = record.live();
+        let mut hash = record.hash;
         mutant!(DigestKeepsDeletedKey, hash = 0);
         self.digest -= u64::from(hash);
         let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;

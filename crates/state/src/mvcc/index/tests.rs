@@ -74,7 +74,8 @@ impl Pair {
     }
 
     fn range(&mut self) -> KeyRange {
-        let (key, end) = (Bytes::from(self.key()), Bytes::from(self.key()));
+        let key = Bytes::from(self.key());
+        let end = Bytes::from(self.key());
         match self.rng.roll(8) {
             0 => KeyRange::Single(key),
             1 => KeyRange::From(key),
@@ -313,7 +314,8 @@ fn keys_that_are_searched_together_find_their_own_leaves() {
 #[test]
 fn a_deep_tree_grows_and_shrinks() {
     let key = |n: u64| format!("/registry/pods/{:08}", n.wrapping_mul(7_919) % 100_003);
-    let (mut index, mut main) = (Index::new(), 0);
+    let mut index = Index::new();
+    let mut main = 0;
     let mut rng = Rng(5);
     for n in 0..60_000 {
         main += 1;

@@ -294,7 +294,8 @@ impl Tree {
     }
 
     fn add_root(&mut self, key: Vec<u8>, right: u32, taken: Usage) {
-        let (mut keys, mut sums) = (Keys::default(), Sums::default());
+        let mut keys = Keys::default();
+        let mut sums = Sums::default();
         keys.insert(0, &key);
         sums.insert(0, self.total - taken);
         sums.insert(1, taken);

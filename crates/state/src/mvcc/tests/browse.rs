@@ -46,7 +46,8 @@ fn a_search_stops_at_its_limits_and_goes_on_without_a_gap() {
     let range = KeyRange::prefix(bytes("k/"));
     let rare = world.store.find_keys(&range, b"4999", None, 10, 2000);
     assert!(rare.keys.is_empty() && rare.next.is_some());
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let page = world.store.find_keys(&range, b"77", after, 7, 1000);
         assert!(page.keys.len() <= 7);

@@ -32,7 +32,8 @@ fn a_reply_stops_at_a_cold_page_and_goes_on_from_there() {
         let whole = world.store.range(&request).unwrap().into_bytes().unwrap();
         for (cached_max, cold_max) in [(usize::MAX, 1), (50_000, 97), (700, 30_000)] {
             world.disk.evict();
-            let (mut reply, mut out) = (world.store.range(&request).unwrap(), BytesMut::new());
+            let mut reply = world.store.range(&request).unwrap();
+            let mut out = BytesMut::new();
             let mut stops = 0;
             while reply.remaining() > 0 {
                 if let Err(error) = reply.fill_cached(&mut out, cached_max) {
@@ -71,7 +72,8 @@ fn a_sort_by_value_reads_the_disk_only_in_steps_that_it_has_announced() {
     let request = RangeRequest { sort_target: 4, sort_order: 2, limit: 7, ..all() };
     let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
     world.disk.evict();
-    let (mut searched, mut fetched) = (world.store.search(&request).unwrap(), 0);
+    let mut searched = world.store.search(&request).unwrap();
+    let mut fetched = 0;
     let reply = loop {
         assert_eq!(world.disk.fetched_bytes(), fetched);
         let search = match searched {

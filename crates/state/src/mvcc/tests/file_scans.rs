@@ -36,7 +36,8 @@ fn write(world: &mut World, rng: &mut Rng, keys: u64) {
 
 /// Runs a random compaction, either completely or only for some steps.
 fn compact(world: &mut World, rng: &mut Rng) {
-    let (newest, compacted) = (world.store.revision(), world.store.compact_revision());
+    let newest = world.store.revision();
+    let compacted = world.store.compact_revision();
     let at = compacted.max(0) + 1 + rng.below((newest - compacted.max(0)) as u64) as i64;
     let mut batch = world.writer.begin();
     let _ = batch.compact(at);
@@ -93,7 +94,8 @@ fn compare(world: &World, attached: &[(Bytes, i64)]) {
 fn scans_agree_with_the_store_for_any_number_of_passes() {
     let mut unfinished = 0;
     for seed in 1..24 {
-        let (mut world, mut rng) = (World::new(), Rng(seed * 7_919));
+        let mut world = World::new();
+        let mut rng = Rng(seed * 7_919);
         for lease in [1_i64, 2] {
             let id = lease.to_be_bytes();
             world.writer.pending_mut().put(Bucket::Lease, id, Bytes::new());

@@ -63,7 +63,8 @@ fn a_read_that_has_begun_ends_as_a_range() {
 #[test]
 fn a_read_that_has_begun_ends_as_a_transaction_or_hash() {
     let world = RefCell::new(filled());
-    let (store, steps) = (world.borrow().store.clone(), Cell::new(0));
+    let store = world.borrow().store.clone();
+    let steps = Cell::new(0);
     let between_steps = || {
         steps.set(steps.get() + 1);
         churn(&mut world.borrow_mut());
@@ -83,9 +84,11 @@ fn a_read_that_has_begun_ends_as_a_transaction_or_hash() {
 #[test]
 fn a_read_that_has_begun_ends_as_a_stream() {
     for limit in [0, 100] {
-        let (mut world, request) = (filled(), RangeRequest { limit, ..all() });
+        let mut world = filled();
+        let request = RangeRequest { limit, ..all() };
         let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
-        let (mut chunks, mut merged) = (world.store.range_stream(&request, 20_000), Vec::new());
+        let mut chunks = world.store.range_stream(&request, 20_000);
+        let mut merged = Vec::new();
         while let Some(chunk) = chunks.next_chunk(Paging::Wait).unwrap() {
             merged.extend(chunk.reply.into_bytes().unwrap());
             churn(&mut world);
@@ -141,7 +144,8 @@ fn a_range_whose_hold_is_overridden_begins_again_twice_or_fails() {
 #[test]
 fn a_transaction_that_compares_many_keys_does_not_run_on_an_event_loop() {
     let world = filled();
-    let (key, range_end) = (all().key, all().range_end);
+    let key = all().key;
+    let range_end = all().range_end;
     let exists = Compare { key, range_end, result: 1, ..Compare::default() };
     let txn = TxnRequest { compare: vec![exists; 50], ..TxnRequest::default() };
     assert!(world.store.read_txn(&txn, Paging::Refuse).is_err_and(|error| error.would_block()));

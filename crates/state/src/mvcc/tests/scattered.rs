@@ -6,7 +6,9 @@ const KEYS: u64 = 3000;
 
 #[test]
 fn a_range_has_the_right_versions_wherever_they_lie_and_however_it_is_cut() {
-    let (mut world, mut rng, mut newest) = (World::new(), Rng(7), BTreeMap::new());
+    let mut world = World::new();
+    let mut rng = Rng(7);
+    let mut newest = BTreeMap::new();
     let mut put = |world: &mut World, keys: &[u64]| {
         let mut batch = world.writer.begin();
         for key in keys {
@@ -23,7 +25,8 @@ fn a_range_has_the_right_versions_wherever_they_lie_and_however_it_is_cut() {
     world.commit();
     put(&mut world, &some(500));
     for piece in [1, 97, 1500, usize::MAX] {
-        let (mut reply, mut out) = (world.store.range(&all()).unwrap(), BytesMut::new());
+        let mut reply = world.store.range(&all()).unwrap();
+        let mut out = BytesMut::new();
         let mut more = true;
         while more {
             let before = out.len();

@@ -9,7 +9,8 @@ fn overwrite(world: &mut World, round: u64) {
     let mut batch = world.writer.begin();
     for key in 0..KEYS {
         batch.txn_begin();
-        let (key, value) = (format!("{key:03}"), format!("{round}-{key}-").repeat(100));
+        let value = format!("{round}-{key}-").repeat(100);
+        let key = format!("{key:03}");
         batch.put(&mut world.leases, key.as_bytes(), value.as_bytes(), 0);
         batch.txn_end();
     }
@@ -49,7 +50,8 @@ fn grown(let_go: bool) -> u64 {
 
 #[test]
 fn a_reader_that_stops_does_not_make_the_file_grow() {
-    let (held, let_go) = (grown(false), grown(true));
+    let held = grown(false);
+    let let_go = grown(true);
     assert!(let_go * 4 < held, "{let_go} bytes, and {held} if the root were held");
 }
 

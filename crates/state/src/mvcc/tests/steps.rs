@@ -7,7 +7,8 @@ impl Run {
     /// Answers a request in steps of a few keys, with writes, commits and compactions between them.
     /// Returns the reply, the expected response and the expected header revision.
     pub(super) fn search(&mut self, request: &RangeRequest) -> (RangeReply, RangeResponse, i64) {
-        let (expected, revision) = (self.model.range(request), self.model.revision);
+        let expected = self.model.range(request);
+        let revision = self.model.revision;
         let step = 1 + self.rng.below(8) as usize;
         let mut searched = self.world.store.search_by(request, step).unwrap();
         loop {
@@ -29,7 +30,8 @@ impl Run {
 
 /// How many steps a request takes, with a write between any two, and its answer.
 fn steps(world: &mut World, request: &RangeRequest) -> (usize, RangeResponse) {
-    let (mut searched, mut steps) = (world.store.search(request).unwrap(), 1);
+    let mut searched = world.store.search(request).unwrap();
+    let mut steps = 1;
     loop {
         match searched {
             Searched::Found(reply) => {

@@ -49,7 +49,8 @@ fn write(world: &mut World, rng: &mut Rng, changes: usize) {
 
 /// Computes the usage of every group below a prefix by scanning the file.
 fn scan(world: &World, prefix: &[u8], levels: &Levels) -> BTreeMap<(Vec<u8>, bool), Usage> {
-    let (mut groups, mut live) = (BTreeMap::<_, Usage>::new(), BTreeMap::new());
+    let mut groups = BTreeMap::<_, Usage>::new();
+    let mut live = BTreeMap::new();
     let file_scan = FileScan::new(world.store.backend().snapshot(), KEYS_PER_PASS).unwrap();
     let see = |row: &super::super::file_scan::Row<'_>| {
         if row.kv.key.starts_with(prefix) {
@@ -97,7 +98,8 @@ fn compare(world: &World, rng: &mut Rng) {
 /// A member that is killed loses what is not committed, and compactions are cut short.
 #[test]
 fn what_keys_take_is_what_a_scan_finds_after_a_million_changes_and_kills() {
-    let (mut world, mut rng) = (World::new(), Rng(7));
+    let mut world = World::new();
+    let mut rng = Rng(7);
     for round in 0..100 {
         for _ in 0..10 {
             write(&mut world, &mut rng, 1000);

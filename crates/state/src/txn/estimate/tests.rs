@@ -20,7 +20,8 @@ fn all() -> RangeRequest {
 }
 
 fn newest() -> RangeRequest {
-    let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
+    let sort_target = SortTarget::Mod.into();
+    let sort_order = SortOrder::Descend.into();
     RangeRequest { limit: 1, sort_target, sort_order, ..all() }
 }
 
@@ -31,7 +32,8 @@ fn then(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
 
 #[test]
 fn no_response_is_larger_than_its_estimate() {
-    let (mut world, mut rng) = (World::new(), Rng(7));
+    let mut world = World::new();
+    let mut rng = Rng(7);
     write(&mut world, (0..900).map(|_| (rng.below(300), rng.below(2000) as usize)));
     for _ in 0..300 {
         let mut pick = |most| if rng.one_in(2) { 0 } else { rng.below(most) };
@@ -92,7 +94,8 @@ fn writes_count_with_what_they_read_and_delete() {
         (estimate.response / 10_000, estimate.deleted, estimate.copied / 10_000)
     };
     let delete = |prev_kv| {
-        let (key, range_end) = (all().key, all().range_end);
+        let key = all().key;
+        let range_end = all().range_end;
         Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv })
     };
     assert_eq!((of(&then([delete(false)])), of(&then([delete(true)]))), ((0, 10, 0), (10, 10, 0)));

@@ -49,7 +49,8 @@ fn delete_all(world: &mut World, hub: &Hub) -> Vec<Arc<Event>> {
 }
 
 fn with_previous() -> WatchCreateRequest {
-    let (key, range_end) = ("a".into(), "c".into());
+    let key = "a".into();
+    let range_end = "c".into();
     WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() }
 }
 
@@ -83,7 +84,8 @@ fn deferred_events_are_the_same_on_the_wire() {
         let [mut eager, mut lazy] = [(); 2].map(|()| watch(&world, &hub, queue, &request));
         lazy.defer_beyond(10 * VALUE);
         let events = delete_all(&mut world, &hub);
-        let (eager, lazy) = (messages(&world, &mut eager), messages(&world, &mut lazy));
+        let eager = messages(&world, &mut eager);
+        let lazy = messages(&world, &mut lazy);
         assert_eq!((lazy.len(), lazy.len() > 1), (eager.len(), fragment));
         for (eager, lazy) in eager.iter().zip(&lazy) {
             assert!(lazy.pieces().is_empty(), "no value is in memory");
@@ -105,7 +107,8 @@ fn a_response_that_has_begun_survives_commits_and_compactions() {
     let events = delete_all(&mut world, &hub);
     let expected = messages(&world, &mut eager)[0].pieces().concat();
     let deferred = messages(&world, &mut lazy)[0].deferred().unwrap().clone();
-    let (mut reader, mut out) = (deferred.read(&world.store), BytesMut::new());
+    let mut reader = deferred.read(&world.store);
+    let mut out = BytesMut::new();
     reader.fill(&mut out, 5000).unwrap();
     world.commit();
     assert!(reader.renew(&world.store));
@@ -133,7 +136,8 @@ fn a_response_stops_at_a_cold_previous_value_and_goes_on_from_there() {
     let deferred = messages(&world, &mut stream)[0].deferred().unwrap().clone();
     let expected = rest(deferred.read(&world.store), BytesMut::new());
     world.disk.evict();
-    let (mut reader, mut out) = (deferred.read(&world.store), BytesMut::new());
+    let mut reader = deferred.read(&world.store);
+    let mut out = BytesMut::new();
     let error = reader.fill_cached(&mut out, usize::MAX).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
     assert!(!out.is_empty() && rest(reader, out) == expected);

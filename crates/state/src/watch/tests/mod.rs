@@ -443,7 +443,8 @@ fn a_disk_that_fails_once_costs_no_event() {
         for _ in 0..4 {
             b.put("a");
         }
-        let (mut out, mut failed) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut failed = 0;
         loop {
             b.world.failures.set(u32::from(failed < 3));
             match b.stream.poll(&b.world, 1 << 20, &mut out) {
@@ -506,7 +507,8 @@ fn events_that_come_while_a_watcher_joins_are_neither_lost_nor_doubled() {
             hub.notify(&world.put("a"), 2);
             let races = Cell::new(races);
             let source = Racing { world: RefCell::new(world), hub, races };
-            let (mut out, request) = (Vec::new(), watch("a", "b"));
+            let mut out = Vec::new();
+            let request = watch("a", "b");
             stream.create(&WatchCreateRequest { start_revision, ..request }, Ok(()), &source);
             while stream.poll(&source, 1 << 20, &mut out).unwrap() {}
             let created = decode(&out[0], 1).header.unwrap().revision;

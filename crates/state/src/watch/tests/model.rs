@@ -190,7 +190,8 @@ impl Model {
         let world = World::new();
         let hub = Hub::new(world.revision());
         let doorbell = Doorbell::new(Arc::new(Bell::default()));
-        let (clients, waiting) = (Vec::new(), Vec::new());
+        let clients = Vec::new();
+        let waiting = Vec::new();
         Self { rng: Rng::new(seed), world, hub, doorbell, clients, waiting, now: 0 }
     }
 
@@ -209,7 +210,9 @@ impl Model {
         };
         let token = self.clients.len() as u64;
         let stream = StreamState::new(&self.hub, &self.doorbell, token, self.now, config);
-        let (watchers, asked, ended) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
+        let watchers = BTreeMap::new();
+        let asked = Vec::new();
+        let ended = BTreeSet::new();
         self.clients.push(Client { stream, watchers, asked, ended });
     }
 

@@ -62,7 +62,8 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new() -> Self {
-        let (live, values) = (BTreeMap::new(), BTreeMap::new());
+        let live = BTreeMap::new();
+        let values = BTreeMap::new();
         let failures = Cell::new(0);
         Self { log: Vec::new(), revision: 1, compacted: -1, live, values, failures, chunk: 0 }
     }
@@ -95,7 +96,8 @@ impl World {
             }
             let kind = if put { EventKind::Put } else { EventKind::Delete };
             let previous = before.map(|(at, _)| at);
-            let (key, encoded) = (kv.key.clone(), kv.encode_to_vec());
+            let key = kv.key.clone();
+            let encoded = kv.encode_to_vec();
             let mut event = Event::new(at, kind, key, &encoded, previous);
             event.chunk = self.chunk;
             if !put {
@@ -150,7 +152,8 @@ impl HistorySource for World {
             return Err(HistoryError::Compacted(self.compacted));
         }
         self.read().map_err(HistoryError::Io)?;
-        let (mut events, mut visited) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut visited = 0;
         for event in &self.log {
             let main = event.revision.main;
             if main < from || main > to {

@@ -119,7 +119,9 @@ fn writes_out_of_the_order_of_time_are_reported() {
     let mut s = Script::new();
     let first = s.put("a", "1");
     s.put("b", "2");
-    let (entries, a, b) = (s.history.log.len(), 1, 2);
+    let entries = s.history.log.len();
+    let a = 1;
+    let b = 2;
     assert_eq!(entries, 3);
     let data = s.history.log[a].data.clone();
     s.history.log[a].data = s.history.log[b].data.clone();

@@ -124,7 +124,8 @@ fn the_work_grows_with_the_history_and_no_faster() {
         stretch(&mut s.history);
         check(&s.history).expect("it is right").steps
     };
-    let (few, many) = (steps(300), steps(3000));
+    let few = steps(300);
+    let many = steps(3000);
     assert!(many < 20 * few, "{few} steps for 300, {many} for 3000");
 }
 

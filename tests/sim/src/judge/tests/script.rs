@@ -170,7 +170,8 @@ impl Script {
             let events = changes.iter().map(|change| event(change)).collect();
             responses.push((self.now, response(changes[0].revision(), events)));
         }
-        let (sent_ns, drained) = (self.now, true);
+        let sent_ns = self.now;
+        let drained = true;
         self.history.watches.push(Watch {
             client: 9,
             member: MEMBER,
@@ -201,7 +202,8 @@ fn bytes(text: &str) -> Bytes {
 }
 
 pub fn put(key: &str, value: &str, lease: i64) -> Request {
-    let (key, value) = (bytes(key), bytes(value));
+    let key = bytes(key);
+    let value = bytes(value);
     Request::Put(pb::PutRequest { key, value, lease, ..Default::default() })
 }
 

@@ -62,7 +62,8 @@ impl World {
 impl Sim {
     /// Fetches the status of each URL. Virtual time passes between the fetches.
     pub async fn probe(&self, from: usize, urls: &[String]) -> Vec<Answer> {
-        let (mut answers, mut timeout) = (Vec::new(), 0);
+        let mut answers = Vec::new();
+        let mut timeout = 0;
         for url in urls {
             let to = host_at(url).unwrap_or(from);
             let transit = self.with(|w| Some(w.transit(from, to)? + w.transit(to, from)?));

@@ -65,10 +65,13 @@ impl World {
     /// An era begins when the member that has founded or recovered a cluster first starts. Its log then ends with a
     /// snapshot in which it is alone.
     pub fn record_start(&mut self, host: usize, recovered: &Recovered) {
-        let (id, cluster) = (recovered.identity.member, recovered.identity.cluster);
-        let (state, truth) = (&recovered.member.state, &mut self.auto.truth);
+        let id = recovered.identity.member;
+        let cluster = recovered.identity.cluster;
+        let state = &recovered.member.state;
+        let truth = &mut self.auto.truth;
         let members: Vec<Row> = state.members().iter().cloned().collect();
-        let (revision, lessor) = (state.store().revision(), state.lessor());
+        let revision = state.store().revision();
+        let lessor = state.lessor();
         let is_alone = matches!(&members[..], [only] if only.id == id);
         let raised_to = state.members().last_raise().revision;
         // A member that has joined is alone too, if repairs have removed all others.
@@ -106,7 +109,8 @@ impl World {
     /// A member has applied a change of the membership.
     pub fn record_members(&mut self, host: usize) {
         let Some(status) = self.running(host).map(|member| member.status()) else { return };
-        let (is_current, truth) = (self.is_in_last_era(host), &mut self.auto.truth);
+        let is_current = self.is_in_last_era(host);
+        let truth = &mut self.auto.truth;
         if !is_current || !truth.has(status.id) || status.applied <= truth.applied {
             return;
         }
@@ -143,7 +147,8 @@ impl World {
             })
         };
         if let Some(other) = (0..OBSERVER).find(has_data) {
-            let (founder, other) = (NAMES[host], NAMES[other]);
+            let founder = NAMES[host];
+            let other = NAMES[other];
             self.violation(format!("{founder} founds a second cluster: {other} has data"));
         }
     }

@@ -38,7 +38,8 @@ pub async fn monitor(sim: Sim, host: usize) {
         let found = sim.with(|w| {
             let member = w.running(host)?;
             let is_complete = member.committer.backend.scrub(&mut scrub, step).unwrap_or(false);
-            let (us, is_stalled) = (member.status(), member.view.is_stalled());
+            let us = member.status();
+            let is_stalled = member.view.is_stalled();
             w.stats.add("scrubs completed", is_complete.into());
             Some((us, is_stalled, w.members[host].epoch))
         });
@@ -62,8 +63,8 @@ pub async fn monitor(sim: Sim, host: usize) {
 impl World {
     fn relieve(&mut self, host: usize, substitute: Option<u64>, is_stalled: bool) {
         let Some(member) = &mut self.members[host].process else { return };
-        let (refuses, leads) =
-            (substitute.is_some() || is_stalled, member.view.leader() == member.id);
+        let refuses = substitute.is_some() || is_stalled;
+        let leads = member.view.leader() == member.id;
         if !std::mem::replace(&mut member.refuses_clients, refuses) && refuses {
             self.stats.count(if is_stalled {
                 "damage: members stalled"
@@ -135,8 +136,10 @@ impl World {
         if self.rng.chance(300) {
             self.kill(host);
         }
-        let (disk, path) = (self.members[host].disk.clone(), Path::new(SNAP_DIR).join("db"));
-        let (file, size) = (disk.open(&path, Open::Write)?, self.params.backend.page_size);
+        let disk = self.members[host].disk.clone();
+        let path = Path::new(SNAP_DIR).join("db");
+        let file = disk.open(&path, Open::Write)?;
+        let size = self.params.backend.page_size;
         let pages = open_read_only(&disk, &path)?.size() / size as u64;
         let kind = self.rng.pick(&[0, 0, 0, 1, 2]);
         self.auto.hosts[host].data.iter_mut().for_each(|data| data.health = Health::Rotten);
@@ -144,7 +147,8 @@ impl World {
         // Much of the file is unused, so repeat until the corruption hits live data.
         for _ in 0..20 {
             let [at, other] = [(); 2].map(|()| (2 + self.rng.below(pages - 2)) * size as u64);
-            let (mut page, byte) = (vec![0; size], self.rng.below(size as u64) as usize);
+            let mut page = vec![0; size];
+            let byte = self.rng.below(size as u64) as usize;
             file.read_at(&mut page, if kind == 2 { other } else { at })?;
             match kind {
                 0 => page[byte] ^= 1 << self.rng.below(8),

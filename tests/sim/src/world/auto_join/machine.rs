@@ -291,7 +291,8 @@ impl World {
             let why = etch_auto_join::run(&machine).await;
             machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
         });
-        let (instance, report) = (self.rng.number(), Report::default());
+        let instance = self.rng.number();
+        let report = Report::default();
         self.auto.hosts[host].agent = Some(Agent {
             task,
             instance,
@@ -304,7 +305,8 @@ impl World {
     }
 
     fn start_member(&mut self, host: usize, start: Start) -> Result<(), RecoverError> {
-        let (disk, is_new) = (self.disk(host), start != Start::Stored);
+        let disk = self.disk(host);
+        let is_new = start != Start::Stored;
         let recovered = match start {
             Start::Stored => self.directory().open_existing(&disk)?,
             Start::Joined(Added { cluster, us, .. }) => {

@@ -94,8 +94,8 @@ impl World {
 
     /// The disk of a server that has run once without settings.
     fn installed(&self) -> MemDisk {
-        let (disk, us) =
-            (MemDisk::new(), Row::new("default", &["http://localhost:2380".into()], "", None));
+        let disk = MemDisk::new();
+        let us = Row::new("default", &["http://localhost:2380".into()], "", None);
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
         self.directory().found(&shared, us, None, None).expect("the disk is empty");
         disk
@@ -107,7 +107,8 @@ impl World {
         let (Some(member), Some(agent)) = (self.running(host), &self.auto.hosts[host].agent) else {
             return true;
         };
-        let (id, url) = (self.members[other].row.id, self.url(other));
+        let id = self.members[other].row.id;
+        let url = self.url(other);
         member.node.state().members().get(id).is_none_or(|row| row.peer_urls.contains(&url))
             || agent.dialed.contains(&(id, url))
     }

@@ -166,7 +166,8 @@ fn host_at(peer_url: &str) -> Option<usize> {
 
 impl Process {
     fn status(&self) -> MemberStatus {
-        let (view, state) = (&self.view, self.node.state());
+        let view = &self.view;
+        let state = self.node.state();
         let (last_term, last_index) = view.last_entry();
         MemberStatus {
             cluster: self.cluster,
@@ -197,7 +198,8 @@ impl Process {
 
 impl World {
     pub(super) fn add_hosts(&mut self) {
-        let (size, mut rng) = (self.params.members, Rng::new(self.options.seed, 20));
+        let size = self.params.members;
+        let mut rng = Rng::new(self.options.seed, 20);
         self.auto.step_faults = rng.pick(&[0, 50, 200]);
         self.auto.has_disasters = rng.chance(500);
         self.auto.truth.listed = (size, 0);
@@ -275,7 +277,8 @@ impl World {
 
     /// Updates [`Host::data`] while no member runs.
     pub(super) fn read_directory(&mut self, host: usize) {
-        let (directory, disk) = (self.directory(), &self.members[host].disk);
+        let directory = self.directory();
+        let disk = &self.members[host].disk;
         let Some(Host { data, former, right_disk: None, .. }) = self.auto.hosts.get_mut(host)
         else {
             return;

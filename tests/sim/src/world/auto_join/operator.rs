@@ -21,7 +21,8 @@ const COMMAND_TIMEOUT_MS: u64 = 10_000;
 const OUTAGE_MS: u64 = 5000;
 
 pub async fn run(sim: Sim) {
-    let (client, mut led_at) = (sim.new_client(), 0);
+    let client = sim.new_client();
+    let mut led_at = 0;
     loop {
         sim.delay(1500).await;
         let (now, is_calm, has_leader) = sim.with(|w| (w.now_ms(), w.healed, w.has_leader()));
@@ -222,7 +223,8 @@ impl World {
         let state = |(name, host): (&&str, &super::Host)| {
             let report = &host.agent.as_ref()?.report;
             let is_damaged = host.data.is_some_and(|data| data.health != Health::Intact);
-            let (state, reason) = (report.state.name(), report.reason.as_deref().unwrap_or("fine"));
+            let state = report.state.name();
+            let reason = report.reason.as_deref().unwrap_or("fine");
             Some(format!(
                 "{name} is {state}{} ({reason})",
                 if is_damaged { ", damaged" } else { "" }

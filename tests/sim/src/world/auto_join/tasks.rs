@@ -78,7 +78,8 @@ impl Sim {
 
     /// Runs the world until `task` ends, for a task that cannot `await`. Calls nest: the innermost returns first.
     pub fn block_on<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> T {
-        let (blocked, result) = (self.world().auto.tasks.current, Rc::new(RefCell::new(None)));
+        let blocked = self.world().auto.tasks.current;
+        let result = Rc::new(RefCell::new(None));
         let place = Rc::clone(&result);
         self.spawn(async move { drop(place.replace(Some(task.await))) });
         loop {

@@ -66,11 +66,13 @@ pub fn replica_cost(replicas: usize, is_tree: bool) -> Cost {
     while !world.servers().iter().all(|m| world.running(*m).is_some_and(|p| p.serving)) {
         world.run_until(world.now + SECOND);
     }
-    let (leader, began) = (world.leader().expect("the members serve"), world.now);
+    let leader = world.leader().expect("the members serve");
+    let began = world.now;
     let mut retained = 0;
     world.replicas.traffic = Some(Traffic::default());
     for write in 1..=WRITES {
-        let (key, value) = (format!("key{}", write % 10).into(), vec![0; VALUE_BYTES].into());
+        let key = format!("key{}", write % 10).into();
+        let value = vec![0; VALUE_BYTES].into();
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
         world.tell(leader, Command::Propose(RequestKind::Put, put.into(), Caller::Keeper));
         world.run_until(began + write * WRITE_INTERVAL);
@@ -93,12 +95,14 @@ pub fn replica_cost(replicas: usize, is_tree: bool) -> Cost {
 impl World {
     /// Three voters with the default timers, on fast disks and a fast network.
     fn without_load() -> Self {
-        let (faults, clients) = (Some(Vec::new()), Some(Vec::new()));
+        let faults = Some(Vec::new());
+        let clients = Some(Vec::new());
         let options = Options { members: Some(VOTERS), faults, clients, ..Options::new(1) };
         let mut world = World::new(options);
         let params = &mut world.params;
         (params.is_mixed, params.check_every, params.state.quota_bytes) = (false, None, 0);
-        let (node, delays) = (&mut params.node, &mut params.delays);
+        let node = &mut params.node;
+        let delays = &mut params.delays;
         (node.heartbeat_ms, node.election_ms, node.catchup_entries) = (100, 1000, 1);
         (node.commit_interval_ms, node.commit_changes, node.snapshot_count) = (100, 10_000, 10_000);
         (node.log_bytes, node.tail_bytes, node.peer_queue_bytes) = (512 << 20, 512 << 20, 64 << 20);

@@ -12,7 +12,8 @@ impl World {
     pub fn replica_fault(&mut self, number: usize, fault: ReplicaFault, rng: &mut Rng) -> bool {
         let member = rng.pick(&Vec::from_iter(self.replicas.drivers.keys().copied()));
         self.faults[number].member = member;
-        let (until, m) = (self.now + self.faults[number].lasts, &mut self.members[member]);
+        let until = self.now + self.faults[number].lasts;
+        let m = &mut self.members[member];
         let is_current =
             |link: &&mut Link| link.ends[REPLICA].member == member && !link.ends[REPLICA].is_closed;
         match (fault, self.replicas.links.iter_mut().rfind(is_current)) {

@@ -55,7 +55,8 @@ impl Process {
 
     fn read_database(&self) -> io::Result<Vec<u8>> {
         let mut file = DatabaseReader::new(Arc::clone(&self.committer.backend));
-        let (mut bytes, mut filled) = (vec![0; file.size() as usize], 0);
+        let mut bytes = vec![0; file.size() as usize];
+        let mut filled = 0;
         while filled < bytes.len() {
             filled += file.read(&mut bytes[filled..])?;
         }
@@ -94,7 +95,8 @@ impl World {
 
     pub fn frame_arrives(&mut self, link: usize, to: usize) {
         let ends = &mut self.replicas.links[link].ends;
-        let (from, socket) = (ends[1 - to].member, &mut ends[to]);
+        let from = ends[1 - to].member;
+        let socket = &mut ends[to];
         if socket.is_closed {
             return socket.incoming.clear();
         }

@@ -61,7 +61,8 @@ struct Driver {
 
 impl World {
     pub(super) fn add_replicas(&mut self) {
-        let (first, count) = (self.members.len(), self.params.replicas);
+        let first = self.members.len();
+        let count = self.params.replicas;
         let mut rng = Rng::new(self.options.seed, 31);
         let has_circle = rng.chance(500);
         for at in 0..count {
@@ -110,7 +111,8 @@ impl World {
     }
 
     fn try_next_source(&mut self, member: usize) {
-        let (live, driver) = (self.live(), self.driver(member));
+        let live = self.live();
+        let driver = self.driver(member);
         match driver.untried.pop_front() {
             Some(source) => {
                 driver.source = source;
@@ -128,7 +130,9 @@ impl World {
 
     fn replica_receives(&mut self, link: usize, frame: Frame) {
         let Link { ends, era, .. } = &self.replicas.links[link];
-        let (member, source, era) = (ends[REPLICA].member, ends[SOURCE].member, *era);
+        let member = ends[REPLICA].member;
+        let source = ends[SOURCE].member;
+        let era = *era;
         match frame {
             Frame::Hello => unreachable!("only a replica sends it"),
             Frame::Welcome => self.welcomed(member, link),
@@ -147,8 +151,8 @@ impl World {
     }
 
     fn welcomed(&mut self, member: usize, link: usize) {
-        let (cluster, has_data) =
-            (self.replicas.links[link].cluster, self.running(member).is_some());
+        let cluster = self.replicas.links[link].cluster;
+        let has_data = self.running(member).is_some();
         let Driver { sources, source, is_replaced, .. } = self.driver(member);
         match sources.check_cluster(*source, cluster) {
             Ok(()) if has_data => {

@@ -78,7 +78,8 @@ impl Engine {
         let account = linked(&mut self.accounts, id);
         account.clients.remove(&client);
         if account.clients.is_empty() {
-            let (control, live) = (account.control, account.live);
+            let control = account.control;
+            let live = account.live;
             self.by_caller.remove(&account.caller);
             self.accounts.remove(&id);
             self.close_stream(control);
@@ -102,7 +103,8 @@ impl Engine {
         let control = self.open_stream(Role::Control(id), self.accounts[&id].caller.clone());
         let account = linked(&mut self.accounts, id);
         (account.control, account.restoring, account.checked) = (control, 0, (0, 0));
-        let (guards, probes) = (take(&mut account.guards), take(&mut account.probes));
+        let guards = take(&mut account.guards);
+        let probes = take(&mut account.probes);
         guards.into_values().for_each(|guard| self.restore(id, guard));
         for request in probes.into_iter().filter_map(|(_, request)| request) {
             self.probe(id, request.range.clone(), Some(request));

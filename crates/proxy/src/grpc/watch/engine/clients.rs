@@ -187,7 +187,8 @@ impl Engine {
             client.writer = Some(waker.clone());
             return client.ended.clone().map_or(Poll::Pending, |status| Poll::Ready(Err(status)));
         }
-        let (mut taken, before) = (Vec::new(), client.queued);
+        let mut taken = Vec::new();
+        let before = client.queued;
         while before - client.queued <= self.queue_bytes / 32
             && client.can_take()
             && let Some(delivery) = client.queue.pop_front()

@@ -324,7 +324,8 @@ impl Engine {
         } else if !client.has_room_for_history(self.queue_bytes) {
             client.is_stalled |= client.behind[&watch_id].is_none();
         } else if client.behind[&watch_id].is_none() {
-            let (stream, account) = ((client.history, Role::History(id)), client.account);
+            let stream = (client.history, Role::History(id));
+            let account = client.account;
             let create = feed.topic.request(watcher.next);
             let source = self.add_watch(stream, account, watch_id, create);
             let client = linked(&mut self.clients, id);

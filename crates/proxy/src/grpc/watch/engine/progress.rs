@@ -119,7 +119,8 @@ impl Engine {
         let feeds = client.watchers.values().map(|watcher| &self.feeds[&watcher.feed]);
         let streams = feeds.map(|feed| Some(feed.source.filter(|_| feed.is_confirmed)?.0));
         let Some(streams) = streams.collect::<Option<BTreeSet<Id>>>() else { return };
-        let (requests, began) = (take(&mut progress.requests), self.ticks);
+        let requests = take(&mut progress.requests);
+        let began = self.ticks;
         progress.round =
             Some(Round { requests, revision, began, streams: streams.clone(), held: Vec::new() });
         if self.distrusts_progress {

@@ -149,7 +149,8 @@ impl Engine {
             (_, watch) => watch,
         };
         let Some(watch) = stream.watches.get_mut(&watch) else { return };
-        let (role, owner) = (stream.role, watch.owner);
+        let role = stream.role;
+        let owner = watch.owner;
         if response.canceled {
             match role {
                 Role::History(client) => self.reject(client, owner, &response.into()),

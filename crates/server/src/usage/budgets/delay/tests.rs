@@ -40,7 +40,8 @@ type Outcome = Result<u64, (u64, Code)>;
 
 async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     let Request { method, user, received, sent, takes_ms, timeout_ms } = request;
-    let (budgets, at) = (&scene.budgets, now());
+    let budgets = &scene.budgets;
+    let at = now();
     let tenths = || budgets.nanos(now()) / (SECOND / 10);
     let refused = |status: Status| (tenths(), status.code);
     let subject = &Subject { keys: Some(KeyRange::prefix("a/".into())), ..Subject::default() };

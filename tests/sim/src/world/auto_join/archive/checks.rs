@@ -111,11 +111,13 @@ fn restores(archive: &Archive, moment: Moment, timeline: u32) -> Result<(), Erro
 impl World {
     /// Notes the keys of the revisions that a member has applied since the last call.
     pub fn record_revisions(&mut self, host: usize) {
-        let (now_ms, m) = (self.now_ms(), &self.members[host]);
+        let now_ms = self.now_ms();
+        let m = &self.members[host];
         let Some((backup, member)) = self.auto.backup.as_mut().zip(m.process.as_ref()) else {
             return;
         };
-        let (store, Backup { seen, epoch_ms, .. }) = (member.node.state().store(), backup);
+        let store = member.node.state().store();
+        let Backup { seen, epoch_ms, .. } = backup;
         let last = seen.recorded.entry(m.era).or_insert(store.revision() - 1);
         let first = std::mem::replace(last, store.revision().max(*last)) + 1;
         for revision in first.max(store.compact_revision())..=store.revision() {
@@ -159,7 +161,8 @@ impl World {
 
     /// Records the last archived revision of the newest timeline, with the current time.
     pub(super) fn see_archived(&mut self) {
-        let (now_ms, archive) = (self.now_ms() + self.backup().epoch_ms, self.backup().archive());
+        let now_ms = self.now_ms() + self.backup().epoch_ms;
+        let archive = self.backup().archive();
         let timelines = archive.timelines().expect("this store never fails");
         if let Some(timeline) = timelines.iter().next_back()
             && let Ok(end) = archive.end(timeline)
@@ -171,9 +174,11 @@ impl World {
 
     /// Members report holes only if objects have vanished, and do if that has cost a revision within the retention.
     fn check_reported(&mut self) -> Result<(), String> {
-        let (figures, limit_ms) = (self.archive_figures(), self.retention_limit_ms());
+        let figures = self.archive_figures();
+        let limit_ms = self.retention_limit_ms();
         let archive = self.backup().archive();
-        let (ranges, Backup { seen, mishaps, .. }) = (self.own_ranges(&archive), self.backup());
+        let ranges = self.own_ranges(&archive);
+        let Backup { seen, mishaps, .. } = self.backup();
         let newest =
             figures.iter().map(|(_, figures)| figures).max_by_key(|f| (f.archived, f.is_uploader));
         let Some(newest) = newest else { return Ok(()) };
@@ -207,7 +212,8 @@ impl World {
     }
 
     fn retention_limit_ms(&mut self) -> u64 {
-        let (now_ms, Backup { epoch_ms, retention_ms, .. }) = (self.now_ms(), self.backup());
+        let now_ms = self.now_ms();
+        let Backup { epoch_ms, retention_ms, .. } = self.backup();
         if *retention_ms == 0 { 0 } else { *epoch_ms + now_ms - *retention_ms }
     }
 
@@ -235,7 +241,8 @@ impl World {
         range: &Range,
         is_thorough: bool,
     ) -> Result<(), String> {
-        let (timeline, last) = (&range.timeline, range.last());
+        let timeline = &range.timeline;
+        let last = range.last();
         let has_lost = self.backup().mishaps.has_lost;
         if !has_lost {
             range.end.as_ref().map_err(Error::to_string)?;
@@ -278,18 +285,21 @@ impl World {
     /// Checks a restore to a random time. The result must have no later write, and all writes
     /// archived by then, unless the restore refuses or warns.
     fn check_time(&mut self, archive: &Archive, range: &Range) -> Result<(), String> {
-        let (now_ms, Backup { epoch_ms, rng, mishaps, .. }) = (self.now_ms(), self.backup());
-        let (has_excuse, right) =
-            (mishaps.has_jumps || mishaps.has_lost, *epoch_ms..=*epoch_ms + now_ms);
+        let now_ms = self.now_ms();
+        let Backup { epoch_ms, rng, mishaps, .. } = self.backup();
+        let has_excuse = mishaps.has_jumps || mishaps.has_lost;
+        let right = *epoch_ms..=*epoch_ms + now_ms;
         // Do not look up the oldest base by revision: a verified base that is kept without its
         // segments can have the same revision.
-        let (from_ms, to_ms) = (oldest_base(archive, range).time_ms, range.last().time_ms);
+        let from_ms = oldest_base(archive, range).time_ms;
+        let to_ms = range.last().time_ms;
         // A clock that has been wrong since its member started is undetectable.
         if !right.contains(&to_ms) || !right.contains(&range.timeline.start.time_ms) {
             return Ok(());
         }
         let from_ms = if right.contains(&from_ms) { from_ms } else { *epoch_ms };
-        let (time_ms, mut has_warned) = (rng.between(from_ms.min(to_ms), to_ms), false);
+        let time_ms = rng.between(from_ms.min(to_ms), to_ms);
+        let mut has_warned = false;
         let mut watcher = |step: Step<'_>| {
             has_warned |= matches!(step, Step::Doubt(_));
             Ok(())
@@ -325,7 +335,8 @@ impl World {
 
     /// When a live member first had these keys.
     fn first_seen(&mut self, cluster: u64, state: &Replay<'_>) -> Result<u64, String> {
-        let (revision, mut sum) = (state.mark().revision, 0u32);
+        let revision = state.mark().revision;
+        let mut sum = 0u32;
         let read = offline::live_keys(&state.database(), &mut |kv| {
             sum = sum.wrapping_add(checksum(
                 kv.key,
@@ -340,7 +351,8 @@ impl World {
     }
 
     fn check_retention(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), String> {
-        let (limit, Backup { seen, bucket, .. }) = (self.retention_limit_ms(), self.backup());
+        let limit = self.retention_limit_ms();
+        let Backup { seen, bucket, .. } = self.backup();
         if let Some(lost) =
             seen.foreign.0.iter().find(|name| !bucket.objects.0.borrow().contains_key(*name))
         {

@@ -49,8 +49,8 @@ impl World {
         archive
             .restore(&target, Some(unix_ms), &to, &mut unwatched)
             .expect("the archive was just checked");
-        let (files, us) =
-            (self.directory(), Row::new("copy", &["http://copy:2380".into()], "", None));
+        let files = self.directory();
+        let us = Row::new("copy", &["http://copy:2380".into()], "", None);
         let snapshot = SnapshotFile { path: to.path, unix_ms, ..SnapshotFile::default() };
         let identity = files.found(&disk, us, Some(&snapshot), None).expect("the disk is empty");
         disk.create_dir_all(WORK_DIR.as_ref()).expect("memory can be written");
@@ -60,8 +60,8 @@ impl World {
             now_ms: Cell::new(0),
             epoch_ms: unix_ms,
         };
-        let (settings, shared) =
-            (Settings { identity, disk, ..self.archive_settings(0)?.1 }, Arc::<Shared>::default());
+        let settings = Settings { identity, disk, ..self.archive_settings(0)?.1 };
+        let shared = Arc::<Shared>::default();
         let objects = self.backup().bucket.objects.0.clone();
         let before = objects.borrow().clone();
         Uploader::new(self.backup().archive(), settings.clone(), Arc::clone(&shared))

@@ -101,7 +101,9 @@ pub async fn lose_objects(sim: Sim) {
 /// Makes the uploader of a whole cluster fall behind. Another member must take over.
 pub async fn slow_down_uploader(sim: &Sim) {
     let Some(host) = sim.world().uploader() else { return };
-    let (client, since_ms, mut revisions) = (sim.new_client(), sim.world().now_ms(), Vec::new());
+    let client = sim.new_client();
+    let since_ms = sim.world().now_ms();
+    let mut revisions = Vec::new();
     sim.world().count_fault("slow uploader", host);
     sim.world().backup().mishaps.slow = Some(Slow { host, since_ms, positions: VecDeque::new() });
     while sim.world().now_ms() < since_ms + SLOW_MS {

@@ -115,7 +115,8 @@ pub fn start(sim: &Sim) {
 /// Starts the archive's threads in the member that has just started on this machine.
 pub fn start_member(sim: &Sim, host: usize) {
     let Some((run, settings)) = sim.with(|w| w.archive_settings(host)) else { return };
-    let (source, shared) = (Source { sim: sim.clone(), host, run }, Arc::<Shared>::default());
+    let source = Source { sim: sim.clone(), host, run };
+    let shared = Arc::<Shared>::default();
     sim.world().backup().progress.insert(host, Arc::clone(&shared));
     let archive = || Archive::new(Box::new(Faulty(source.clone())), Codec::unencrypted());
     let mut uploader = Uploader::new(archive(), settings.clone(), Arc::clone(&shared));
@@ -141,7 +142,8 @@ impl World {
     }
 
     fn archive_settings(&self, host: usize) -> Option<(u64, Settings)> {
-        let (backup, member) = (self.auto.backup.as_ref()?, self.running(host)?);
+        let backup = self.auto.backup.as_ref()?;
+        let member = self.running(host)?;
         // It fails only on a disk that is about to crash.
         let _ = self.members[host].disk.create_dir_all(WORK_DIR.as_ref());
         let settings = Settings {

@@ -25,7 +25,8 @@ pub struct Bucket {
 
 impl Bucket {
     pub fn new(rng: &mut Rng) -> Self {
-        let (faults, uptime_ms) = (rng.pick(&[0, 20, 100]), rng.pick(&[15_000, 60_000]));
+        let faults = rng.pick(&[0, 20, 100]);
+        let uptime_ms = rng.pick(&[15_000, 60_000]);
         Self { objects: Objects::default(), faults, uptime_ms, is_down: false }
     }
 
@@ -67,7 +68,8 @@ impl Store for Objects {
     }
 
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
-        let (objects, dir) = (self.0.borrow(), format!("{dir}/"));
+        let objects = self.0.borrow();
+        let dir = format!("{dir}/");
         let names = objects.range::<str, _>((Excluded(after.max(&dir)), Unbounded));
         let names = names.map(|(name, _)| name).take_while(|name| name.starts_with(&dir));
         Ok(names.take(limit).cloned().collect())
@@ -111,7 +113,8 @@ pub struct Faulty(pub(super) Source);
 
 impl Faulty {
     fn request<T>(&self, act: impl FnOnce(&Objects) -> io::Result<T> + 'static) -> io::Result<T> {
-        let (sim, failed) = (&self.0.sim, |why: &str| Err(io::Error::other(why.to_owned())));
+        let sim = &self.0.sim;
+        let failed = |why: &str| Err(io::Error::other(why.to_owned()));
         let wait = |mean_ms| {
             let task = sim.clone();
             sim.block_on(async move { task.delay(mean_ms).await });
@@ -159,7 +162,8 @@ impl Store for Faulty {
     }
 
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
-        let (dir, after) = (dir.to_owned(), after.to_owned());
+        let dir = dir.to_owned();
+        let after = after.to_owned();
         self.request(move |objects| objects.list(&dir, &after, limit))
     }
 
@@ -176,7 +180,8 @@ impl Store for Faulty {
     }
 
     fn upload(&self, name: &str, content: &mut dyn Read, size: u64) -> io::Result<()> {
-        let (name, mut bytes) = (name.to_owned(), Vec::new());
+        let name = name.to_owned();
+        let mut bytes = Vec::new();
         content.read_to_end(&mut bytes)?;
         self.request(move |objects| objects.upload(&name, &mut &bytes[..], size))
     }

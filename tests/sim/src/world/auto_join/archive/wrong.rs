@@ -86,13 +86,15 @@ impl World {
 /// A copy with one more role. No client notices that, so a cluster that is restored from it passes the other checks.
 fn with_role(database: &Snapshot, name: &str) -> io::Result<Snapshot> {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), "/db".as_ref());
-    let (mut piece, mut offset) = (vec![0; 1 << 16], 0);
+    let mut piece = vec![0; 1 << 16];
+    let mut offset = 0;
     let file = disk.open(path, Open::Create)?;
     while let read @ 1.. = database.read_at(offset, &mut piece)? {
         file.write_at(&piece[..read], offset)?;
         offset += read as u64;
     }
-    let (copy, mut batch) = (Bolt::open(disk, path, Options::default())?, Batch::new());
+    let copy = Bolt::open(disk, path, Options::default())?;
+    let mut batch = Batch::new();
     let role = Role { name: name.to_owned().into(), ..Role::default() };
     batch.put(Bucket::AuthRoles, name.as_bytes(), role.encode_to_vec().into());
     copy.commit(&mut batch)?;

@@ -43,7 +43,8 @@ fn quiet_watchers_resume_after_a_compaction() {
 fn progress_that_has_overtaken_a_creation_does_not_cover_its_events() {
     let World { mut engine, .. } = reconnected();
     let (&feed, source) = engine.feeds.first_key_value().expect("a feed");
-    let ((stream, watch_id), before) = (source.source.expect("a source"), engine.position(feed));
+    let (stream, watch_id) = source.source.expect("a source");
+    let before = engine.position(feed);
     let header = Some(pb::ResponseHeader { revision: before + 5, ..engine.head });
     let progress = WatchResponse { header, watch_id: -1, ..<_>::default() };
     engine.receive(stream, progress.clone());

@@ -135,7 +135,8 @@ impl Stream {
                 cluster.refusal(-1, Error::PermissionDenied)
             }
             RequestUnion::CreateRequest(create) => {
-                let (id, start) = (create.watch_id, create.start_revision);
+                let id = create.watch_id;
+                let start = create.start_revision;
                 assert!(start >= 0, "older releases of etcd would lose events");
                 self.watches.insert(id, (create, if start == 0 { now + 1 } else { start }));
                 WatchResponse { created: true, ..cluster.response(id, now) }
@@ -162,7 +163,8 @@ impl Stream {
         else {
             return;
         };
-        let (response, compact_revision) = (cluster.response(id, to), cluster.model.compacted());
+        let response = cluster.response(id, to);
+        let compact_revision = cluster.model.compacted();
         if (*next + 1..=cluster.applied).contains(&compact_revision) {
             *next = 0;
             return self.events.push_back(WatchResponse {

@@ -161,7 +161,8 @@ impl World {
 
     /// Returns the watch's place in the history.
     fn create(&mut self, id: Id) -> usize {
-        let (rng, revision) = (&mut self.rng, self.cluster.model.revision());
+        let rng = &mut self.rng;
+        let revision = self.cluster.model.revision();
         let (key, end) = RANGES[rng.usize(..RANGES.len())];
         let request = pb::WatchCreateRequest {
             key: key.into(),
