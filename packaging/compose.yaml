@@ -1,4 +1,4 @@
-# Three members on one machine, for development: no TLS and no users. Load the image (docs/install.md), then:
+# Three members on one machine, for development: no TLS and no users. Load the image (docs/getting-started/install.md), then:
 #
 #   docker compose up -d
 #   docker compose exec m1 etcdctl cluster init    # once

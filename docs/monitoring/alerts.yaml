@@ -1,4 +1,4 @@
-# Prometheus alerting rules for etch and etcd. See docs/monitoring.md.
+# Prometheus alerting rules for etch and etcd. See docs/operators/monitoring.md.
 # Alerts with the severity "critical" should wake a person; a "warning" can wait for working hours.
 # Rules on metrics that other services have too select the scrape job: its name must have "etcd" or the word "etch".
 # Each cluster is judged by itself. A cluster is identified by the labels `job` and `namespace`; `namespace` may be missing.

@@ -1,5 +1,5 @@
 # Values that Bitnami's etcd chart has too have its names, so that `helm upgrade` can replace it. Others of its values are
-# named in the notes as without effect, or refused. See docs/helm.md and docs/helm-from-bitnami.md.
+# named in the notes as without effect, or refused. See docs/operators/helm.md and docs/operators/helm-from-bitnami.md.
 
 image:
   # `localhost/etch` is the name of an image that was loaded from a file. Copy it to your registry, and name that.
@@ -17,7 +17,7 @@ replicaCount: 3
 # The number of pods, from the first, that are members. Default: replicaCount. To shrink without hooks, lower this first.
 members: null
 
-# Pods that serve clients from a copy and are no members, behind the Service RELEASE-etcd-replicas. See docs/replicas.md.
+# Pods that serve clients from a copy and are no members, behind the Service RELEASE-etcd-replicas. See docs/operators/replicas.md.
 readReplicas:
   count: 0
   # Default: those of the members.

@@ -1,4 +1,4 @@
-# TestNode appends the ClusterConfiguration of docs/kubernetes.md to the last document.
+# TestNode appends the ClusterConfiguration of docs/operators/kubernetes.md to the last document.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: 10.0.0.11}

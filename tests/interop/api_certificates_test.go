@@ -1,7 +1,7 @@
 package interop
 
 // Which certificates are accepted, by servers and by clients: a table, of which the real etcd and etcdctl are the
-// judges. docs/certificates.md has it for users.
+// judges. docs/reference/certificates.md has it for users.
 
 import (
 	"context"
@@ -96,7 +96,7 @@ func version1(t testing.TB, s, by *signed) *signed {
 type certificateRow struct {
 	name  string
 	shown *signed
-	// What etcd accepts and etch does not: docs/differences.md says why.
+	// What etcd accepts and etch does not: docs/reference/differences.md says why.
 	stricter bool
 }
 

@@ -43,7 +43,7 @@ func TestReleaseVersion(t *testing.T) {
 		out := ok[[]byte](t)(exec.Command(programs[program], "--version").Output())
 		first, _, _ := strings.Cut(string(out), "\n")
 		if want := "etcd Version: " + version.Version; first != want {
-			t.Errorf("%s: %q, and go.mod pins %q: see docs/development/etcd-release.md", program, first, want)
+			t.Errorf("%s: %q, and go.mod pins %q: see docs/internals/etcd-release.md", program, first, want)
 		}
 	}
 }

@@ -1,7 +1,7 @@
 package interop
 
 // An authority is replaced while everything that has certificates of it is in use: three members, clients, a proxy and a
-// command that runs for long. docs/tls-and-auth.md has the same steps for users.
+// command that runs for long. docs/operators/tls-and-auth.md has the same steps for users.
 
 import (
 	"context"

@@ -1,6 +1,6 @@
 package interop
 
-// The fleet test: what thousands of clients notice of maintenance and failures. See docs/development/fleet.md.
+// The fleet test: what thousands of clients notice of maintenance and failures. See docs/internals/fleet.md.
 //
 //	ETCH_MEASURE=1 go test -count=1 -timeout 1h -run 'TestFleet$' -v .
 

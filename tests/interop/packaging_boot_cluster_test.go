@@ -1,6 +1,6 @@
 package interop
 
-// docs/clusters.md works from its first step on booted machines: three members and a workstation. Not here: single
+// docs/operators/clusters.md works from its first step on booted machines: three members and a workstation. Not here: single
 // machines (packaging_boot_test.go).
 
 import (
@@ -10,10 +10,10 @@ import (
 )
 
 const (
-	clusterStartSection   = "docs/clusters.md#start-a-cluster"
-	clusterStatusSection  = "docs/clusters.md#status"
-	clusterRepairSection  = "docs/clusters.md#repair"
-	clusterRecoverSection = "docs/clusters.md#recover-from-a-lost-quorum"
+	clusterStartSection   = "docs/operators/clusters.md#start-a-cluster"
+	clusterStatusSection  = "docs/operators/clusters.md#status"
+	clusterRepairSection  = "docs/operators/clusters.md#repair"
+	clusterRecoverSection = "docs/operators/clusters.md#recover-from-a-lost-quorum"
 
 	askClusterStatus = "etchctl cluster status --peer-url https://10.0.0.11:2380"
 )

@@ -1,7 +1,7 @@
 package interop
 
 // What ships works in a booted Debian, by the manual's commands: the package under systemd, the tarball, and the image
-// under containerd and Docker. See docs/development/boot.md. Not here: the machines (harness_boot_test.go).
+// under containerd and Docker. See docs/internals/boot.md. Not here: the machines (harness_boot_test.go).
 
 import (
 	"context"
@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	installPackage   = "docs/install.md#debian-package"
-	installTarball   = "docs/install.md#tarball"
-	startService     = "docs/install.md#start-a-single-server"
-	configureService = "docs/install.md#configure-the-service"
-	upgradePackage   = "docs/install.md#upgrade-the-package"
-	removePackage    = "docs/install.md#remove-the-package"
-	runWithDocker    = "docs/install.md#run-the-image"
-	moveFromDebian   = "docs/replace-etcd.md#move-a-single-member-of-etcd-34"
-	goBackToDebian   = "docs/replace-etcd.md#go-back-to-etcd-34"
+	installPackage   = "docs/getting-started/install.md#debian-package"
+	installTarball   = "docs/getting-started/install.md#tarball"
+	startService     = "docs/getting-started/install.md#start-a-single-server"
+	configureService = "docs/getting-started/install.md#configure-the-service"
+	upgradePackage   = "docs/getting-started/install.md#upgrade-the-package"
+	removePackage    = "docs/getting-started/install.md#remove-the-package"
+	runWithDocker    = "docs/getting-started/install.md#run-the-image"
+	moveFromDebian   = "docs/operators/replace-etcd.md#move-a-single-member-of-etcd-34"
+	goBackToDebian   = "docs/operators/replace-etcd.md#go-back-to-etcd-34"
 )
 
 // bootedManual has the sections that TestBoot runs.
@@ -126,7 +126,7 @@ func killAtForbiddenCalls(g *guest) {
 func servesAllFeatures(g *guest) {
 	killAtForbiddenCalls(g)
 	// The last step copies the files to three members.
-	certificates := pageCommands(g.t, "docs/tls-and-auth.md#make-the-certificates")
+	certificates := pageCommands(g.t, "docs/operators/tls-and-auth.md#make-the-certificates")
 	g.enter(certificates[:slices.IndexFunc(certificates, func(c pageCommand) bool { return len(c.machines) > 1 })]...)
 	g.follow(configureService)
 

@@ -1,7 +1,7 @@
 package interop
 
-// The image works as kubeadm's static pod under a real kubelet, by the commands of docs/kubernetes.md. See
-// docs/development/boot.md. Not here: the chart (packaging_node_chart_test.go), and the cluster (harness_node_test.go).
+// The image works as kubeadm's static pod under a real kubelet, by the commands of docs/operators/kubernetes.md. See
+// docs/internals/boot.md. Not here: the chart (packaging_node_chart_test.go), and the cluster (harness_node_test.go).
 
 import (
 	"os"
@@ -41,14 +41,14 @@ var (
 	otherNodes  = regexp.MustCompile(`,(cp\d=)?https://10\.0\.0\.1[23]:\d+`)
 )
 
-// kubernetesBlock returns the first code block of docs/kubernetes.md that has this text, for the single node m1.
+// kubernetesBlock returns the first code block of docs/operators/kubernetes.md that has this text, for the single node m1.
 func kubernetesBlock(t *testing.T, text string) string {
-	for _, block := range fencedBlock.FindAllStringSubmatch(docsFile(t, "kubernetes.md"), -1) {
+	for _, block := range fencedBlock.FindAllStringSubmatch(docsFile(t, "operators/kubernetes.md"), -1) {
 		if strings.Contains(block[1], text) {
 			return strings.ReplaceAll(otherNodes.ReplaceAllString(block[1], ""), "cp1", "m1")
 		}
 	}
-	t.Fatalf("docs/kubernetes.md has no code block with %q", text)
+	t.Fatalf("docs/operators/kubernetes.md has no code block with %q", text)
 	return ""
 }
 

@@ -1,7 +1,7 @@
 package interop
 
 // The manual does what it says: its `console` blocks run as an operator would type them, and print what they show.
-// docs/development/testing.md describes the notation. Not here: reading and running a page (harness_manual_test.go).
+// docs/internals/testing.md describes the notation. Not here: reading and running a page (harness_manual_test.go).
 
 import (
 	"os"
@@ -13,7 +13,7 @@ import (
 )
 
 // clusterSetup gives three members with TLS on both ports and with authentication, and etchctl all three endpoints.
-var clusterSetup = []string{"docs/clusters-by-hand.md#start-a-cluster"}
+var clusterSetup = []string{"docs/operators/clusters-by-hand.md#start-a-cluster"}
 
 // onCluster is a walk through pages or sections that need the cluster of clusterSetup.
 func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: parts} }
@@ -21,39 +21,39 @@ func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: p
 // manual has each section with a console block but those of bootedManual, in the order in which one builds on the other.
 var manual = []walk{
 	{parts: []string{"README.md"}},
-	{parts: []string{"docs/access-log.md"}},
-	{parts: []string{"docs/client-limits.md"}},
-	{parts: []string{"docs/clusters.md#try-a-cluster-on-one-machine"}},
+	{parts: []string{"docs/operators/access-log.md"}},
+	{parts: []string{"docs/operators/client-limits.md"}},
+	{parts: []string{"docs/operators/clusters.md#try-a-cluster-on-one-machine"}},
 	{parts: []string{
-		"docs/clusters.md#start-a-cluster", "docs/clusters.md#status",
-		"docs/clusters.md#repair", "docs/clusters.md#grow-and-shrink", "docs/clusters.md#recover-from-a-lost-quorum",
+		"docs/operators/clusters.md#start-a-cluster", "docs/operators/clusters.md#status",
+		"docs/operators/clusters.md#repair", "docs/operators/clusters.md#grow-and-shrink", "docs/operators/clusters.md#recover-from-a-lost-quorum",
 	}},
 	{needs: "age-keygen", parts: []string{
-		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
-		"docs/archive.md", "docs/backup.md#practise-a-restore",
+		"docs/operators/clusters.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
+		"docs/operators/archive.md", "docs/operators/backup.md#practise-a-restore",
 	}},
-	{needs: "age-keygen", parts: []string{"docs/standby-site.md"}},
+	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
 	{parts: []string{
-		"docs/clusters.md#start-a-cluster", "docs/tls-and-auth.md#etch-certs",
-		"docs/tls-and-auth.md#a-user-with-a-certificate", "docs/tls-and-auth.md#change-the-ca-of-etch-certs",
+		"docs/operators/clusters.md#start-a-cluster", "docs/operators/tls-and-auth.md#etch-certs",
+		"docs/operators/tls-and-auth.md#a-user-with-a-certificate", "docs/operators/tls-and-auth.md#change-the-ca-of-etch-certs",
 	}},
-	{parts: []string{"docs/cluster-changes.md"}},
-	{parts: []string{"docs/doctor.md"}},
-	{parts: []string{"docs/etchctl.md"}},
-	{parts: []string{"docs/export.md"}},
-	{parts: []string{"docs/json-api.md"}},
-	{parts: []string{"docs/monitoring.md"}},
-	{parts: []string{"docs/proxies.md"}},
-	{parts: []string{"docs/replicas.md"}},
-	{parts: []string{"docs/usage.md"}},
-	onCluster("docs/backup.md#take-a-backup", "docs/backup.md#nightly-backup", "docs/backup.md#test-a-backup", "docs/backup.md#restore",
-		"docs/configuration.md", "docs/versions.md"),
-	onCluster("docs/clusters-by-hand.md#add-a-member", "docs/clusters-by-hand.md#remove-a-member", "docs/clusters-by-hand.md#replace-a-member"),
-	onCluster("docs/clusters-by-hand.md#recover-from-a-lost-quorum"),
-	onCluster("docs/maintenance.md", "docs/troubleshooting.md"),
-	onCluster("docs/tls-and-auth.md#a-user-for-one-prefix", "docs/tls-and-auth.md#renew-a-certificate", "docs/tls-and-auth.md#replace-the-ca"),
-	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/replace-etcd.md#move-to-etch", "docs/replace-etcd.md#go-back-to-etcd"}},
-	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/observer.md"}},
+	{parts: []string{"docs/operators/cluster-changes.md"}},
+	{parts: []string{"docs/reference/doctor.md"}},
+	{parts: []string{"docs/operators/etchctl.md"}},
+	{parts: []string{"docs/operators/export.md"}},
+	{parts: []string{"docs/developers/json-api.md"}},
+	{parts: []string{"docs/operators/monitoring.md"}},
+	{parts: []string{"docs/operators/proxies.md"}},
+	{parts: []string{"docs/operators/replicas.md"}},
+	{parts: []string{"docs/operators/usage.md"}},
+	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/backup.md#restore",
+		"docs/reference/configuration.md", "docs/reference/versions.md"),
+	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
+	onCluster("docs/operators/clusters-by-hand.md#recover-from-a-lost-quorum"),
+	onCluster("docs/operators/maintenance.md", "docs/operators/troubleshooting.md"),
+	onCluster("docs/operators/tls-and-auth.md#a-user-for-one-prefix", "docs/operators/tls-and-auth.md#renew-a-certificate", "docs/operators/tls-and-auth.md#replace-the-ca"),
+	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/replace-etcd.md#move-to-etch", "docs/operators/replace-etcd.md#go-back-to-etcd"}},
+	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
 }
 
 func TestManual(t *testing.T) {
@@ -92,7 +92,7 @@ func TestManualIsWhole(t *testing.T) {
 	for _, c := range (walk{parts: parts}).commands(t) {
 		isRun[c.place] = true
 	}
-	installStep := regexp.MustCompile(`(?m)^\d\. .*\[([^]]+)\]\(install\.md#`)
+	installStep := regexp.MustCompile(`(?m)^\d\. .*\[([^]]+)\]\([./a-z-]*install\.md#`)
 	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	for _, path := range pages {
 		name := ok[string](t)(filepath.Rel(repository, path))

@@ -1,7 +1,7 @@
 package interop
 
 // Who fills the store, and who keeps it busy: etchctl beside an etch, an etcd and a proxy. What the commands print is in
-// the manual (docs/usage.md).
+// the manual (docs/operators/usage.md).
 
 import (
 	"context"

@@ -158,13 +158,13 @@ const RAFT_USERS: &[&str] = &[
 ];
 
 /// The page that says why we use each crate.
-const DECISIONS: &str = "docs/development/decisions.md";
+const DECISIONS: &str = "docs/internals/decisions.md";
 
 /// The file that defines the etcd version that etch reports.
 const RELEASE: &str = "crates/api/src/lib.rs";
 
 /// The page that numbers the invariants.
-const INVARIANTS: &str = "docs/development/invariants.md";
+const INVARIANTS: &str = "docs/internals/invariants.md";
 
 /// Markers of unfinished work, which source files must not contain.
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];

@@ -22,7 +22,7 @@ pub mod stored;
 pub mod wire;
 
 /// The etcd release that etch reports to clients, which use it to choose features. All other
-/// reported etcd versions derive from this constant. `docs/development/etcd-release.md` explains
+/// reported etcd versions derive from this constant. `docs/internals/etcd-release.md` explains
 /// how to move to another release.
 pub const ETCD_VERSION: &str = "3.7.5";
 

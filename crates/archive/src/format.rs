@@ -1,4 +1,4 @@
-//! The names and contents of the archive's objects. See docs/development/format.md.
+//! The names and contents of the archive's objects. See docs/internals/format.md.
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, EntryType};

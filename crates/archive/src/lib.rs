@@ -1,5 +1,5 @@
 //! The archive of continuous backup. It holds *bases* (ordinary snapshots) and *segments* (the committed log entries
-//! after them), in one *timeline* for each history. docs/development/format.md describes the objects.
+//! after them), in one *timeline* for each history. docs/internals/format.md describes the objects.
 //!
 //! A member runs an [`Uploader`] for segments and a [`Maintainer`] for bases, trial restores and retention. Members
 //! coordinate through the [`Store`] alone. [`Replay`] rebuilds the state of a [`Moment`].

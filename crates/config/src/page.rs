@@ -78,10 +78,10 @@ fn check_page(name: &str, new: &str) {
 
 #[test]
 fn the_page_on_configuration_is_generated_from_the_flags() {
-    check_page("docs/configuration.md", &generated());
+    check_page("docs/reference/configuration.md", &generated());
 }
 
 #[test]
 fn the_way_back_to_etcd_names_all_flags_that_etcd_lacks() {
-    check_page("docs/replace-etcd.md", &own_flags());
+    check_page("docs/operators/replace-etcd.md", &own_flags());
 }

@@ -6,7 +6,7 @@
 //! - `backend`: the B+tree database file.
 //! - `mutants`: known bugs that tests can switch on.
 //!
-//! This crate uses no threads, clocks or sockets. See `docs/development/format.md` for the formats.
+//! This crate uses no threads, clocks or sockets. See `docs/internals/format.md` for the formats.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]

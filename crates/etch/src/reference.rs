@@ -81,16 +81,19 @@ fn cell(text: &str) -> String {
 
 #[test]
 fn the_references_are_generated_from_the_commands() {
-    let ctl = "`etchctl` talks to running members. [Using etchctl](../etchctl.md) explains how it connects, its \
+    let ctl = "`etchctl` talks to running members. [Using etchctl](../operators/etchctl.md) explains how it connects, its \
                exit statuses,\nand `txn`, `lock`, `elect` and `make-mirror`.";
     let utl =
         "`etchutl` works on snapshots, and on the data directory of a member that is stopped.";
-    let archive = "`etch archive` works on the [archive of continuous backup](../backup.md). Only `put-back` needs a cluster.";
+    let archive = "`etch archive` works on the [archive of continuous backup](../operators/backup.md). Only `put-back` needs a cluster.";
     for (program, introduction) in [
         (crate::ctl::program("etchctl"), ctl),
         (etch_utl::program("etchutl"), utl),
         (etch_archive_tool::program(), archive),
-        (crate::certs::program(), "`etch certs` makes the files for [TLS](../tls-and-auth.md)."),
+        (
+            crate::certs::program(),
+            "`etch certs` makes the files for [TLS](../operators/tls-and-auth.md).",
+        ),
     ] {
         let name = program.name.replace(' ', "-");
         let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));

@@ -1,5 +1,5 @@
 //! Builds and validates the chain from a certificate to a trust anchor, by the rules of Go's
-//! `crypto/x509`, which etcd uses. docs/certificates.md explains them to users. Host names and
+//! `crypto/x509`, which etcd uses. docs/reference/certificates.md explains them to users. Host names and
 //! revocation are checked separately, in `verifier`.
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
 //! Runs etcd and etch under the same loads on the same machine, and prints their results and
-//! ratios. Each benchmark is called a "row". See `docs/benchmarks.md`.
+//! ratios. Each benchmark is called a "row". See `docs/reference/benchmarks.md`.
 
 #![forbid(unsafe_code)]
 

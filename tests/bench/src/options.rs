@@ -15,7 +15,7 @@ Starts etcd and etch one after the other under the same loads, and prints their 
 ratios: rates, latencies, processor time an operation, memory, bytes written, flushes.
 
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
-  --page DIR      the rows of docs/benchmarks.md, without further rounds: also prints that page's
+  --page DIR      the rows of docs/reference/benchmarks.md, without further rounds: also prints that page's
                   tables, and writes its chart to DIR/benchmarks.svg
   --large STORE   instead of rows: a large store, such as 32 (GiB in one member) or 3x8 (three
                   members); may be given again. It needs the disk space of all members, in a
@@ -37,7 +37,7 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
 pub struct Options {
     /// The benchmarks to run.
     pub rows: Vec<&'static Row>,
-    /// The directory to which the chart of `docs/benchmarks.md` is written.
+    /// The directory to which the chart of `docs/reference/benchmarks.md` is written.
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,

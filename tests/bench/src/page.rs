@@ -1,4 +1,4 @@
-//! The tables and the chart of `docs/benchmarks.md`: chosen figures, each with its load in words.
+//! The tables and the chart of `docs/reference/benchmarks.md`: chosen figures, each with its load in words.
 
 use std::fmt::Write as _;
 

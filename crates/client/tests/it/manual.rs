@@ -1,4 +1,4 @@
-//! Runs each example of `docs/client.md` against an empty server. `generated/manual.rs` wraps the
+//! Runs each example of `docs/developers/rust-client.md` against an empty server. `generated/manual.rs` wraps the
 //! code of each example in a test.
 
 #![allow(unused_variables)]
@@ -20,8 +20,9 @@ fn run(example: impl AsyncFnOnce(Client) -> Result<(), Box<dyn Error + Send + Sy
 
 #[test]
 fn the_tests_are_the_examples_of_the_page() {
-    let mut tests = "// Generated from docs/client.md by `cargo xtask generate`.\n".to_owned();
-    let page = include_str!("../../../../docs/client.md");
+    let mut tests =
+        "// Generated from docs/developers/rust-client.md by `cargo xtask generate`.\n".to_owned();
+    let page = include_str!("../../../../docs/developers/rust-client.md");
     for (number, part) in (1..).zip(page.split("\n```rust").skip(1)) {
         let (kind, rest) = part.split_once('\n').expect("code follows the fence");
         let (code, _) = rest.split_once("\n```").expect("a closing fence");

@@ -1,5 +1,5 @@
 //! Checksums of B+tree nodes. They are stored in the otherwise unused end of the node, called the
-//! *trailer*. See `docs/development/format.md` for the layout.
+//! *trailer*. See `docs/internals/format.md` for the layout.
 //!
 //! Each row has its own checksum, so a read verifies only the bytes that it returns. One more
 //! checksum covers the node's structure and the user keys, so the key of a damaged value is still

@@ -5,7 +5,7 @@
 //! *root*, which is a committed version of the whole tree. A [`Snapshot`] pins a root and its pages
 //! until it is dropped. No read takes a lock or waits for a commit.
 //!
-//! `etch-state` defines the meaning of the keys and values. See `docs/development/format.md` for
+//! `etch-state` defines the meaning of the keys and values. See `docs/internals/format.md` for
 //! the file layout.
 
 mod backfill;

@@ -4,7 +4,7 @@
 //! The caller decides when to sync: it appends all waiting batches, and then calls [`Wal::sync`]
 //! once. [`Tail`] follows a WAL that is being written.
 //!
-//! See `docs/development/format.md` for the format, and for how a torn write is told from
+//! See `docs/internals/format.md` for the format, and for how a torn write is told from
 //! corruption.
 
 use std::collections::VecDeque;

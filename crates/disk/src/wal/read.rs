@@ -1,6 +1,6 @@
 //! Reads the records of a segment, and tells a torn tail from corruption.
 //!
-//! The full rule is in `docs/development/format.md`. In short: a device writes sectors of 512 bytes
+//! The full rule is in `docs/internals/format.md`. In short: a device writes sectors of 512 bytes
 //! completely, in any order, and a sector that was not written reads as zeros, because a segment contains
 //! zeros after its tail. So a torn write shows as zeros from the start of a sector; anything else is
 //! corruption. Only the last segment can be torn, as only it has bytes that were never acknowledged.

@@ -2,7 +2,7 @@
 //!
 //! The first write into a preallocated block changes an extent, so its sync waits for the file
 //! system's journal. Later small writes into zeroed blocks avoid that wait. See
-//! `docs/development/format.md`.
+//! `docs/internals/format.md`.
 
 use super::Options;
 

@@ -1,4 +1,4 @@
-//! Tests of which certificates are accepted: the cases in the table of docs/certificates.md, and
+//! Tests of which certificates are accepted: the cases in the table of docs/reference/certificates.md, and
 //! deliberately invalid chains.
 
 use rcgen::{

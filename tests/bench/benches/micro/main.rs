@@ -1,5 +1,5 @@
 //! Micro-benchmarks of the parts that a request goes through, so that a regression shows where it is. Not here: the
-//! server as a whole (`cargo xtask bench`). See `docs/benchmarks.md`.
+//! server as a whole (`cargo xtask bench`). See `docs/reference/benchmarks.md`.
 
 mod backend;
 mod beside;

@@ -1,4 +1,4 @@
-//! Faults: which ones a seed plans, and how each begins and ends. `docs/development/simulator.md`
+//! Faults: which ones a seed plans, and how each begins and ends. `docs/internals/simulator.md`
 //! says what a correct member has to survive of them, and what it may refuse.
 
 use std::io;

@@ -1,4 +1,4 @@
-// Generated from docs/client.md by `cargo xtask generate`.
+// Generated from docs/developers/rust-client.md by `cargo xtask generate`.
 #[expect(dead_code)] fn example_1() { run(async |client| {
 use etch_client::{Client, Config, Tls};
 
