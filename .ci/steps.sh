@@ -61,7 +61,7 @@ lint_scripts() {
   # SC2119 objects to calling a function without its optional arguments.
   shellcheck -x -P SCRIPTDIR -e SC2119 .ci/{run,nightly,cache,setup,rustc-wrapper} packaging/debian/p* "${shell[@]}" &&
     ruff check --no-cache .ci packaging tests &&
-    mypy --strict --cache-dir=/dev/null .ci/count.py &&
+    mypy --strict --cache-dir=/dev/null .ci/count.py .ci/site_links.py &&
     python3 -B -m unittest discover -s .ci &&
     actionlint &&
     ! gofmt -l tests/interop | grep . &&
@@ -71,6 +71,11 @@ lint_scripts() {
 alerts() {
   command -v promtool >/dev/null || { echo "NOT CHECKED: the alerting rules, for there is no promtool" && return; }
   promtool check rules docs/monitoring/alerts.yaml && promtool test rules tests/monitoring/*.yaml
+}
+
+# mdBook only warns of text that a browser would drop, such as an unknown HTML tag.
+site() {
+  MDBOOK_LOG=warn mdbook build --dest-dir "$target/site" 2>&1 | { ! grep .; }
 }
 
 # Known vulnerabilities, licences and sources of all dependencies.
@@ -134,6 +139,7 @@ lints() {
   step no-features cargo check --locked -p etch-server --no-default-features
   step lint-scripts lint_scripts
   step alerts alerts
+  step site site
   step packages packages
   step crashes cargo test --workspace --test small -- --ignored
 }
