@@ -221,6 +221,11 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
         if line.contains("temp_dir()") && !line.contains("tempfile::env::temp_dir()") {
             found.push(format!("{name}:{}: `temp_dir()`: use `tempfile::tempdir()`", at + 1));
         }
+        // With anyhow's context, `{}` omits the cause. A getter `context()` has no argument.
+        let adds_context = line.contains(".context(") && !line.contains(".context()");
+        if adds_context || line.contains(".with_context(") {
+            found.push(format!("{name}:{}: `context` hides the cause: use `anyhow!`", at + 1));
+        }
     }
     if name.starts_with("crates/raft-node/") && !RAFT_USERS.contains(&name) {
         check_raft(name, text, found);
@@ -401,6 +406,14 @@ mod tests {
         let name = "crates/rpc/tests/a.rs";
         assert_eq!(found(name, "//! A.\nlet dir = env::temp_dir()\n.join(name);\n").len(), 1);
         assert!(found(name, "//! A.\nlet dir = tempfile::tempdir();\n").is_empty());
+    }
+
+    #[test]
+    fn context_that_hides_the_cause_of_an_error_is_found() {
+        let name = "crates/rpc/src/a.rs";
+        assert_eq!(found(name, "//! A.\nread().context(\"a\")?;\n").len(), 1);
+        assert_eq!(found(name, "//! A.\nread().with_context(|| name)?;\n").len(), 1);
+        assert!(found(name, "//! A.\nparse(change.context())?;\n").is_empty());
     }
 
     #[test]
