@@ -47,6 +47,7 @@ impl From<&fs::Metadata> for Stamp {
         };
         #[cfg(not(unix))]
         let inode = (0, 0);
+        #[cfg(not(unix))]
         let changed = modified.unwrap_or(UNIX_EPOCH);
         Stamp { size: meta.len(), modified, inode, changed }
     }
