@@ -44,7 +44,7 @@ func TestMonitoringFiles(t *testing.T) {
 // TestAlertsAreInTheManual wants seven critical alerts, and each alert in the table of its severity.
 func TestAlertsAreInTheManual(t *testing.T) {
 	t.Parallel()
-	critical, warning, _ := strings.Cut(docsFile(t, "operators/monitoring.md"), "severity `warning`")
+	critical, warning, _ := strings.Cut(docsFile(t, "reference/alerts.md"), "severity `warning`")
 	tables, counts := map[string]string{"critical": critical, "warning": warning}, map[string]int{}
 	for _, rule := range strings.Split(docsFile(t, "monitoring/alerts.yaml"), "- alert: ")[1:] {
 		name, _, _ := strings.Cut(rule, "\n")
