@@ -75,7 +75,8 @@ func TestManual(t *testing.T) {
 	}
 }
 
-// TestManualIsWhole wants each command of the manual to be run, and each link between pages to lead somewhere.
+// TestManualIsWhole wants each command of the manual to be run, each page to be in the index, and each
+// reference to a page to lead somewhere.
 func TestManualIsWhole(t *testing.T) {
 	t.Parallel()
 	var pages []string
@@ -94,7 +95,6 @@ func TestManualIsWhole(t *testing.T) {
 		isRun[c.place] = true
 	}
 	installStep := regexp.MustCompile(`(?m)^\d\. .*\[([^]]+)\]\([./a-z-]*install\.md#`)
-	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	for _, path := range pages {
 		name := ok[string](t)(filepath.Rel(repository, path))
 		for _, c := range pageCommands(t, name) {
@@ -108,28 +108,10 @@ func TestManualIsWhole(t *testing.T) {
 				t.Errorf("%s: the test does not follow the link %q of a step", name, step[1])
 			}
 		}
-		for _, to := range link.FindAllStringSubmatch(page, -1) {
-			target := path
-			if to[1] != "" {
-				target = filepath.Join(filepath.Dir(path), to[1])
-			}
-			if _, err := os.Stat(target); err != nil {
-				t.Errorf("%s links to %s, which is not there", name, to[1])
-			} else if to[2] != "" && !slices.Contains(anchors(t, target), to[2]) {
-				t.Errorf("%s links to %s#%s, which is no heading", name, to[1], to[2])
-			}
-		}
 	}
-}
-
-// anchors names the headings of a page as links do.
-func anchors(t *testing.T, path string) (all []string) {
-	for line := range strings.Lines(string(ok[[]byte](t)(os.ReadFile(path)))) {
-		if strings.HasPrefix(line, "#") {
-			all = append(all, anchor(line))
-		}
+	for _, problem := range readSourceTree(t).brokenReferences() {
+		t.Error(problem)
 	}
-	return all
 }
 
 func TestManualComparesOutput(t *testing.T) {
