@@ -41,6 +41,14 @@ var manual = []walk{
 	{parts: []string{"docs/reference/doctor.md"}},
 	{parts: []string{"docs/operators/etchctl.md"}},
 	{parts: []string{"docs/operators/export.md"}},
+	{parts: []string{"docs/developers/connecting.md#connect-to-a-local-server"}},
+	{parts: []string{"docs/developers/keys.md"}},
+	{parts: []string{"docs/developers/transactions.md"}},
+	{parts: []string{"docs/developers/watches.md"}},
+	{parts: []string{"docs/developers/leases.md"}},
+	{parts: []string{"docs/developers/locks.md"}},
+	{parts: []string{"docs/developers/elections.md"}},
+	{parts: []string{"docs/developers/service-discovery.md"}},
 	{parts: []string{"docs/developers/json-api.md"}},
 	{parts: []string{"docs/operators/monitoring.md"}},
 	{parts: []string{"docs/operators/proxies.md"}},
@@ -86,7 +94,7 @@ func TestManualIsWhole(t *testing.T) {
 	if len(pages) < 20 {
 		t.Fatalf("only %d pages", len(pages))
 	}
-	parts := slices.Concat(clusterSetup, bootedManual)
+	parts := slices.Concat(clusterSetup, bootedManual, secureConnection.parts)
 	for _, w := range manual {
 		parts = append(parts, w.parts...)
 	}

@@ -1,113 +1,118 @@
-// Generated from docs/developers/rust-client.md by `cargo xtask generate`.
-#[expect(dead_code)] fn example_1() { run(async |client| {
+// Generated from docs/developers by `cargo xtask generate`.
+#[expect(dead_code)] fn connecting_1() { run("connecting", async |client| {
+let client = etch_client::Client::connect(["127.0.0.1:2379"]).await?;
+Ok(()) }); }
+#[expect(dead_code)] fn connecting_2() { run("connecting", async |client| {
 use etch_client::{Client, Config, Tls};
 
-// Plain
-let client = Client::connect(["127.0.0.1:2379"]).await?;
-
-// Three members, TLS, a user
-let config = Config::new(["https://db1:2379", "https://db2:2379", "https://db3:2379"])
-    .tls(Tls::new().ca_file("ca.crt").identity_files("client.crt", "client.key"))
-    .user("shop", "secret");
-let client = Client::connect(config).await?;
-
-// The same variables as etchctl: ETCDCTL_ENDPOINTS, ETCDCTL_USER, ...
-let client = Client::connect(Config::from_env()?).await?;
+let tls = Tls::new()
+    .ca_file("certs/shop/ca.crt")
+    .identity_files("certs/shop/user.crt", "certs/shop/user.key");
+let endpoints = ["https://10.0.0.11:2379", "https://10.0.0.12:2379", "https://10.0.0.13:2379"];
+let client = Client::connect(Config::new(endpoints).tls(tls)).await?;
 Ok(()) }); }
-#[test] fn example_2() { run(async |client| {
-client.put("color", "blue").await?;
-
-let answer = client.get("color").await?;
-assert_eq!(answer.kvs[0].value, "blue");
-
-client.delete("color").await?;
-Ok(()) }); }
-#[test] fn example_3() { run(async |client| {
-for n in 0..3 {
-    client.put(format!("shop/cart/{n}"), "apples").await?;
-}
+#[test] fn keys_1() { run("keys", async |client| {
+client.put("shop/cart/7", "apples").await?;
 let carts = client.get("shop/cart/").prefix().await?;
-assert_eq!(carts.kvs.len(), 3);
-
-let count = client.get("shop/cart/").prefix().count_only().await?.count;
-assert_eq!(count, 3);
+assert_eq!(carts.kvs[0].value, "apples");
+client.delete("shop/cart/7").await?;
 Ok(()) }); }
-#[test] fn example_4() { run(async |client| {
-let state = client.get("shop/").prefix().await?;
-let next = state.header.map_or(0, |header| header.revision) + 1;
-let mut watch = client.watch("shop/").prefix().rev(next).await?;
+#[test] fn transactions_1() { run("transactions", async |client| {
+use etch_client::{Compare, put};
 
-client.put("shop/open", "yes").await?;
-
-if let Some(response) = watch.next().await {
-    for event in response?.events {
-        println!("{:?}", event.kv);
+loop {
+    let (count, revision) = match client.get("shop/orders").await?.kvs.first() {
+        Some(kv) => (str::from_utf8(&kv.value)?.parse::<u64>()?, kv.mod_revision),
+        None => (0, 0),
+    };
+    let unchanged = Compare::mod_revision("shop/orders").equal(revision);
+    let write = put("shop/orders", (count + 1).to_string());
+    if client.txn().when(unchanged).then(write).await?.succeeded {
+        break;
     }
 }
 Ok(()) }); }
-#[test] fn example_5() { run(async |client| {
-use etch_client::{Compare, put};
+#[test] fn watches_1() { run("watches", async |client| {
+use etch_client::{Error, EventType, HasHeader};
+use std::collections::BTreeMap;
 
-client.put("stock", "7").await?;
-let stock = client.get("stock").await?.kvs.remove(0);
+loop {
+    let list = client.get("shop/config/").prefix().await?;
+    let mut watch = client.watch("shop/config/").prefix().rev(list.revision() + 1).await?;
+    let mut config: BTreeMap<_, _> = list.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
+    println!("{config:?}");
 
-let answer = client
-    .txn()
-    .when(Compare::mod_revision("stock").equal(stock.mod_revision))
-    .then(put("stock", "6"))
-    .await?;
-assert!(answer.succeeded);
-Ok(()) }); }
-#[test] fn example_6() { run(async |client| {
-client.put("alice", "100").await?;
-client.put("bob", "0").await?;
-
-client
-    .stm()
-    .run(|tx| async move {
-        let alice = tx.get("alice").await?;
-        tx.put("bob", alice);
-        tx.put("alice", "0");
-        Ok(())
-    })
-    .await?;
-assert_eq!(client.get("bob").await?.kvs[0].value, "100");
-Ok(()) }); }
-#[test] fn example_7() { run(async |client| {
-let lease = client.lease_grant(10).await?.id; // seconds
-client.put("workers/7", "here").lease(lease).await?;
-
-let mut alive = client.lease_keep_alive(lease).await?; // renews until it is dropped
-if let Some(renewal) = alive.next().await {
-    println!("{} s left", renewal?.ttl);
+    while let Some(response) = watch.next().await {
+        if matches!(response, Err(Error::Compacted { .. })) {
+            break;
+        }
+        for event in response?.events {
+            let kind = event.r#type();
+            let kv = event.kv.unwrap_or_default();
+            match kind {
+                EventType::Put => config.insert(kv.key, kv.value),
+                EventType::Delete => config.remove(&kv.key),
+            };
+            println!("{config:?}");
+        }
+    }
 }
 Ok(()) }); }
-#[test] fn example_8() { run(async |client| {
+#[test] fn leases_1() { run("leases", async |client| {
+let session = etch_client::concurrency::Session::new(&client).ttl(10).await?;
+client.put("shop/workers/7", "ready").lease(session.lease()).await?;
+println!("the lease is lost: {}", session.lost().await);
+Ok(()) }); }
+#[test] fn locks_1() { run("locks", async |client| {
 use etch_client::concurrency::{Mutex, Session};
+use etch_client::put;
 
 let session = Session::new(&client).ttl(10).await?;
-let guard = Mutex::new(&session, "locks/printer").lock().await?;
-println!("pass this number on to what the lock protects: {}", guard.fencing());
+let guard = Mutex::new(&session, "shop/locks/report").lock().await?;
+let result = client.txn().when(guard.is_owner()).then(put("shop/report", "done")).await?;
+println!("written: {}", result.succeeded);
 guard.unlock().await?;
-session.close().await?;
 Ok(()) }); }
-#[test] fn example_9() { run(async |client| {
+#[test] fn elections_1() { run("elections", async |client| {
 use etch_client::concurrency::{Election, Session};
+use etch_client::put;
 
 let session = Session::new(&client).ttl(10).await?;
-let leadership = Election::new(&session, "jobs/leader").campaign("worker 7").await?;
-// This program leads now, until session.lost() completes.
-leadership.resign().await?;
+let leadership = Election::new(&session, "shop/elections/mailer").campaign("worker-7").await?;
+client.txn().when(leadership.is_leader()).then(put("shop/mailer", "worker-7")).await?;
+println!("the lease is lost: {}", session.lost().await);
 Ok(()) }); }
-#[test] fn example_10() { run(async |client| {
+#[test] fn service_discovery_1() { run("service-discovery", async |client| {
+use etch_client::concurrency::Session;
+use etch_client::naming::{Endpoint, Manager};
+
+let session = Session::new(&client).ttl(10).await?;
+let service = Manager::new(&client, "shop/services/cart")?;
+service.add("shop/services/cart/2", Endpoint::new("cart-2:8080"), session.lease()).await?;
+assert_eq!(service.list().await?["shop/services/cart/2"].addr, "cart-2:8080");
+Ok(()) }); }
+#[test] fn rust_client_1() { run("rust-client", async |client| {
 use etch_client::{Error, EtcdError};
 use std::time::Duration;
 
-match client.put("color", "red").timeout(Duration::from_secs(2)).await {
+match client.put("shop/color", "red").timeout(Duration::from_secs(2)).await {
     Ok(_) => {}
     Err(Error::NoEndpoint(why)) => println!("no server reached, nothing was written: {why}"),
     Err(error) if error.is(EtcdError::NoSpace) => println!("the database is full; this write may be stored"),
     Err(error) if error.may_have_happened() => println!("read the key before you write again"),
     Err(error) => return Err(error.into()),
 }
+Ok(()) }); }
+#[test] fn rust_client_2() { run("rust-client", async |client| {
+client.put("shop/cart/7", "apples").await?;
+client
+    .stm()
+    .run(|tx| async move {
+        let cart = tx.get("shop/cart/7").await?;
+        tx.put("shop/order/7", cart);
+        tx.delete("shop/cart/7");
+        Ok(())
+    })
+    .await?;
+assert_eq!(client.get("shop/order/7").await?.kvs[0].value, "apples");
 Ok(()) }); }
