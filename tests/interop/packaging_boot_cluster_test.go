@@ -1,7 +1,7 @@
 package interop
 
-// docs/operators/clusters.md works from its first step on booted machines: three members and a workstation. Not here: single
-// machines (packaging_boot_test.go).
+// docs/getting-started/secure-cluster.md and docs/operators/clusters.md work on booted machines: three members and a
+// workstation. Not here: single machines (packaging_boot_test.go).
 
 import (
 	"slices"
@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	clusterStartSection   = "docs/operators/clusters.md#start-a-cluster"
+	clusterStartSection   = "docs/getting-started/secure-cluster.md#start-a-cluster"
 	clusterStatusSection  = "docs/operators/clusters.md#status"
 	clusterRepairSection  = "docs/operators/clusters.md#repair"
 	clusterRecoverSection = "docs/operators/clusters.md#recover-from-a-lost-quorum"
@@ -40,7 +40,7 @@ func checkBootedCluster(t *testing.T, media bootMedia) {
 		c.expectOneCluster()
 	}
 	c.holdsLeftoverAtRepair()
-	c.holdsLeftoverAtFounding()
+	c.holdsLeftoverAtInit()
 }
 
 // allowForEmulation adds settings for machines on which a TLS handshake or a password's hash can take seconds.
@@ -89,17 +89,17 @@ func (c bootedCluster) holdsLeftoverAtRepair() {
 	c.expectOneCluster()
 }
 
-// holdsLeftoverAtFounding begins anew, after the service has run once on m3 without settings.
-func (c bootedCluster) holdsLeftoverAtFounding() {
+// holdsLeftoverAtInit begins anew, after the service has run once on m3 without settings.
+func (c bootedCluster) holdsLeftoverAtInit() {
 	for _, g := range c.members {
 		g.must("systemctl disable --now etch && rm -r /var/lib/etcd /etc/default/etcd")
 	}
 	m1, m3 := c.machines["m1"], c.machines["m3"]
 	m3.must("systemctl start etch && systemctl stop etch")
-	fromSettings, fromInit := c.startAt("/etc/etcd/members"), c.startAt("cluster init")
+	fromSettings, fromInit := c.startAt("mkdir -p /etc/etcd"), c.startAt("cluster init")
 	c.enter(fromSettings[:len(fromSettings)-len(fromInit)]...)
 	c.expectHeld(m3)
-	m1.refuses(fromInit[0].text, "m3 is held")
+	c.machines[fromInit[0].machines[0]].refuses(fromInit[0].text, "m3 is held")
 	m1.await(askClusterStatus + " 2>&1 | grep -cE '^m[12] +[^ ]+ +empty ' | grep -x 2")
 	moveLeftoverAway(m3)
 	c.enter(fromInit...)

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -54,7 +53,7 @@ func TestBoot(t *testing.T) {
 		{"package", true, steps{installs, survivesPowerLoss, servesAllFeatures, upgrades, isRemoved, runsInDocker}},
 		{"debian-etcd", false, steps{movesFromDebian, reboots, movesBackToDebian, outlivesDebiansPackage}},
 		{"tarball", false, steps{installsTarball, survivesPowerLoss, survivesPowerLoss, losesWritesWithoutFsync}},
-		{"auto-join", false, steps{foundsCluster, restartsWithoutEnd}},
+		{"auto-join", false, steps{createsCluster, restartsWithoutEnd}},
 		{"containerd", false, steps{runsInContainerd}},
 	} {
 		t.Run(machine.name, func(t *testing.T) {
@@ -125,13 +124,10 @@ func killAtForbiddenCalls(g *guest) {
 
 func servesAllFeatures(g *guest) {
 	killAtForbiddenCalls(g)
-	// The last step copies the files to three members.
-	certificates := pageCommands(g.t, "docs/operators/tls-and-auth.md#make-the-certificates")
-	g.enter(certificates[:slices.IndexFunc(certificates, func(c pageCommand) bool { return len(c.machines) > 1 })]...)
 	g.follow(configureService)
 
-	const curl = "curl -fsS --compressed --cacert ca.crt --cert root.crt --key root.key https://127.0.0.1"
-	g.must("! curl -fsS --cacert ca.crt https://127.0.0.1:2379/version")
+	const curl = "curl -fsS --compressed --cacert certs/ca.crt --cert certs/root/user.crt --key certs/root/user.key https://127.0.0.1"
+	g.must("! curl -fsS --cacert certs/ca.crt https://127.0.0.1:2379/version")
 	g.must(curl + ":2382/ | grep '<title>etch'")
 	g.must(curl + ":2379/metrics | grep '^process_open_fds [1-9]'")
 	g.await(`grep '"certificate":"root".*"key":"greeting"' /var/log/etch/access.log`)
@@ -180,7 +176,7 @@ func reboots(g *guest) {
 	g.must("journalctl -b -1 -u etch | grep 'Deactivated successfully'")
 }
 
-func foundsCluster(g *guest) {
+func createsCluster(g *guest) {
 	g.follow(installPackage)
 	killAtForbiddenCalls(g)
 	// The member has to find itself in the list by a name of one of its addresses.
@@ -257,7 +253,7 @@ func runsInContainerd(g *guest) {
 
 // runsInDocker also uses containerd and runc, but not containerd's store of images.
 func runsInDocker(g *guest) {
-	g.must("unset ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY}; systemctl start docker")
+	g.must("unset ETCDCTL_{ENDPOINTS,CERTS_DIR}; systemctl start docker")
 	for _, c := range pageCommands(g.t, runWithDocker) {
 		// The shell's long timeouts are needed in the container too.
 		c.text = strings.Replace(c.text, "docker exec", "docker exec -e ETCDCTL_DIAL_TIMEOUT -e ETCDCTL_COMMAND_TIMEOUT", 1)

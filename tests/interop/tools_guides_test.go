@@ -61,7 +61,7 @@ var guideChecks = map[string]func(*guideRun){
 
 // secureConnection connects to the secure cluster, and creates a user with a password.
 var secureConnection = walk{parts: []string{
-	"docs/operators/clusters.md#start-a-cluster", "docs/developers/connecting.md#connect-to-the-secure-cluster",
+	"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/developers/connecting.md#connect-to-the-secure-cluster",
 }}
 
 func TestGuides(t *testing.T) {

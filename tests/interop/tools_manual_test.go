@@ -23,19 +23,19 @@ var manual = []walk{
 	{parts: []string{"README.md"}},
 	{parts: []string{"docs/operators/access-log.md"}},
 	{parts: []string{"docs/operators/client-limits.md"}},
-	{parts: []string{"docs/operators/clusters.md#try-a-cluster-on-one-machine"}},
+	{parts: []string{"docs/getting-started/demo.md"}},
 	{parts: []string{
-		"docs/operators/clusters.md#start-a-cluster", "docs/operators/clusters.md#status",
+		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/clusters.md#status",
 		"docs/operators/clusters.md#repair", "docs/operators/clusters.md#grow-and-shrink", "docs/operators/clusters.md#recover-from-a-lost-quorum",
 	}},
 	{needs: "age-keygen", parts: []string{
-		"docs/operators/clusters.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
+		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
 		"docs/operators/archive.md", "docs/operators/backup.md#practise-a-restore",
 	}},
 	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
 	{parts: []string{
-		"docs/operators/clusters.md#start-a-cluster", "docs/operators/tls-and-auth.md#etch-certs",
-		"docs/operators/tls-and-auth.md#a-user-with-a-certificate", "docs/operators/tls-and-auth.md#change-the-ca-of-etch-certs",
+		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/getting-started/secure-cluster.md#open-the-console",
+		"docs/operators/tls-and-auth.md",
 	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
 	{parts: []string{"docs/reference/doctor.md"}},
@@ -60,7 +60,6 @@ var manual = []walk{
 	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
 	onCluster("docs/operators/clusters-by-hand.md#recover-from-a-lost-quorum"),
 	onCluster("docs/operators/maintenance.md", "docs/operators/troubleshooting.md"),
-	onCluster("docs/operators/tls-and-auth.md#a-user-for-one-prefix", "docs/operators/tls-and-auth.md#renew-a-certificate", "docs/operators/tls-and-auth.md#replace-the-ca"),
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/replace-etcd.md#move-to-etch", "docs/operators/replace-etcd.md#go-back-to-etcd"}},
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
 }
