@@ -30,7 +30,8 @@ var manual = []walk{
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
-		"docs/operators/archive.md", "docs/operators/backup.md#practise-a-restore",
+		"docs/operators/archive.md#see-what-it-has", "docs/operators/put-back.md", "docs/operators/archive.md#a-snapshot-of-any-moment",
+		"docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive", "docs/operators/backup.md#practise-a-restore",
 	}},
 	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
 	{parts: []string{
@@ -55,7 +56,7 @@ var manual = []walk{
 	{parts: []string{"docs/reference/proxy-details.md"}},
 	{parts: []string{"docs/operators/replicas.md"}},
 	{parts: []string{"docs/operators/usage.md"}},
-	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/backup.md#restore",
+	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/backup.md#restore-a-snapshot-by-hand",
 		"docs/reference/configuration.md", "docs/reference/versions.md"),
 	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
 	onCluster("docs/operators/clusters-by-hand.md#recover-from-a-lost-quorum"),
