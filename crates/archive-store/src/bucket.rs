@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_gotext::os_error_text;
 use etch_tls::{Named, Trust};
 use object_store::RetryConfig;
@@ -25,18 +26,22 @@ pub(crate) struct Bucket {
 
 impl Bucket {
     /// Validates the settings for a bucket. `place` is the part of the URL after `s3://`.
-    pub fn new(place: &str, flags: &Flags, variables: &[(String, String)]) -> Result<Self, String> {
+    pub fn new(place: &str, flags: &Flags, variables: &[(String, String)]) -> anyhow::Result<Self> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
         {
-            return Err("--archive-url must name a bucket after s3://; the endpoint and the keys are in AWS_* variables".into());
+            bail!(
+                "--archive-url must name a bucket after s3://; the endpoint and the keys are in AWS_* variables"
+            );
         }
         if prefix.contains('?') {
-            return Err("--archive-url takes no options after ?: the region and the endpoint are in AWS_* variables. If the \
-                        prefix has a ?, write %3F".into());
+            bail!(
+                "--archive-url takes no options after ?: the region and the endpoint are in AWS_* variables. If the \
+                        prefix has a ?, write %3F"
+            );
         }
         let prefix = Path::parse(prefix.replace("%3F", "?"));
-        let prefix = prefix.map_err(|why| format!("--archive-url: {why}"))?.to_string();
+        let prefix = prefix.map_err(|why| anyhow!("--archive-url: {why}"))?.to_string();
         let mut builder = AmazonS3Builder::new();
         let mut authorities = None;
         // Trim the values, because a Kubernetes Secret created with `echo` ends with a newline.
@@ -45,11 +50,11 @@ impl Bucket {
             variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
         {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
-                check_value(key, value).map_err(|why| format!("{name} {why}"))?;
+                check_value(key, value).map_err(|why| anyhow!("{name} {why}"))?;
                 builder = builder.with_config(key, value);
             } else if name == "AWS_CA_BUNDLE" {
                 let text = fs::read(value)
-                    .map_err(|why| format!("{name}: {value}: {}", os_error_text(&why)))?;
+                    .map_err(|why| anyhow!("{name}: {value}: {}", os_error_text(&why)))?;
                 authorities = Some((value, text));
             }
         }
@@ -60,7 +65,7 @@ impl Bucket {
             .map_or(Trust::System, |(name, text)| Trust::Only(Named { name, text }));
         let tls = etch_tls::Client { identity: None, trust }
             .load()
-            .map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
+            .map_err(|why| anyhow!("AWS_CA_BUNDLE: {why}"))?;
         // Retry only briefly here. Members, and the `retry` module for the tools, report the
         // failure and retry with their own backoff.
         let retry = RetryConfig {
@@ -86,8 +91,8 @@ impl Bucket {
     }
 
     /// Builds an S3 client with its own connections.
-    pub fn client(&self) -> Result<AmazonS3, String> {
-        self.builder.clone().build().map_err(|why| format!("the AWS_* variables: {why}"))
+    pub fn client(&self) -> anyhow::Result<AmazonS3> {
+        self.builder.clone().build().map_err(|why| anyhow!("the AWS_* variables: {why}"))
     }
 }
 
@@ -117,14 +122,14 @@ fn check_value(key: Key, value: &str) -> Result<(), &'static str> {
 
 /// Rejects a key for server-side encryption unless its kind of encryption is selected. Without that
 /// setting, `object_store` would upload the objects without using the key.
-fn check_encryption(builder: &AmazonS3Builder) -> Result<(), String> {
+fn check_encryption(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     let value = |name: &str| builder.get_config_value(&name.to_ascii_lowercase().parse().ok()?);
     let selected = value("AWS_SERVER_SIDE_ENCRYPTION").unwrap_or_default();
     for (key, kind) in [("AWS_SSE_KMS_KEY_ID", "aws:kms"), ("AWS_SSE_CUSTOMER_KEY_BASE64", "sse-c")]
     {
         // `aws:kms:dsse` also uses a KMS key.
         if value(key).is_some() && !selected.starts_with(kind) {
-            return Err(format!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION={kind}"));
+            bail!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION={kind}");
         }
     }
     Ok(())
@@ -133,7 +138,7 @@ fn check_encryption(builder: &AmazonS3Builder) -> Result<(), String> {
 /// Fails if there are no explicit credentials, unless instance credentials are allowed. Without
 /// access keys or a web identity, `object_store` queries the cloud's metadata service, and has no
 /// option to prevent that.
-fn check_credentials(builder: &AmazonS3Builder, flags: &Flags) -> Result<(), String> {
+fn check_credentials(builder: &AmazonS3Builder, flags: &Flags) -> anyhow::Result<()> {
     let has = |keys: [Key; 2]| keys.iter().all(|key| builder.get_config_value(key).is_some());
     if flags.allows_instance_credentials
         || has([Key::AccessKeyId, Key::SecretAccessKey])
@@ -141,8 +146,9 @@ fn check_credentials(builder: &AmazonS3Builder, flags: &Flags) -> Result<(), Str
     {
         return Ok(());
     }
-    Err("there are no credentials for the archive: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+    Err(anyhow!(
+        "there are no credentials for the archive: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
          AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN; or give --archive-instance-credentials to ask the cloud's metadata \
          address"
-        .into())
+    ))
 }

@@ -14,6 +14,7 @@ mod s3;
 use std::sync::Arc;
 use std::{env, fs};
 
+use anyhow::{anyhow, bail};
 use etch_archive::{Archive, Codec, FileStore, Store};
 pub use etch_config::StoreFlags as Flags;
 use etch_gotext::os_error_text;
@@ -67,16 +68,16 @@ impl Cancel {
 impl Access {
     /// Validates the flags, and reads the key file and the `AWS_*` environment variables. Sends no
     /// request. An error names the invalid flag or variable.
-    pub fn new(flags: &Flags) -> Result<Self, String> {
+    pub fn new(flags: &Flags) -> anyhow::Result<Self> {
         let variables = env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         Self::with_variables(flags, &variables.collect::<Vec<_>>())
     }
 
-    fn with_variables(flags: &Flags, variables: &[(String, String)]) -> Result<Self, String> {
+    fn with_variables(flags: &Flags, variables: &[(String, String)]) -> anyhow::Result<Self> {
         if flags.url.contains(char::is_control) {
-            return Err("--archive-url has a line break or another control character".into());
+            bail!("--archive-url has a line break or another control character");
         }
         let location = match flags.url.split_once("://") {
             Some(("file", path)) if path.starts_with('/') => Location::Directory(Directory::new(
@@ -86,24 +87,23 @@ impl Access {
                 Location::Bucket(Box::new(Bucket::new(place, flags, variables)?))
             }
             // The error does not quote the URL, which may contain a password.
-            _ => return Err("--archive-url must be s3://BUCKET/PREFIX or file:///DIRECTORY".into()),
+            _ => bail!("--archive-url must be s3://BUCKET/PREFIX or file:///DIRECTORY"),
         };
         let codec = match (flags.key_file.as_str(), flags.is_unencrypted) {
             ("", true) => Codec::unencrypted(),
             ("", false) => {
-                return Err("the archive has every secret that was ever stored: give --archive-key-file with a key from \
+                bail!(
+                    "the archive has every secret that was ever stored: give --archive-key-file with a key from \
                             age-keygen, or else --archive-unencrypted"
-                    .into());
-            }
-            (_, true) => {
-                return Err(
-                    "--archive-key-file and --archive-unencrypted exclude each other".into()
                 );
             }
+            (_, true) => {
+                bail!("--archive-key-file and --archive-unencrypted exclude each other");
+            }
             (path, false) => {
-                let text = fs::read_to_string(path).map_err(|why| os_error_text(&why));
-                text.and_then(|text| Codec::parse(&text))
-                    .map_err(|why| format!("--archive-key-file: {path}: {why}"))?
+                let text = fs::read_to_string(path).map_err(|why| anyhow!(os_error_text(&why)));
+                text.and_then(|text| Codec::parse(&text).map_err(anyhow::Error::msg))
+                    .map_err(|why| anyhow!("--archive-key-file: {path}: {why}"))?
             }
         };
         Ok(Self { location, codec, is_read_only: flags.is_read_only })
@@ -111,7 +111,7 @@ impl Access {
 
     /// Opens the archive for use on the current thread. Calls block, so the thread must not belong
     /// to an async runtime.
-    pub fn open(&self, cancel: &Cancel) -> Result<Archive, String> {
+    pub fn open(&self, cancel: &Cancel) -> anyhow::Result<Archive> {
         self.open_with(cancel, Retry::new(None))
     }
 
@@ -122,11 +122,11 @@ impl Access {
         &self,
         cancel: &Cancel,
         report: impl Fn(&str) + 'static,
-    ) -> Result<Archive, String> {
+    ) -> anyhow::Result<Archive> {
         self.open_with(cancel, Retry::new(Some(Box::new(report))))
     }
 
-    fn open_with(&self, cancel: &Cancel, retry: Retry) -> Result<Archive, String> {
+    fn open_with(&self, cancel: &Cancel, retry: Retry) -> anyhow::Result<Archive> {
         let (store, directory): (Box<dyn Store>, _) = match &self.location {
             Location::Directory(dir) => {
                 let store = FileStore::new(Arc::new(dir.clone()), &dir.root, fastrand::u64(..));
@@ -143,7 +143,7 @@ impl Access {
 mod tests {
     use super::*;
 
-    fn check(flags: Flags, variables: &[&str]) -> Result<(), String> {
+    fn check(flags: Flags, variables: &[&str]) -> anyhow::Result<()> {
         let variables: Vec<_> =
             variables.iter().map(|name| (name.to_string(), "x".to_owned())).collect();
         Access::with_variables(&flags, &variables).map(drop)
@@ -162,13 +162,10 @@ mod tests {
             &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
             &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
         ] {
-            let why = check(plain("s3://bucket"), variables).unwrap_err();
+            let why = check(plain("s3://bucket"), variables).unwrap_err().to_string();
             assert!(why.contains("--archive-instance-credentials"), "{variables:?}: {why}");
         }
-        assert_eq!(
-            check(plain("s3://bucket/a/b/"), &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]),
-            Ok(())
-        );
+        check(plain("s3://bucket/a/b/"), &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]).unwrap();
     }
 
     #[test]
@@ -183,8 +180,10 @@ mod tests {
             let variables =
                 [("AWS_ACCESS_KEY_ID", "x"), ("AWS_SECRET_ACCESS_KEY", "x"), (name, value)];
             let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-            let why =
-                Access::with_variables(&plain("s3://bucket"), &variables).map(drop).unwrap_err();
+            let why = Access::with_variables(&plain("s3://bucket"), &variables)
+                .map(drop)
+                .unwrap_err()
+                .to_string();
             assert!(why.starts_with(name) && !why.contains("secret"), "{why}");
         }
     }
@@ -209,7 +208,7 @@ mod tests {
             let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
             match Access::with_variables(&plain("s3://bucket"), &variables) {
                 Ok(_) => assert!(is_accepted, "{key} with {kind:?}"),
-                Err(why) => assert!(!is_accepted && why.starts_with(key), "{why}"),
+                Err(why) => assert!(!is_accepted && why.to_string().starts_with(key), "{why}"),
             }
         }
     }
@@ -228,7 +227,7 @@ mod tests {
             "s3://bucket/a?region=eu-west-1",
             "file:///dir\n",
         ] {
-            let why = check(plain(url), &keys).unwrap_err();
+            let why = check(plain(url), &keys).unwrap_err().to_string();
             assert!(why.starts_with("--archive-url") && !why.contains("secret"), "{url}: {why}");
         }
         let with_key = |key_file: &str, is_unencrypted| Flags {
@@ -239,7 +238,7 @@ mod tests {
         for flags in
             [with_key("", false), with_key("/dev/null", false), with_key("/dev/null", true)]
         {
-            assert!(check(flags, &[]).unwrap_err().contains("--archive-key-file"));
+            assert!(check(flags, &[]).unwrap_err().to_string().contains("--archive-key-file"));
         }
     }
 }

@@ -44,17 +44,14 @@ pub(crate) struct S3 {
 }
 
 impl S3 {
-    pub fn new(bucket: &Bucket, cancel: &Cancel, retry: Retry) -> Result<Self, String> {
+    pub fn new(bucket: &Bucket, cancel: &Cancel, retry: Retry) -> anyhow::Result<Self> {
         Ok(Self {
             current: RefCell::new((bucket.clone(), bucket.client()?)),
             retry,
             prefix: bucket.prefix.clone(),
             is_conditional: bucket.is_conditional,
             cancel: cancel.clone(),
-            runtime: Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .map_err(|why| why.to_string())?,
+            runtime: Builder::new_current_thread().enable_all().build()?,
         })
     }
 

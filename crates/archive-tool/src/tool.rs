@@ -32,7 +32,7 @@ pub fn now_ms() -> u64 {
 }
 
 /// Creates a failure with exit status 1 and this message.
-pub fn fail(text: impl Into<String>) -> Failure {
+pub fn fail(text: impl std::fmt::Display) -> Failure {
     Failure::new(1, text)
 }
 

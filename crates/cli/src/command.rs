@@ -2,7 +2,10 @@
 
 use crate::flag::{Flag, Value};
 use std::borrow::Cow;
+use std::fmt::Display;
 use std::io::{IsTerminal as _, stderr};
+
+use anyhow::anyhow;
 
 /// The error of a failed command: its message and exit status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,8 +21,8 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with this status and text.
-    pub fn new(code: u8, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), cause: String::new() }
+    pub fn new(code: u8, text: impl Display) -> Self {
+        Self { code, text: text.to_string(), cause: String::new() }
     }
 
     /// Creates a failure with only an exit status, for an error that was already reported.
@@ -257,8 +260,8 @@ impl Matches {
     /// # Errors
     ///
     /// Returns a message if a flag is unknown, or has a missing or invalid value.
-    pub fn again(&self, flags: Vec<Flag>, words: &[String]) -> Result<Self, String> {
-        let parsed = crate::parse::parse(flags, words).map_err(|wrong| wrong.why)?;
+    pub fn again(&self, flags: Vec<Flag>, words: &[String]) -> anyhow::Result<Self> {
+        let parsed = crate::parse::parse(flags, words).map_err(|wrong| anyhow!(wrong.why))?;
         let flags = parsed.flags;
         let args = parsed.args;
         let dash = parsed.dash;
@@ -286,7 +289,7 @@ impl Matches {
     /// # Errors
     ///
     /// Returns the parse error if `value` is invalid for the flag's type.
-    pub fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+    pub fn set(&mut self, name: &str, value: &str) -> anyhow::Result<()> {
         let found = self.flags.iter_mut().find(|f| f.name == name);
         found.map_or(Ok(()), |flag| flag.set(value))
     }

@@ -176,7 +176,7 @@ impl Flag {
     /// # Errors
     ///
     /// Returns Go's error message if `text` is invalid for the flag's type.
-    pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
+    pub(crate) fn set(&mut self, text: &str) -> anyhow::Result<()> {
         match &mut self.value {
             Value::Switch(on) => *on = go::parse_bool(text)?,
             Value::Text(held) => text.clone_into(held),
@@ -292,8 +292,8 @@ mod tests {
     #[test]
     fn only_a_size_takes_a_unit() {
         let mut size = Flag::int("max-recv-bytes", 0, "").with_units();
-        assert_eq!((size.set("4MiB"), &size.value), (Ok(()), &Value::Int(4 << 20)));
-        assert_eq!((size.set("-1"), &size.value), (Ok(()), &Value::Int(-1)));
+        assert_eq!((size.set("4MiB").is_ok(), &size.value), (true, &Value::Int(4 << 20)));
+        assert_eq!((size.set("-1").is_ok(), &size.value), (true, &Value::Int(-1)));
         assert!(Flag::int("limit", 0, "").set("4M").is_err());
     }
 }

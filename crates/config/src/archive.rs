@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use etch_os::logging::Level;
 use serde_json::json;
 
@@ -126,7 +127,7 @@ impl Config {
     /// Validates the archive settings. An error stops the server even if the setting came from the
     /// environment or the configuration file, because the operator would otherwise rely on a backup
     /// that does not exist.
-    pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+    pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         let archive = &self.archive;
         if !archive.has_url() {
             let names = self
@@ -145,7 +146,7 @@ impl Config {
             notes.push(Note::new(Level::Warn, message, Vec::new()));
         }
         if archive.interval < Duration::from_millis(10) {
-            return Err("--archive-interval must be at least 10ms".into());
+            bail!("--archive-interval must be at least 10ms");
         }
         for (name, time, may_be_zero) in [
             ("base-interval", archive.base_interval, false),
@@ -153,7 +154,7 @@ impl Config {
             ("verify-interval", archive.verify_interval, true),
         ] {
             if time < Duration::from_secs(1) && !(may_be_zero && time.is_zero()) {
-                return Err(format!("--archive-{name} must be at least 1s"));
+                bail!("--archive-{name} must be at least 1s");
             }
         }
         Ok(())

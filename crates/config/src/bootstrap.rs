@@ -4,6 +4,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 use crate::Config;
 use crate::urls::{self, Url};
 
@@ -37,7 +39,7 @@ impl Config {
     }
 
     /// The policy that the `--auto-compaction-*` flags describe.
-    pub fn auto_compaction(&self) -> Result<AutoCompaction, String> {
+    pub fn auto_compaction(&self) -> anyhow::Result<AutoCompaction> {
         let text = match self.auto_compaction_retention.as_str() {
             "" => "0",
             text => text,
@@ -52,7 +54,7 @@ impl Config {
             )),
             None => {
                 let nanos = etch_gotext::parse_duration(text)
-                    .map_err(|why| format!("error parsing CompactionRetention: {why}"))?;
+                    .map_err(|why| anyhow!("error parsing CompactionRetention: {why}"))?;
                 match nanos {
                     ..=0 => AutoCompaction::Off,
                     // As in etcd, the duration's nanoseconds count as revisions. `validate` warns

@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use etch_os::logging::Level;
 use etch_tls::certs_dir::{CA_KEY, Kind, MEMBER_NAME, Paths};
 use serde_json::json;
@@ -40,7 +41,7 @@ impl Config {
         command_line: &Config,
         env: &[(String, String)],
         notes: &[Note],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         require_read(FLAG, |config| &config.certs_dir, [self, command_line], env, notes)?;
         if self.certs_dir.is_empty() {
             return Ok(());
@@ -67,7 +68,7 @@ impl Config {
         Ok(())
     }
 
-    fn check_replaced_flags(&mut self) -> Result<(), String> {
+    fn check_replaced_flags(&mut self) -> anyhow::Result<()> {
         let mut default = Config::default();
         for flag in table::all() {
             let conflicts = match flag.name.trim_start_matches("peer-") {
@@ -75,14 +76,14 @@ impl Config {
                 name => REPLACED.contains(&name) && flag.show(self) != flag.show(&mut default),
             };
             if conflicts {
-                return Err(format!("--certs-dir replaces --{}: give only one of them", flag.name));
+                bail!("--certs-dir replaces --{}: give only one of them", flag.name);
             }
         }
         Ok(())
     }
 
     /// Checks the URLs and the files, once `--auto-join` has derived its URLs.
-    pub(super) fn finish_certs_dir(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+    pub(super) fn finish_certs_dir(&mut self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         if self.certs_dir.is_empty() {
             return Ok(());
         }
@@ -95,7 +96,7 @@ impl Config {
             &self.advertise_client_urls,
         ];
         if let Some(url) = urls.into_iter().flatten().find(|url| !url.is_tls()) {
-            return Err(format!("--certs-dir needs https:// or unixs://, but {url} has no TLS"));
+            bail!("--certs-dir needs https:// or unixs://, but {url} has no TLS");
         }
         if self.initial_cluster == DEFAULT_CLUSTER {
             let entries: Vec<_> = peers.iter().map(|url| format!("{}={url}", self.name)).collect();
@@ -103,7 +104,7 @@ impl Config {
         }
 
         let dir = Path::new(&self.certs_dir);
-        let invalid = |why| format!("--certs-dir: {why}");
+        let invalid = |why| anyhow!("--certs-dir: {why}");
         let (_, paths) = Paths::find(dir, &[Kind::Member]).map_err(invalid)?;
         let on_network = peers.iter().filter(|url| !url.is_unix());
         let hosts: Vec<_> = on_network.filter_map(|url| Some(url.split_host()?.0)).collect();

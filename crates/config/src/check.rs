@@ -11,7 +11,7 @@ use crate::start::Loaded;
 use crate::{Config, Tls, Url, limits, tls, urls};
 
 /// The report on a configuration. `validated` is the result of reading and validating it.
-pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[Note]) -> Loaded {
+pub(super) fn report(config: &Config, validated: anyhow::Result<()>, notes: &[Note]) -> Loaded {
     let mut report = Report::default();
     for note in notes.iter().filter(|note| note.level == Level::Warn) {
         let fields = note.fields.iter().map(|(key, value)| {
@@ -25,7 +25,7 @@ pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[No
             report.warnings.push(fields.fold(note.message.clone(), add));
         }
     }
-    match validated {
+    match validated.map_err(|error| error.to_string()) {
         Ok(()) => report.check_files(config),
         Err(error) if report.errors.contains(&error) => {}
         Err(error) => report.errors.push(error),
@@ -74,7 +74,7 @@ impl Report {
                 let _ = writeln!(self.summary, "{path}: {count} limit{plural}");
                 self.warnings.extend(limits.warnings);
             }
-            Err(error) => self.errors.push(error),
+            Err(error) => self.errors.push(error.to_string()),
         }
     }
 

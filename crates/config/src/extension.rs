@@ -5,6 +5,7 @@
 //! warning. On the command line, where etcd refuses these flags, an invalid value is an error.
 //! `unread` has stricter rules for the archive settings.
 
+use anyhow::bail;
 use etch_os::logging::Level;
 use serde_json::json;
 
@@ -23,22 +24,22 @@ pub(super) fn require_read(
     [config, command_line]: [&Config; 2],
     env: &[(String, String)],
     notes: &[Note],
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let name = crate::parse::variable(flag);
     let mut ignored = notes.iter().filter(|note| note.kind == NoteKind::Ignored);
     if let Some(note) = ignored.find(|note| [flag, &name].contains(&note.text("setting"))) {
-        return Err(note.text("error").to_owned());
+        bail!("{}", note.text("error"));
     }
     if config.given.contains(flag) && value(config).is_empty() {
-        return Err(format!("--{flag} is empty"));
+        bail!("--{flag} is empty");
     }
     let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
     let mut outside = of_env.chain([value(command_line)]);
     let file = &config.config_file;
     if !file.is_empty() && outside.any(|given| !given.is_empty() && given != value(config)) {
-        return Err(format!(
+        bail!(
             "--{flag} and {name} have no effect beside a configuration file: put {flag} into {file}"
-        ));
+        );
     }
     Ok(())
 }
@@ -51,7 +52,7 @@ pub(super) fn try_set(
     config: &mut Config,
     name: &str,
     notes: &mut Vec<Note>,
-    set: impl FnOnce(&mut Config) -> Result<(), String>,
+    set: impl FnOnce(&mut Config) -> anyhow::Result<()>,
 ) -> bool {
     let mut changed = config.clone();
     let error = set(&mut changed).err().or_else(|| {
@@ -62,7 +63,7 @@ pub(super) fn try_set(
         *config = changed;
         return true;
     };
-    let fields = vec![("setting", json!(name)), ("error", json!(error))];
+    let fields = vec![("setting", json!(name)), ("error", json!(error.to_string()))];
     notes.push(Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) });
     false
 }

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use anyhow::anyhow;
 use etch_gotext::os_error_text;
 use etch_os::logging::Level;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
@@ -83,7 +84,7 @@ fn group_of(flag: &str) -> Option<&'static Group> {
     GROUPS.iter().find(|group| group.keys.iter().any(|(_, target)| sets(target)))
 }
 
-fn invalid(path: &str, line: usize, key: &str, why: &str) -> FileError {
+fn invalid(path: &str, line: usize, key: &str, why: impl std::fmt::Display) -> FileError {
     FileError::Invalid(format!("{path}:{line}: {key}: {why}"))
 }
 
@@ -102,7 +103,7 @@ impl Reader<'_> {
             other => {
                 let why = format!("expected keys, found {}", kind(other));
                 return Err(match group {
-                    Some(group) => invalid(self.path, node.line, group.path, &why),
+                    Some(group) => invalid(self.path, node.line, group.path, why),
                     None => FileError::Invalid(format!("{}:{}: {why}", self.path, node.line)),
                 });
             }
@@ -172,7 +173,7 @@ impl Reader<'_> {
             return change(self.config);
         }
         extension::try_set(self.config, key, self.notes, |config| {
-            change(config).map_err(|(FileError::Invalid(why) | FileError::Url(why))| why)
+            change(config).map_err(|(FileError::Invalid(why) | FileError::Url(why))| anyhow!(why))
         });
         Ok(())
     }
@@ -189,7 +190,7 @@ impl Reader<'_> {
             Some(group) => {
                 let known: Vec<&str> = group.keys.iter().map(|(key, _)| *key).collect();
                 let why = format!("unknown key; there are {}", known.join(", "));
-                Err(invalid(self.path, line, path, &why))
+                Err(invalid(self.path, line, path, why))
             }
             None => {
                 let (kind, why) = match group_of(path) {
@@ -223,7 +224,7 @@ fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Res
             Value::Scalar(text) => format!("{text:?}"),
             other => kind(other).to_owned(),
         };
-        invalid(path, node.line, key, &format!("expected {what}, found {found}"))
+        invalid(path, node.line, key, format!("expected {what}, found {found}"))
     };
     let text = || match value {
         Value::Scalar(text) => Ok(text.as_str()),
@@ -290,12 +291,12 @@ fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Res
         Kind::WordSet(_) | Kind::Origins(_) | Kind::Gates(_) => {
             let list = list()?.join(",");
             if !list.is_empty() {
-                to.set(config, &list).map_err(|why| invalid(path, node.line, key, &why))?;
+                to.set(config, &list).map_err(|why| invalid(path, node.line, key, why))?;
             }
         }
         Kind::Gate(_) => {
             let open = scalar::boolean(text()?).ok_or_else(|| expected("true or false"))?;
-            to.set(config, &open.to_string()).map_err(|why| invalid(path, node.line, key, &why))?;
+            to.set(config, &open.to_string()).map_err(|why| invalid(path, node.line, key, why))?;
         }
         Kind::Phases(_) | Kind::Ignored | Kind::Renamed(_) => {}
     }

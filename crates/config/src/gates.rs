@@ -1,5 +1,6 @@
 //! The feature gates of `--feature-gates`.
 
+use anyhow::{anyhow, bail};
 use etch_gotext::parse_bool;
 
 /// A feature gate: its name, its maturity in etcd, and its default.
@@ -40,17 +41,17 @@ pub struct FeatureGates {
 
 impl FeatureGates {
     /// Sets gates from a list like `A=true,B=false`; the error is etcd's text.
-    pub fn set(&mut self, text: &str) -> Result<(), String> {
+    pub fn set(&mut self, text: &str) -> anyhow::Result<()> {
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let Some((name, value)) = pair.split_once('=') else {
-                return Err(format!("missing bool value for {}", pair.trim()));
+                bail!("missing bool value for {}", pair.trim());
             };
             let name = name.trim();
             let value = value.trim();
             let open = parse_bool(value)
-                .map_err(|why| format!("invalid value of {name}={value}, err: {why}"))?;
+                .map_err(|why| anyhow!("invalid value of {name}={value}, err: {why}"))?;
             let Some(at) = GATES.iter().position(|gate| gate.name == name) else {
-                return Err(format!("unrecognized feature gate: {name}"));
+                bail!("unrecognized feature gate: {name}");
             };
             self.set[at] = Some(open);
         }
@@ -118,7 +119,7 @@ mod tests {
                 "invalid value of PriorityRequest=x, err: strconv.ParseBool: parsing \"x\": invalid syntax",
             ),
         ] {
-            assert_eq!(FeatureGates::default().set(text), Err(error.to_owned()));
+            assert_eq!(FeatureGates::default().set(text).expect_err(text).to_string(), error);
         }
     }
 }

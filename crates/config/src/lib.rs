@@ -31,6 +31,8 @@ mod validate;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 pub use etch_api::ETCD_VERSION;
 pub use etch_auto_join::Mode;
 
@@ -459,12 +461,12 @@ impl Default for Tracing {
 
 /// Parses arguments (without the program's name) and the text of a configuration file as the server
 /// does at startup. Does not validate the result or fill in derived values.
-pub fn read(args: &[String], file: Option<&str>) -> Result<Config, String> {
+pub fn read(args: &[String], file: Option<&str>) -> anyhow::Result<Config> {
     let mut config = Config::default();
-    parse::command_line(&mut config, args).map_err(|error| format!("{error:?}"))?;
+    parse::command_line(&mut config, args).map_err(|error| anyhow!("{error:?}"))?;
     if let Some(text) = file {
         file::apply(&mut config, "config file", text.as_bytes(), &mut Vec::new())
-            .map_err(|error| format!("{error:?}"))?;
+            .map_err(|error| anyhow!("{error:?}"))?;
     }
     Ok(config)
 }

@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::fs;
 
+use anyhow::anyhow;
 use etch_gotext::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Key, Node, Value, scalar};
 
@@ -50,15 +51,15 @@ const KEYS: &str = "name, user, certificate, address, prefix, requests-per-secon
                     bytes-per-second, large-ranges, watchers, stored-bytes";
 
 /// Reads the bytes of the file at `path`.
-pub fn read(path: &str) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| format!("open {path}: {}", os_error_text(&error)))
+pub fn read(path: &str) -> anyhow::Result<Vec<u8>> {
+    fs::read(path).map_err(|error| anyhow!("open {path}: {}", os_error_text(&error)))
 }
 
 /// Parses the content of a limits file. `path` is used only in messages.
-pub fn parse(path: &str, bytes: &[u8]) -> Result<Limits, String> {
+pub fn parse(path: &str, bytes: &[u8]) -> anyhow::Result<Limits> {
     let located = |Invalid { line, why }| format!("{path}:{line}: {why}");
     let mut duplicates = Vec::new();
-    let rules = rules(bytes, &mut duplicates).map_err(located)?;
+    let rules = rules(bytes, &mut duplicates).map_err(|invalid| anyhow!(located(invalid)))?;
     let mut warnings: Vec<String> = duplicates.into_iter().map(located).collect();
     if rules.is_empty() {
         warnings.push(format!("{path}: the limits file has no limits: no request is limited"));
@@ -67,7 +68,7 @@ pub fn parse(path: &str, bytes: &[u8]) -> Result<Limits, String> {
 }
 
 /// Reads and parses the file at `path`.
-pub(super) fn load(path: &str) -> Result<Limits, String> {
+pub(super) fn load(path: &str) -> anyhow::Result<Limits> {
     parse(path, &read(path)?)
 }
 

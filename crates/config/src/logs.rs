@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use etch_os::logging::{Callback, Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
 
@@ -12,34 +13,33 @@ use crate::{Config, table};
 impl Config {
     /// Opens the log targets. A callback replaces the default target. The error messages match
     /// etcd's.
-    pub(super) fn open_log(&self, callback: Option<Callback>) -> Result<Logger, String> {
+    pub(super) fn open_log(&self, callback: Option<Callback>) -> anyhow::Result<Logger> {
         let (level, format, rotation) = self.log_settings()?;
         let mut targets: Vec<String> = self.log_outputs.iter().cloned().collect();
         targets.retain(|target| callback.is_none() || target != "default");
-        let outputs =
-            Outputs::open(&targets, rotation.as_ref()).map_err(|error| error.to_string())?;
+        let outputs = Outputs::open(&targets, rotation.as_ref())?;
         Ok(Logger::new(level, format, outputs.with_callback(callback)))
     }
 
     /// Parses and checks the flags of the log.
-    pub(super) fn log_settings(&self) -> Result<(Level, Format, Option<Rotation>), String> {
+    pub(super) fn log_settings(&self) -> anyhow::Result<(Level, Format, Option<Rotation>)> {
         match self.logger.as_str() {
             "zap" => {}
-            "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
-            other => return Err(format!("unknown logger option {other:?}")),
+            "capnslog" => bail!("--logger=capnslog is removed in v3.5"),
+            other => bail!("unknown logger option {other:?}"),
         }
         let targets: Vec<String> = self.log_outputs.iter().cloned().collect();
         if targets.len() > 1 && self.log_outputs.contains("default") {
-            return Err("multi logoutput for \"default\" is not supported yet".to_owned());
+            bail!("multi logoutput for \"default\" is not supported yet");
         }
         let rotation = self.rotation(&targets)?;
         let level = Level::parse(&self.log_level)
-            .ok_or_else(|| format!("unrecognized level: {:?}", self.log_level))?;
+            .ok_or_else(|| anyhow!("unrecognized level: {:?}", self.log_level))?;
         let format = match self.log_format.as_str() {
             "json" | "" => Format::Json,
             "console" => Format::Console,
             other => {
-                return Err(format!("unknown log format: {other}, supported values json, console"));
+                bail!("unknown log format: {other}, supported values json, console");
             }
         };
         Ok((level, format, rotation))
@@ -50,24 +50,24 @@ impl Config {
     }
 
     /// Opens the access log, if one is configured.
-    pub fn open_access_log(&self) -> Result<Option<LineFile>, String> {
+    pub fn open_access_log(&self) -> anyhow::Result<Option<LineFile>> {
         if self.access_log.is_empty() {
             return Ok(None);
         }
         let rotation = if self.enable_log_rotation { Some(self.rotation_rules()?) } else { None };
         let file = LineFile::open(&self.access_log, rotation.as_ref());
-        file.map(Some).map_err(|error| format!("--access-log: {error}"))
+        file.map(Some).map_err(|error| anyhow!("--access-log: {error}"))
     }
 
     /// Checks that the access log can be opened, before the server touches its data. A pipe is skipped: closing it
     /// again would give its reader an end of file.
-    pub(super) fn check_access_log(&self) -> Result<(), String> {
+    pub(super) fn check_access_log(&self) -> anyhow::Result<()> {
         // `--check-config` must not create the file. The check may run as root, and the server
         // could then not write to the file.
         if self.check_config {
             let dir = Path::new(&self.access_log).parent().filter(|dir| *dir != Path::new(""));
             return match dir.filter(|dir| !dir.is_dir()) {
-                Some(dir) => Err(format!("--access-log: {} is not a directory", dir.display())),
+                Some(dir) => Err(anyhow!("--access-log: {} is not a directory", dir.display())),
                 None => Ok(()),
             };
         }
@@ -75,7 +75,7 @@ impl Config {
         if is_pipe { Ok(()) } else { self.open_access_log().map(drop) }
     }
 
-    fn rotation(&self, targets: &[String]) -> Result<Option<Rotation>, String> {
+    fn rotation(&self, targets: &[String]) -> anyhow::Result<Option<Rotation>> {
         if !self.enable_log_rotation {
             return Ok(None);
         }
@@ -86,9 +86,10 @@ impl Config {
         // log goes to stderr.
         let is_moot = files == 0 && targets.len() == 1 && !self.has_access_file();
         if files > 1 || is_moot {
-            return Err("--log-outputs requires a single file path when \
+            bail!(
+                "--log-outputs requires a single file path when \
                  --log-rotate-config-json is defined"
-                .to_owned());
+            );
         }
         self.rotation_rules().map(Some)
     }
@@ -96,7 +97,7 @@ impl Config {
     /// Parses `--log-rotation-config-json`. Keys are case-insensitive, as in Go; etcd's help writes
     /// `MaxSize`. A negative limit counts as 0, which for `maxage` and `maxbackups` means
     /// unlimited, as in etcd. A null value keeps the default.
-    fn rotation_rules(&self) -> Result<Rotation, String> {
+    fn rotation_rules(&self) -> anyhow::Result<Rotation> {
         let read = || -> Result<Rotation, serde_json::Error> {
             let keys: Map<String, Value> = serde_json::from_str(&self.log_rotation_config_json)?;
             let given = keys.into_iter().filter(|(_, value)| !value.is_null());
@@ -110,9 +111,9 @@ impl Config {
         };
         read().map_err(|error| {
             if error.is_data() {
-                format!("invalid log rotation config: {error}")
+                anyhow!("invalid log rotation config: {error}")
             } else {
-                format!("improperly formatted log rotation config: {error}")
+                anyhow!("improperly formatted log rotation config: {error}")
             }
         })
     }
@@ -126,7 +127,7 @@ mod tests {
     fn the_rotation_is_read_as_in_go() {
         let rules = |json: &str| {
             let config = Config { log_rotation_config_json: json.to_owned(), ..Config::default() };
-            config.rotation_rules()
+            config.rotation_rules().map_err(|error| error.to_string())
         };
         let wanted = Rotation { maxsize: 7, maxbackups: 3, ..Rotation::default() };
         assert_eq!(rules(r#"{"MaxSize": 7, "maxbackups": 3, "other": 1}"#), Ok(wanted));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{anyhow, bail};
 use etch_os::logging::Level;
 use serde_json::json;
 
@@ -131,7 +132,7 @@ pub(super) fn environment(
     config: &mut Config,
     env: &[(String, String)],
     notes: &mut Vec<Note>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut result = Ok(());
     let mut used = BTreeSet::new();
     let given: BTreeMap<String, String> =
@@ -148,7 +149,7 @@ pub(super) fn environment(
         let value = if flag.is_of_archive() { without_line_break(value) } else { value };
         let set = |config: &mut Config| {
             flag.set(config, value)
-                .map_err(|why| format!("invalid value {value:?} for {name}: {why}"))
+                .map_err(|why| anyhow!("invalid value {value:?} for {name}: {why}"))
         };
         let is_set = match flag.is_in_etcd {
             true => set(config).map_err(|error| result = Err(error)).is_ok(),
@@ -175,14 +176,14 @@ fn leftovers(
     used: &BTreeSet<String>,
     given: &BTreeMap<String, String>,
     notes: &mut Vec<Note>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     for (name, value) in env.iter().filter(|(name, _)| !used.contains(name)) {
         let shadowing = given.get(name).and_then(|flag| table::find(flag));
         if shadowing.is_some_and(|flag| flag.is_in_etcd) {
-            return Err(format!(
+            bail!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {name}"
-            ));
+            );
         }
         if shadowing.is_some() {
             notes.push(Note::new(

@@ -1,5 +1,6 @@
 //! `--replica-of`, `--replica-feed` and their checks.
 
+use anyhow::{anyhow, bail};
 use etch_os::logging::Level;
 use serde_json::json;
 
@@ -9,10 +10,10 @@ use crate::{Config, Mode, urls};
 
 impl Config {
     /// Returns the peer URLs in `--replica-of`, which the replica may follow.
-    pub fn replica_sources(&self) -> Result<Vec<String>, String> {
+    pub fn replica_sources(&self) -> anyhow::Result<Vec<String>> {
         let given: Vec<&str> = self.replica_of.split(',').map(str::trim).collect();
         let mut sources = urls::parse_peer_urls(&given)
-            .map_err(|why| format!("--replica-of takes peer URLs: {why}"))?;
+            .map_err(|why| anyhow!("--replica-of takes peer URLs: {why}"))?;
         sources.dedup();
         Ok(sources)
     }
@@ -25,7 +26,7 @@ impl Config {
         command_line: &Config,
         env: &[(String, String)],
         notes: &mut Vec<Note>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let configs = [&*self, command_line];
         require_read("replica-of", |config| &config.replica_of, configs, env, notes)?;
         require_read("replica-feed", |config| &config.replica_feed, configs, env, notes)?;
@@ -43,7 +44,7 @@ impl Config {
             (self.archive.has_url(), "--archive-url"),
         ];
         if let Some((_, flag)) = refused.iter().find(|(is_given, _)| *is_given) {
-            return Err(format!("--replica-of cannot be used with {flag}: a replica is no member"));
+            bail!("--replica-of cannot be used with {flag}: a replica is no member");
         }
         // Open no peer port by default. Only other replicas need it, and a member on this machine
         // may already use the default port.
@@ -55,9 +56,9 @@ impl Config {
         if let Some(url) = self.listen_peer_urls.iter().find(|url| !url.is_tls())
             && !self.peer_tls.options.trusted_ca_file.is_empty()
         {
-            return Err(format!(
+            bail!(
                 "--replica-of with --peer-trusted-ca-file needs TLS on the peer port, but {url} has none"
-            ));
+            );
         }
         const OF_MEMBERS: [&str; 9] = [
             "initial-",

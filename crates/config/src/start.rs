@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_os::logging::{Callback, Level, Logger};
 use etch_os::{log_info, log_warn};
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::{Config, check, help, limits, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
 /// cannot validate.
-pub type Check = fn(&Config) -> Result<(), String>;
+pub type Check = fn(&Config) -> anyhow::Result<()>;
 
 /// The outcome of loading a configuration.
 #[derive(Debug)]
@@ -72,7 +73,7 @@ pub fn from_flags(
     flags: impl IntoIterator<Item = String>,
     check: Check,
     on_log: Option<Callback>,
-) -> Result<(Config, Logger), String> {
+) -> anyhow::Result<(Config, Logger)> {
     let args: Vec<String> = ["etch".to_owned()].into_iter().chain(flags).collect();
     let mut notes = Vec::new();
     match load(&args, &[], check, on_log, &mut notes) {
@@ -80,10 +81,10 @@ pub fn from_flags(
             log_reading(&log, &notes, &args);
             Ok((finish(*config, &args, &log), log))
         }
-        Loaded::Refuse(error) => Err(error),
+        Loaded::Refuse(error) => Err(anyhow!(error)),
         // Keep only the first line, which is the error. The rest is the usage text.
-        Loaded::Complain(text, _) => Err(text.lines().next().unwrap_or_default().to_owned()),
-        Loaded::Print(_) => Err("--help, --version and --check-config start no server".to_owned()),
+        Loaded::Complain(text, _) => Err(anyhow!("{}", text.lines().next().unwrap_or_default())),
+        Loaded::Print(_) => Err(anyhow!("--help, --version and --check-config start no server")),
     }
 }
 
@@ -149,7 +150,7 @@ pub(super) fn load(
             Err(FileError::Url(error)) => return Loaded::Complain(format!("{error}\n"), 1),
             Err(FileError::Invalid(error)) => {
                 notes.clear();
-                Err(error)
+                Err(anyhow!(error))
             }
             Ok(()) => Ok(()),
         }
@@ -175,7 +176,7 @@ pub(super) fn load(
     }
     match validated.and_then(|()| config.open_log(on_log)) {
         Ok(log) => Loaded::Serve(Box::new(config), log),
-        Err(error) => Loaded::Refuse(error),
+        Err(error) => Loaded::Refuse(error.to_string()),
     }
 }
 
@@ -183,12 +184,12 @@ fn from_command_line(
     config: &mut Config,
     env: &[(String, String)],
     notes: &mut Vec<Note>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     // An invalid limits file is fatal only if it is given on the command line. If it is given in
     // the environment or the configuration file, the server starts and loads the file once it is
     // valid.
     if !config.limits_file.is_empty() {
-        limits::load(&config.limits_file).map_err(|why| format!("--limits-file: {why}"))?;
+        limits::load(&config.limits_file).map_err(|why| anyhow!("--limits-file: {why}"))?;
     }
     parse::environment(config, env, notes)?;
     let least = Config::default().raft_read_timeout;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use Kind::*;
+use anyhow::{anyhow, bail};
 use etch_gotext::{self as go, ParseError};
 
 use crate::Config;
@@ -119,10 +120,10 @@ impl Flag {
 
     /// Parses and sets the value, and records that the flag was given. For a flag that etcd has,
     /// the error message matches etcd's.
-    pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
-        self.check_sign(text)?;
+    pub fn set(&self, config: &mut Config, text: &str) -> anyhow::Result<()> {
+        self.check_sign(text).map_err(anyhow::Error::msg)?;
         self.kind.set(config, text).map_err(|why| match self.kind {
-            Size(_) if !self.is_in_etcd => format!("{why}: expected {A_SIZE}"),
+            Size(_) if !self.is_in_etcd => anyhow!("{why}: expected {A_SIZE}"),
             _ => why,
         })?;
         self.mark_given(config);
@@ -179,40 +180,35 @@ impl Kind {
 
     /// Parses `text` in command-line syntax and stores the value in `config`. Returns the parser's
     /// message on an error.
-    pub fn set(self, config: &mut Config, text: &str) -> Result<(), String> {
+    pub fn set(self, config: &mut Config, text: &str) -> anyhow::Result<()> {
+        let flag_error = |error: ParseError| anyhow!(error.flag_text());
         match self.current() {
             Text(field) => text.clone_into(field(config)),
             Switch(field) => {
-                *field(config) = go::parse_bool(text).map_err(ParseError::flag_text)?;
+                *field(config) = go::parse_bool(text).map_err(flag_error)?;
             }
-            Unsigned(field) => {
-                *field(config) = go::parse_uint(text, 0).map_err(ParseError::flag_text)?
-            }
+            Unsigned(field) => *field(config) = go::parse_uint(text, 0).map_err(flag_error)?,
             Unsigned32(field) => *field(config) = go::parse_uint32(text, 0)?,
-            Signed(field) => {
-                *field(config) = go::parse_int(text, 0).map_err(ParseError::flag_text)?
-            }
+            Signed(field) => *field(config) = go::parse_int(text, 0).map_err(flag_error)?,
             Size(field) => {
-                *field(config) =
-                    go::parse_bytes(text, go::parse_uint).map_err(ParseError::flag_text)?
+                *field(config) = go::parse_bytes(text, go::parse_uint).map_err(flag_error)?
             }
             SignedSize(field) => {
-                *field(config) =
-                    go::parse_bytes(text, go::parse_int).map_err(ParseError::flag_text)?
+                *field(config) = go::parse_bytes(text, go::parse_int).map_err(flag_error)?
             }
             Mebibytes(field) => {
                 let number = go::parse_uint(text, 0).or_else(|error| mebibytes(text).ok_or(error));
-                *field(config) = number.map_err(ParseError::flag_text)?;
+                *field(config) = number.map_err(flag_error)?;
             }
             Time(field) => {
-                let nanos = go::parse_duration(text).map_err(|_| "parse error")?;
+                let nanos = go::parse_duration(text).map_err(|_| anyhow!("parse error"))?;
                 *field(config) = non_negative(nanos);
             }
             TimeWithDays(field) => {
                 let nanos = go::parse_duration_with_days(text);
-                *field(config) = non_negative(
-                    nanos.map_err(|_| "parse error: expected a duration like 10s, 6h or 90d")?,
-                );
+                *field(config) = non_negative(nanos.map_err(|_| {
+                    anyhow!("parse error: expected a duration like 10s, 6h or 90d")
+                })?);
             }
             // An empty URL list keeps the previous value.
             Urls(_) if text.is_empty() => {}
@@ -230,15 +226,15 @@ impl Kind {
                 *field(config) = urls::parse_list(text)?.iter().map(Url::to_string).collect();
             }
             Choice(choices, field) if choices.contains(&text) => text.clone_into(field(config)),
-            Choice(..) => return Err("invalid value".to_owned()),
+            Choice(..) => bail!("invalid value"),
             Phases(choices) => {
                 if let Some(bad) = text.split(',').find(|phase| !choices.contains(phase)) {
-                    return Err(format!("invalid value {bad:?}"));
+                    bail!("invalid value {bad:?}");
                 }
             }
             Gates(field) => field(config).set(text)?,
             Gate(name) => {
-                let open = go::parse_bool(text).map_err(ParseError::flag_text)?;
+                let open = go::parse_bool(text).map_err(flag_error)?;
                 config.feature_gates.set(&format!("{name}={open}"))?;
             }
             Ignored | Renamed(_) => {}

@@ -22,7 +22,7 @@ impl Config {
 
 /// Returns the complete TLS options for either clients or peers, with the shared versions and
 /// cipher suites added.
-pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {
+pub fn options(tls: &Tls, config: &Config) -> anyhow::Result<Options> {
     Ok(Options {
         cipher_suites: config.cipher_suites.clone(),
         min_version: Version::parse(&config.tls_min_version)?.unwrap_or_default(),
@@ -40,7 +40,7 @@ impl Tls {
 
 /// Returns the TLS options for peer connections. With self-signed certificates, the verification
 /// flags are ignored, as in etcd, because no member could pass verification.
-pub fn peer_options(config: &Config) -> Result<Options, String> {
+pub fn peer_options(config: &Config) -> anyhow::Result<Options> {
     if config.peer_tls.is_self_signed() {
         return options(&Tls::default(), config);
     }

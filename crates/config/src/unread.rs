@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use etch_os::logging::Level;
 use serde_json::json;
 
@@ -31,11 +32,11 @@ pub(super) fn check(
     command_line: Config,
     env: &[(String, String)],
     notes: &mut Vec<Note>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let is_invalid =
         |note: &&Note| note.kind == NoteKind::Ignored && is_of_archive(note.text("setting"));
     if let Some(note) = notes.iter().find(is_invalid).filter(|_| config.archive.has_url()) {
-        return Err(note.text("error").into());
+        bail!("{}", note.text("error"));
     }
     let mut unread = unknown(env, notes);
     if !config.config_file.is_empty() {
@@ -51,9 +52,9 @@ pub(super) fn check(
         let effect = if !config.archive.is_on() {
             "; this member makes no backup"
         } else if words.contains("-read") || words.ends_with("only") {
-            return Err(format!(
+            bail!(
                 "{name} {cause}, and the member would write to the archive; see --archive-read-only"
-            ));
+            );
         } else if may_be_retention {
             config.archive.retention = Duration::ZERO;
             "; since the retention is in doubt, this member deletes nothing from the archive"
@@ -118,7 +119,7 @@ mod tests {
 
     /// Loads a configuration, and returns the retention in days or the error. With `keys`, the
     /// archive URL is given in a configuration file instead of a flag.
-    fn retention(keys: Option<&str>, env: &[(&str, &str)]) -> Result<u64, String> {
+    fn retention(keys: Option<&str>, env: &[(&str, &str)]) -> anyhow::Result<u64> {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let text = format!(
             "archive-url: file:///a\narchive-unencrypted: true\n{}",
@@ -131,7 +132,7 @@ mod tests {
         };
         match run(&args, env).0 {
             Loaded::Serve(config, _) => Ok(config.archive.retention.as_secs() / 86_400),
-            other => Err(format!("{other:?}")),
+            other => anyhow::bail!("{other:?}"),
         }
     }
 
@@ -163,7 +164,7 @@ mod tests {
             (Some("archive-retention: 2160h"), "ETCD_ARCHIVE_RETENTION", 90),
             (Some("archive-retention: 30d"), "ETCD_ARCHIVE_BUCKET", 30),
         ] {
-            assert_eq!(retention(keys, &[(name, "90d")]), Ok(days), "{keys:?} {name}");
+            assert_eq!(retention(keys, &[(name, "90d")]).expect(name), days, "{keys:?} {name}");
         }
     }
 
@@ -174,7 +175,9 @@ mod tests {
             (None, "ETCD_ARCHIVE_READ_ONLY", "yes"),
             (Some(""), "ETCD_ARCHIVE_READ_ONLY", "true"),
         ] {
-            assert!(retention(keys, &[(name, value)]).is_err_and(|why| why.contains(name)));
+            assert!(
+                retention(keys, &[(name, value)]).is_err_and(|why| why.to_string().contains(name))
+            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! Validates the configuration as a whole, with etcd's error messages, and refuses flags that would
 //! be dangerous to ignore.
 
+use anyhow::{anyhow, bail};
 use etch_os::logging::Level;
 use etch_tls::Version;
 use serde_json::json;
@@ -29,7 +30,7 @@ pub(super) const GATES_IN_USE: [&str; 6] = [
 
 impl Config {
     /// Checks all settings. The limits file and the TLS files are not read.
-    pub(super) fn validate(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+    pub(super) fn validate(&self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         self.log_settings()?;
         for listen in
             [&self.listen_peer_urls, &self.listen_client_urls, &self.listen_client_http_urls]
@@ -50,12 +51,12 @@ impl Config {
                 kind: NoteKind::Refusal,
                 ..warn("advertise client URLs are not set")
             });
-            return Err(UNSET_ADVERTISE.to_owned());
+            bail!(UNSET_ADVERTISE);
         }
         match self.auto_compaction_mode.as_str() {
             "periodic" | "revision" => {}
-            "" => return Err("undefined auto-compaction-mode".to_owned()),
-            other => return Err(format!("unknown auto-compaction-mode {other:?}")),
+            "" => bail!("undefined auto-compaction-mode"),
+            other => bail!("unknown auto-compaction-mode {other:?}"),
         }
         self.check_extensions()?;
         self.warn_of_risky_values(notes);
@@ -70,31 +71,31 @@ impl Config {
         self.check_tls_versions()?;
         self.check_compaction(notes)?;
         if !matches!(self.auth_token.split(',').next(), Some("simple" | "jwt" | "")) {
-            return Err("auth: invalid auth options".to_owned());
+            bail!("auth: invalid auth options");
         }
         self.warn_of_unused_flags(notes);
         Ok(())
     }
 
-    fn check_advertised(&self) -> Result<(), String> {
+    fn check_advertised(&self) -> anyhow::Result<()> {
         let peers = &self.initial_advertise_peer_urls;
         urls::check_host_given(peers).map_err(|why| {
             let list = urls::join(peers);
-            format!("--initial-advertise-peer-urls {list:?} must be \"host:port\" ({why})")
+            anyhow!("--initial-advertise-peer-urls {list:?} must be \"host:port\" ({why})")
         })?;
         let clients = &self.advertise_client_urls;
         urls::check_host_given(clients).map_err(|why| {
             let list = urls::join(clients);
-            format!(
+            anyhow!(
                 "--advertise-client-urls {list:?} must be in the format \"host:port\", \
                  \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" ({why})"
             )
         })
     }
 
-    fn check_cluster_flags(&self) -> Result<(), String> {
+    fn check_cluster_flags(&self) -> anyhow::Result<()> {
         if !matches!(self.initial_cluster_state.as_str(), "new" | "existing") {
-            return Err(format!("unexpected clusterState {:?}", self.initial_cluster_state));
+            bail!("unexpected clusterState {:?}", self.initial_cluster_state);
         }
         let discovery = &self.discovery;
         let ways = [
@@ -103,52 +104,54 @@ impl Config {
             !discovery.endpoints.is_empty(),
         ];
         if ways.iter().filter(|set| **set).count() > 1 {
-            return Err("multiple discovery or bootstrap flags are set. Choose one of \
+            bail!(
+                "multiple discovery or bootstrap flags are set. Choose one of \
                  \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
-                .to_owned());
+            );
         }
         if discovery.token.is_empty() != discovery.endpoints.is_empty() {
-            return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
+            bail!("both --discovery-token and --discovery-endpoints must be set");
         }
         if discovery.endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
-            return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
+            bail!("--discovery-endpoints must not contain empty endpoints");
         }
         if discovery.fallback == "proxy" {
-            return Err("v2 proxy is deprecated, and --discovery-fallback can't be configured as \
+            bail!(
+                "v2 proxy is deprecated, and --discovery-fallback can't be configured as \
                  \"proxy\""
-                .to_owned());
+            );
         }
         Ok(())
     }
 
-    fn check_times(&self) -> Result<(), String> {
+    fn check_times(&self) -> anyhow::Result<()> {
         const MAX_ELECTION_MS: u64 = 50_000;
         let tick = self.heartbeat_interval;
         let election = self.election_timeout;
         if tick == 0 {
-            return Err(format!("--heartbeat-interval must be >0 (set to {tick}ms)"));
+            bail!("--heartbeat-interval must be >0 (set to {tick}ms)");
         }
         if election == 0 {
-            return Err(format!("--election-timeout must be >0 (set to {election}ms)"));
+            bail!("--election-timeout must be >0 (set to {election}ms)");
         }
         if tick.saturating_mul(5) > election {
-            return Err(format!(
+            bail!(
                 "--election-timeout[{election}ms] should be at least as 5 times as \
                  --heartbeat-interval[{tick}ms]"
-            ));
+            );
         }
         if election > MAX_ELECTION_MS {
-            return Err(format!(
+            bail!(
                 "--election-timeout[{election}ms] is too long, and should be set less than \
                  {MAX_ELECTION_MS}ms"
-            ));
+            );
         }
         Ok(())
     }
 
     /// Validates the settings that can come from flags that etcd 3.7 lacks: etch's own flags and
     /// deprecated flag names.
-    pub(super) fn check_extensions(&self) -> Result<(), String> {
+    pub(super) fn check_extensions(&self) -> anyhow::Result<()> {
         const MILLION: i64 = 1_000_000;
         let rate = self.tracing.sampling_rate;
         if self.tracing.enable && !(0..=MILLION).contains(&rate) {
@@ -157,24 +160,25 @@ impl Config {
             } else {
                 "tracing sampling rate must be less than 1000000"
             };
-            return Err(format!("distributed tracing configurition is not valid: ({why})"));
+            bail!("distributed tracing configurition is not valid: ({why})");
         }
         let gates = &self.feature_gates;
         if gates.enabled("LeaseCheckpointPersist") && !gates.enabled("LeaseCheckpoint") {
-            return Err("enabling feature gate LeaseCheckpointPersist requires enabling \
+            bail!(
+                "enabling feature gate LeaseCheckpointPersist requires enabling \
                  feature gate LeaseCheckpoint"
-                .to_owned());
+            );
         }
         self.check_console()?;
         self.check_access_log()?;
         if self.access_log_sample == 0 {
-            return Err("--access-log-sample must be >0 (set to 0)".to_owned());
+            bail!("--access-log-sample must be >0 (set to 0)");
         }
         if self.compact_hash_check_time.is_zero() {
-            return Err(format!(
+            bail!(
                 "--compact-hash-check-time must be >0 (set to {})",
                 etch_gotext::duration(self.compact_hash_check_time)
-            ));
+            );
         }
         Ok(())
     }
@@ -197,7 +201,7 @@ impl Config {
         }
     }
 
-    fn check_compaction(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+    fn check_compaction(&self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         if let AutoCompaction::Revision(kept) = self.auto_compaction()?
             && self.auto_compaction_retention.parse() != Ok(kept)
         {
@@ -211,29 +215,30 @@ impl Config {
         Ok(())
     }
 
-    fn check_tls_versions(&self) -> Result<(), String> {
+    fn check_tls_versions(&self) -> anyhow::Result<()> {
         let min = Version::parse(&self.tls_min_version)?;
         let max = Version::parse(&self.tls_max_version)?;
         if max.is_some() && min > max {
-            return Err(format!(
+            bail!(
                 "min version ({}) is greater than max version ({})",
-                self.tls_min_version, self.tls_max_version
-            ));
+                self.tls_min_version,
+                self.tls_max_version
+            );
         }
         if min == Some(Version::Tls13) && !self.cipher_suites.is_empty() {
-            return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
+            bail!("cipher suites cannot be configured when only TLS1.3 is enabled");
         }
         Ok(())
     }
 
     /// Refuses a console URL without TLS if client certificates are required, because clients could
     /// use that URL to bypass the requirement.
-    fn check_console(&self) -> Result<(), String> {
+    fn check_console(&self) -> anyhow::Result<()> {
         urls::check_bind(&self.listen_console_urls)?;
         let demands_certificates = options(&self.client_tls, self)?.demands_certificates();
         let plain = self.listen_console_urls.iter().find(|url| !url.is_tls());
         match plain.filter(|_| demands_certificates) {
-            Some(url) => Err(format!(
+            Some(url) => Err(anyhow!(
                 "--client-cert-auth or --trusted-ca-file asks clients for a certificate, and \
                  --listen-console-urls would let them in without one: use https:// instead of {url}"
             )),

@@ -94,6 +94,7 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
         // As in etcdctl, an invalid value leaves the flag unchanged. Unlike etcdctl, log a warning.
         if let Err(why) = matches.set(flag, &value) {
             let name = variable(flag);
+            let why = why.to_string();
             let fields = [("environment-variable", name.as_str()), ("error", why.as_str())];
             log::line("warn", "invalid value of environment variable is not heeded", &fields);
         }

@@ -123,7 +123,8 @@ fn open(path: &str) -> io::Result<File> {
 
 fn read(mut file: &File, mut each: impl FnMut(Record) -> Result<(), String>) -> Result<(), String> {
     file.rewind().map_err(|why| why.to_string())?;
-    export::read(file, &mut each)
+    export::read(file, &mut |record| each(record).map_err(anyhow::Error::msg))
+        .map_err(|e| e.to_string())
 }
 
 /// Validates the whole file. Returns the number of keys, and the number of keys that had a lease.

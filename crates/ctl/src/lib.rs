@@ -91,11 +91,11 @@ pub fn run(program: Program, words: impl IntoIterator<Item = OsString>) -> u8 {
 }
 
 /// Returns the failure for invalid command-line arguments.
-fn bad_args(text: impl Into<String>) -> Failure {
+fn bad_args(text: impl std::fmt::Display) -> Failure {
     Failure::new(exit::BAD_ARGS, text)
 }
 
 /// Returns the failure for an unsupported flag value or output format.
-fn bad_feature(text: impl Into<String>) -> Failure {
+fn bad_feature(text: impl std::fmt::Display) -> Failure {
     Failure::new(exit::BAD_FEATURE, text)
 }

@@ -8,7 +8,7 @@ use etch_cli::Failure;
 use crate::{exit, words};
 
 /// Returns the failure for an invalid line of input.
-pub fn invalid(text: impl Into<String>) -> Failure {
+pub fn invalid(text: impl std::fmt::Display) -> Failure {
     Failure::new(exit::INVALID_INPUT, text)
 }
 

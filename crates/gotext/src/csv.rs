@@ -1,16 +1,30 @@
 //! One line of CSV, the format of flags that take lists.
 
+use std::fmt;
+
+/// A misplaced or missing quote in a line of CSV. Displays as the message of Go's `encoding/csv`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CsvError {
+    column: usize,
+    why: &'static str,
+}
+
+impl fmt::Display for CsvError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "parse error on line 1, column {}: {}", self.column, self.why)
+    }
+}
+
+impl std::error::Error for CsvError {}
+
 /// Splits a line of CSV into fields, as Go's `encoding/csv` does. A quoted field may contain
 /// commas, and `""` for a quote.
 ///
 /// # Errors
 ///
-/// Returns an error message in Go's format if a quote is misplaced or missing.
-pub fn csv(text: &str) -> Result<Vec<String>, String> {
-    let wrong = |rest: &str, why: &str| {
-        let column = text.len() - rest.len() + 1;
-        format!("parse error on line 1, column {column}: {why}")
-    };
+/// Returns an error if a quote is misplaced or missing.
+pub fn csv(text: &str) -> Result<Vec<String>, CsvError> {
+    let wrong = |rest: &str, why| CsvError { column: text.len() - rest.len() + 1, why };
     let mut fields = Vec::new();
     let mut rest = text;
     loop {
@@ -71,7 +85,7 @@ mod tests {
             ("\"a\"b", "parse error on line 1, column 4: extraneous or missing \" in quoted-field"),
             ("\"a", "parse error on line 1, column 3: extraneous or missing \" in quoted-field"),
         ] {
-            assert_eq!(csv(text), Err(why.to_owned()), "{text}");
+            assert_eq!(csv(text).expect_err(text).to_string(), why);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Durations such as `1m30s`, as Go's `time` package reads and prints them.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::quote;
@@ -7,12 +8,42 @@ use crate::quote;
 /// The magnitude of the smallest `i64`.
 const LIMIT: u64 = 1 << 63;
 
+/// Why a text is not a duration. Displays as the message of Go's `time.ParseDuration`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DurationError {
+    /// This text is malformed or out of range.
+    Invalid(String),
+    /// A number in this text has no unit.
+    MissingUnit(String),
+    /// A number has an unknown unit.
+    UnknownUnit {
+        /// The unknown unit.
+        unit: String,
+        /// The whole duration.
+        text: String,
+    },
+}
+
+impl fmt::Display for DurationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(text) => write!(f, "time: invalid duration {}", quote(text)),
+            Self::MissingUnit(text) => write!(f, "time: missing unit in duration {}", quote(text)),
+            Self::UnknownUnit { unit, text } => {
+                write!(f, "time: unknown unit {} in duration {}", quote(unit), quote(text))
+            }
+        }
+    }
+}
+
+impl std::error::Error for DurationError {}
+
 /// Parses a duration as Go's `time.ParseDuration` does, and returns nanoseconds.
 ///
 /// # Errors
 ///
-/// Returns Go's error message if the duration is malformed or out of range.
-pub fn parse_duration(text: &str) -> Result<i64, String> {
+/// Returns an error if the duration is malformed or out of range.
+pub fn parse_duration(text: &str) -> Result<i64, DurationError> {
     parse(text, false)
 }
 
@@ -21,13 +52,13 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
 ///
 /// # Errors
 ///
-/// Returns Go's error message if the duration is malformed or out of range.
-pub fn parse_duration_with_days(text: &str) -> Result<i64, String> {
+/// Returns an error if the duration is malformed or out of range.
+pub fn parse_duration_with_days(text: &str) -> Result<i64, DurationError> {
     parse(text, true)
 }
 
-fn parse(text: &str, has_days: bool) -> Result<i64, String> {
-    let invalid = || format!("time: invalid duration {}", quote(text));
+fn parse(text: &str, has_days: bool) -> Result<i64, DurationError> {
+    let invalid = || DurationError::Invalid(text.to_owned());
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     match rest {
         "0" => return Ok(0),
@@ -45,7 +76,7 @@ fn parse(text: &str, has_days: bool) -> Result<i64, String> {
         let end = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
         let (name, next) = after.split_at(end);
         let unit: u64 = match name {
-            "" => return Err(format!("time: missing unit in duration {}", quote(text))),
+            "" => return Err(DurationError::MissingUnit(text.to_owned())),
             "ns" => 1,
             "us" | "µs" | "μs" => 1_000,
             "ms" => 1_000_000,
@@ -54,11 +85,10 @@ fn parse(text: &str, has_days: bool) -> Result<i64, String> {
             "h" => 3_600_000_000_000,
             "d" if has_days => 86_400_000_000_000,
             _ => {
-                return Err(format!(
-                    "time: unknown unit {} in duration {}",
-                    quote(name),
-                    quote(text)
-                ));
+                return Err(DurationError::UnknownUnit {
+                    unit: name.to_owned(),
+                    text: text.to_owned(),
+                });
             }
         };
         total += u128::from(whole) * u128::from(unit) + fraction_of(unit, fraction);
@@ -170,13 +200,14 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Ok(nanos), "{text}");
         }
+        let error_of = |text: &str| parse_duration(text).expect_err(text).to_string();
         for text in ["", "x", "-", ".s", "9999999h", "9223372036854775808ns"] {
-            assert_eq!(parse_duration(text), Err(format!("time: invalid duration \"{text}\"")));
+            assert_eq!(error_of(text), format!("time: invalid duration \"{text}\""));
         }
         for text in ["5", "-1", "5s3", "1.2.3s"] {
             let error = format!("time: missing unit in duration \"{text}\"");
-            assert_eq!(parse_duration(text), Err(error));
+            assert_eq!(error_of(text), error);
         }
-        assert_eq!(parse_duration("5x"), Err("time: unknown unit \"x\" in duration \"5x\"".into()));
+        assert_eq!(error_of("5x"), "time: unknown unit \"x\" in duration \"5x\"");
     }
 }

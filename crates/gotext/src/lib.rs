@@ -11,8 +11,10 @@ mod printable;
 mod quote;
 mod size;
 
-pub use csv::csv;
-pub use duration::{duration, duration_ns, parse_duration, parse_duration_with_days};
+pub use csv::{CsvError, csv};
+pub use duration::{
+    DurationError, duration, duration_ns, parse_duration, parse_duration_with_days,
+};
 pub use number::{Float, ParseError, parse_bool, parse_int, parse_uint, parse_uint32};
 pub use os_error::{io_error, os_error_text};
 pub use quote::{json_string, quote, quote_list};

@@ -21,8 +21,8 @@ impl ParseError {
     }
 
     /// Returns the shorter message that Go's `flag` package prints for this error.
-    pub fn flag_text(self) -> String {
-        if self.why == RANGE { RANGE } else { "parse error" }.to_owned()
+    pub fn flag_text(self) -> &'static str {
+        if self.why == RANGE { RANGE } else { "parse error" }
     }
 }
 
@@ -129,10 +129,7 @@ mod tests {
         assert_eq!(parse_int("-0x10", 0), Ok(-16));
         assert_eq!(parse_int("+010", 10), Ok(10));
         for text in ["0x1", "1_0", "--5", "+-1", ""] {
-            assert_eq!(
-                parse_int(text, 10).map_err(ParseError::flag_text),
-                Err("parse error".into())
-            );
+            assert_eq!(parse_int(text, 10).map_err(ParseError::flag_text), Err("parse error"));
         }
     }
 

@@ -9,7 +9,7 @@ use prost::encoding::encode_varint;
 
 use crate::number;
 use crate::schema::{Field, Kind, MessageType, Schema};
-use crate::token::{Kind as Tok, Token, Tokens, fault};
+use crate::token::{Kind as Tok, ReadError, Token, Tokens};
 
 /// The maximum nesting depth of messages. Go's library allows 10,000 levels, but this reader
 /// recurses and must not overflow the stack.
@@ -17,7 +17,7 @@ const MAX_DEPTH: usize = 200;
 
 /// Converts a JSON value to encoded protobuf. `message` is the index of the message type in
 /// `schema`.
-pub fn to_wire(schema: &Schema, message: usize, value: &[u8]) -> Result<Vec<u8>, String> {
+pub fn to_wire(schema: &Schema, message: usize, value: &[u8]) -> Result<Vec<u8>, ReadError> {
     let mut reader = Reader { schema, tokens: Tokens::new(value), depth: 0 };
     let encoded = reader.message(message)?;
     let behind = reader.tokens.read()?;
@@ -41,10 +41,10 @@ enum Scalar {
 }
 
 impl Reader<'_> {
-    fn message(&mut self, at: usize) -> Result<Vec<u8>, String> {
+    fn message(&mut self, at: usize) -> Result<Vec<u8>, ReadError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(fault("exceeded max recursion depth"));
+            return Err(ReadError::TooDeep);
         }
         let kind = &self.schema.messages[at];
         let open = self.tokens.read()?;
@@ -80,7 +80,7 @@ impl Reader<'_> {
         token: &Token<'_>,
         seen: &mut [bool],
         set: &mut [bool],
-    ) -> Result<Option<Encoded>, String> {
+    ) -> Result<Option<Encoded>, ReadError> {
         let Some(at) = kind.named(name) else {
             self.tokens.skip()?;
             return Ok(None);
@@ -121,7 +121,7 @@ impl Reader<'_> {
         Ok(Some((field.number, out)))
     }
 
-    fn list(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), String> {
+    fn list(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), ReadError> {
         let open = self.tokens.read()?;
         if open.kind != Tok::ArrayOpen {
             return Err(self.tokens.unexpected(&open));
@@ -145,7 +145,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn scalar(&mut self, field: &Field) -> Result<Scalar, String> {
+    fn scalar(&mut self, field: &Field) -> Result<Scalar, ReadError> {
         let token = self.tokens.read()?;
         let found = match field.kind {
             Kind::Bool => match token.kind {
@@ -246,10 +246,10 @@ mod tests {
     use etch_api::pb::etcdserverpb as pb;
     use prost::Message;
 
-    fn read<M: Message + Default + prost::Name>(text: &str) -> Result<M, String> {
+    fn read<M: Message + Default + prost::Name>(text: &str) -> Result<M, ReadError> {
         let schema = Schema::of_the_api();
         let at = schema.place(&M::full_name()).expect("is there");
-        let wire = to_wire(&schema, at, text.as_bytes()).map_err(|e| e.replace('\u{a0}', " "))?;
+        let wire = to_wire(&schema, at, text.as_bytes())?;
         Ok(M::decode(&wire[..]).expect("good"))
     }
 
@@ -299,7 +299,7 @@ mod tests {
             (r#"{"key":"\ud800"}"#, "unexpected EOF"),
         ] {
             let got = read::<pb::RangeRequest>(text).expect_err(text);
-            assert_eq!(got, format!("proto: {want}"), "{text}");
+            assert_eq!(got.to_string(), format!("proto:\u{a0}{want}"), "{text}");
         }
         for (text, want) in [
             (r#"{"compare":{}}"#, "syntax error (line 1:12): unexpected token {"),
@@ -310,7 +310,7 @@ mod tests {
             ),
         ] {
             let got = read::<pb::TxnRequest>(text).expect_err(text);
-            assert_eq!(got, format!("proto: {want}"), "{text}");
+            assert_eq!(got.to_string(), format!("proto:\u{a0}{want}"), "{text}");
         }
     }
 }

@@ -9,6 +9,20 @@ use crate::text::quoted_byte;
 /// The maximum nesting depth, the same as in Go's JSON decoder.
 const MAX_DEPTH: usize = 10_000;
 
+/// Why a request body is not a sequence of JSON values, with the message of Go's `encoding/json`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SyntaxError {
+    /// This byte is not allowed at the place that the text describes.
+    #[error("invalid character {byte} {place}", byte = quoted_byte(*.0), place = .1)]
+    InvalidCharacter(u8, String),
+    /// Arrays and objects are nested too deeply.
+    #[error("exceeded max depth")]
+    TooDeep,
+    /// The body ends within a value.
+    #[error("unexpected EOF")]
+    UnexpectedEof,
+}
+
 /// Splits incoming bytes into complete JSON values.
 #[derive(Default)]
 pub struct Values {
@@ -16,7 +30,7 @@ pub struct Values {
     /// The number of bytes of `buffer` that have been scanned.
     looked: usize,
     scanner: Scanner,
-    failed: Option<String>,
+    failed: Option<SyntaxError>,
 }
 
 impl Values {
@@ -32,7 +46,7 @@ impl Values {
 
     /// Returns the next JSON value, or `None` if more input is needed. After a syntax error, every
     /// call returns that error.
-    pub fn take_next(&mut self) -> Result<Option<Bytes>, String> {
+    pub fn take_next(&mut self) -> Result<Option<Bytes>, SyntaxError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
@@ -59,7 +73,7 @@ impl Values {
     }
 
     /// Returns the next remaining value after the input has ended. An incomplete value is an error.
-    pub fn end(&mut self) -> Result<Option<Bytes>, String> {
+    pub fn end(&mut self) -> Result<Option<Bytes>, SyntaxError> {
         if let Some(value) = self.take_next()? {
             return Ok(Some(value));
         }
@@ -68,7 +82,7 @@ impl Values {
         }
         match self.scanner.step(b' ') {
             Ok(Step::EndedBefore) => Ok(Some(self.take())),
-            _ => Err("unexpected EOF".into()),
+            _ => Err(SyntaxError::UnexpectedEof),
         }
     }
 
@@ -136,12 +150,12 @@ impl Default for Scanner {
     }
 }
 
-fn wrong(c: u8, context: &str) -> Result<Step, String> {
-    Err(format!("invalid character {} {context}", quoted_byte(c)))
+fn wrong(c: u8, context: &str) -> Result<Step, SyntaxError> {
+    Err(SyntaxError::InvalidCharacter(c, context.to_owned()))
 }
 
 impl Scanner {
-    fn step(&mut self, c: u8) -> Result<Step, String> {
+    fn step(&mut self, c: u8) -> Result<Step, SyntaxError> {
         match self.state {
             State::Begin => self.begin(c),
             State::BeginOrEmpty if c == b']' => self.close(),
@@ -174,12 +188,12 @@ impl Scanner {
         }
     }
 
-    fn go(&mut self, state: State) -> Result<Step, String> {
+    fn go(&mut self, state: State) -> Result<Step, SyntaxError> {
         self.state = state;
         Ok(Step::Goes)
     }
 
-    fn begin(&mut self, c: u8) -> Result<Step, String> {
+    fn begin(&mut self, c: u8) -> Result<Step, SyntaxError> {
         match c {
             c if is_space(c) => Ok(Step::Goes),
             b'{' => self.open(Within::Key, State::KeyOrEmpty),
@@ -195,29 +209,29 @@ impl Scanner {
         }
     }
 
-    fn open(&mut self, within: Within, state: State) -> Result<Step, String> {
+    fn open(&mut self, within: Within, state: State) -> Result<Step, SyntaxError> {
         self.within.push(within);
         if self.within.len() > MAX_DEPTH {
-            return Err("exceeded max depth".into());
+            return Err(SyntaxError::TooDeep);
         }
         self.go(state)
     }
 
     /// Handles the closing bracket of an object or an array.
-    fn close(&mut self) -> Result<Step, String> {
+    fn close(&mut self) -> Result<Step, SyntaxError> {
         self.within.pop();
         self.closed()
     }
 
     /// Handles a value that ends with the current byte.
-    fn closed(&mut self) -> Result<Step, String> {
+    fn closed(&mut self) -> Result<Step, SyntaxError> {
         if self.within.is_empty() {
             return Ok(Step::EndsHere);
         }
         self.go(State::AfterValue)
     }
 
-    fn after_value(&mut self, c: u8) -> Result<Step, String> {
+    fn after_value(&mut self, c: u8) -> Result<Step, SyntaxError> {
         let Some(within) = self.within.last_mut() else { return Ok(Step::EndedBefore) };
         if is_space(c) {
             return self.go(State::AfterValue);
@@ -239,7 +253,7 @@ impl Scanner {
         }
     }
 
-    fn word(&mut self, word: &'static str, seen: usize, c: u8) -> Result<Step, String> {
+    fn word(&mut self, word: &'static str, seen: usize, c: u8) -> Result<Step, SyntaxError> {
         let expected = word.as_bytes()[seen];
         if c != expected {
             let expected = char::from(expected);
@@ -248,7 +262,7 @@ impl Scanner {
         if seen + 1 == word.len() { self.closed() } else { self.go(State::Word(word, seen + 1)) }
     }
 
-    fn number(&mut self, c: u8) -> Result<Step, String> {
+    fn number(&mut self, c: u8) -> Result<Step, SyntaxError> {
         match (self.state, c) {
             (State::Minus, b'0') => self.go(State::Zero),
             (State::Minus, b'1'..=b'9') => self.go(State::Whole),
@@ -284,7 +298,7 @@ mod tests {
                 match values.take_next() {
                     Ok(Some(value)) => found.push(text_of(value)),
                     Ok(None) => break,
-                    Err(error) => return (found, Some(error)),
+                    Err(error) => return (found, Some(error.to_string())),
                 }
             }
         }
@@ -292,7 +306,7 @@ mod tests {
             match values.end() {
                 Ok(Some(value)) => found.push(text_of(value)),
                 Ok(None) => return (found, None),
-                Err(error) => return (found, Some(error)),
+                Err(error) => return (found, Some(error.to_string())),
             }
         }
     }

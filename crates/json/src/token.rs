@@ -5,14 +5,36 @@ use std::borrow::Cow;
 
 use crate::number;
 
-/// The prefix of error messages. Go's protobuf library ends the prefix with a space or a no-break
-/// space, chosen pseudo-randomly for each binary. etcd 3.7.1, built from its tag, uses the no-break
-/// space.
-const HEAD: &str = "proto:\u{a0}";
+/// Why a JSON value is not a message of the expected type. The messages are those of Go's
+/// `protojson`, which follows `proto:` with a space or a no-break space, chosen pseudo-randomly for
+/// each binary. etcd 3.7.1, built from its tag, uses the no-break space.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// Messages are nested too deeply.
+    #[error("proto:\u{a0}exceeded max recursion depth")]
+    TooDeep,
+    /// The text ends within a value.
+    #[error("proto:\u{a0}unexpected EOF")]
+    UnexpectedEof,
+    /// A token is malformed or misplaced.
+    #[error("proto:\u{a0}syntax error {0}: {1}")]
+    Syntax(Position, String),
+    /// A field is repeated, or has an invalid value.
+    #[error("proto:\u{a0}{0}: {1}")]
+    Field(Position, String),
+}
 
-/// Formats an error message with the `proto:` prefix of Go's protobuf library.
-pub(crate) fn fault(text: impl std::fmt::Display) -> String {
-    format!("{HEAD}{text}")
+/// A line and a column in a JSON text. Both start at 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    line: usize,
+    column: usize,
+}
+
+impl std::fmt::Display for Position {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "(line {}:{})", self.line, self.column)
+    }
 }
 
 /// The type of a JSON token, with the decoded value for strings, names and booleans.
@@ -72,37 +94,35 @@ impl<'a> Tokens<'a> {
     }
 
     /// Formats an error message with the token's line and column.
-    pub fn fault(&self, token: &Token<'_>, text: impl std::fmt::Display) -> String {
-        let (line, column) = self.position(token.at);
-        fault(format_args!("(line {line}:{column}): {text}"))
+    pub fn fault(&self, token: &Token<'_>, text: impl std::fmt::Display) -> ReadError {
+        ReadError::Field(self.position(token.at), text.to_string())
     }
 
     /// Formats the syntax error for an unexpected token.
-    pub fn unexpected(&self, token: &Token<'_>) -> String {
+    pub fn unexpected(&self, token: &Token<'_>) -> ReadError {
         self.syntax(token.at, format_args!("unexpected token {}", token.text()))
     }
 
-    fn syntax(&self, at: usize, text: impl std::fmt::Display) -> String {
-        let (line, column) = self.position(at);
-        fault(format_args!("syntax error (line {line}:{column}): {text}"))
+    fn syntax(&self, at: usize, text: impl std::fmt::Display) -> ReadError {
+        ReadError::Syntax(self.position(at), text.to_string())
     }
 
-    fn position(&self, at: usize) -> (usize, usize) {
+    fn position(&self, at: usize) -> Position {
         let before = &self.whole[..at];
         let line = before.iter().filter(|c| **c == b'\n').count() + 1;
         let start = before.iter().rposition(|c| *c == b'\n').map_or(0, |at| at + 1);
-        (line, String::from_utf8_lossy(&before[start..]).chars().count() + 1)
+        Position { line, column: String::from_utf8_lossy(&before[start..]).chars().count() + 1 }
     }
 
     /// Looks at the next token without taking it.
-    pub fn peek(&mut self) -> Result<Token<'a>, String> {
+    pub fn peek(&mut self) -> Result<Token<'a>, ReadError> {
         let token = self.read()?;
         self.peeked = Some(token.clone());
         Ok(token)
     }
 
     /// Takes the next token.
-    pub fn read(&mut self) -> Result<Token<'a>, String> {
+    pub fn read(&mut self) -> Result<Token<'a>, ReadError> {
         if let Some(token) = self.peeked.take() {
             return Ok(token);
         }
@@ -117,13 +137,13 @@ impl<'a> Tokens<'a> {
     }
 
     /// Skips the next value, including nested objects and arrays.
-    pub fn skip(&mut self) -> Result<(), String> {
+    pub fn skip(&mut self) -> Result<(), ReadError> {
         let mut depth = 0_usize;
         loop {
             match self.read()?.kind {
                 Kind::ObjectOpen | Kind::ArrayOpen => depth += 1,
                 Kind::ObjectClose | Kind::ArrayClose => depth = depth.saturating_sub(1),
-                Kind::End => return Err(fault("unexpected EOF")),
+                Kind::End => return Err(ReadError::UnexpectedEof),
                 _ => {}
             }
             if depth == 0 {
@@ -134,14 +154,14 @@ impl<'a> Tokens<'a> {
 
     /// Checks that the JSON grammar allows the token at this position. Turns a string that is an
     /// object key into a `Name` token.
-    fn check(&mut self, token: &mut Token<'a>) -> Result<(), String> {
+    fn check(&mut self, token: &mut Token<'a>) -> Result<(), ReadError> {
         let value_next = self.is_value_next();
         let last = self.last.as_ref();
         let after_name_or_comma = matches!(last, Some(Kind::Name(_) | Kind::Comma));
         let ended = last.is_some_and(|kind| kind.is_scalar() || kind.closes());
         let good = match &token.kind {
             Kind::End if self.open.is_empty() => true,
-            Kind::End => return Err(fault("unexpected EOF")),
+            Kind::End => return Err(ReadError::UnexpectedEof),
             Kind::Text(text) if !value_next => {
                 if !matches!(last, Some(Kind::ObjectOpen | Kind::Comma)) {
                     return Err(self.unexpected(token));
@@ -161,9 +181,9 @@ impl<'a> Tokens<'a> {
         if good { Ok(()) } else { Err(self.unexpected(token)) }
     }
 
-    fn name(&mut self, token: &mut Token<'a>, name: String) -> Result<(), String> {
+    fn name(&mut self, token: &mut Token<'a>, name: String) -> Result<(), ReadError> {
         match self.whole.get(self.at) {
-            None => Err(fault("unexpected EOF")),
+            None => Err(ReadError::UnexpectedEof),
             Some(b':') => {
                 token.kind = Kind::Name(name);
                 self.consume(1);
@@ -185,7 +205,7 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    fn parse(&mut self) -> Result<Token<'a>, String> {
+    fn parse(&mut self) -> Result<Token<'a>, ReadError> {
         self.consume(0);
         let rest = &self.whole[self.at..];
         let Some(first) = rest.first() else { return Ok(self.token(Kind::End, 0)) };
@@ -235,8 +255,8 @@ impl<'a> Tokens<'a> {
 
     /// Decodes the quoted string at the start of `whole`. Also returns the number of bytes
     /// consumed.
-    fn string(&self, whole: &[u8]) -> Result<(String, usize), String> {
-        let eof = || fault("unexpected EOF");
+    fn string(&self, whole: &[u8]) -> Result<(String, usize), ReadError> {
+        let eof = || ReadError::UnexpectedEof;
         let bad = |what: &[u8]| {
             self.syntax(
                 self.at,
@@ -290,9 +310,9 @@ impl<'a> Tokens<'a> {
 /// consumed.
 fn unicode(
     rest: &[u8],
-    eof: impl Fn() -> String,
-    bad: impl Fn(&[u8]) -> String,
-) -> Result<(char, usize), String> {
+    eof: impl Fn() -> ReadError,
+    bad: impl Fn(&[u8]) -> ReadError,
+) -> Result<(char, usize), ReadError> {
     let hex = |digits: &[u8]| {
         let text = std::str::from_utf8(digits).ok().filter(|t| !t.starts_with('+'))?;
         u32::from_str_radix(text, 16).ok()

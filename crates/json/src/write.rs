@@ -8,6 +8,26 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use crate::schema::{Field, Kind, Schema};
 use crate::text::quote;
 
+/// Why a protobuf message cannot be converted to JSON.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError {
+    /// A key or a number is malformed.
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// Messages are nested too deeply.
+    #[error("a message too deep to be written")]
+    TooDeep,
+    /// The wire type of a field differs from the schema.
+    #[error("a field of another type than it has")]
+    WrongType,
+    /// A field is longer than the rest of the message.
+    #[error("a message that ends early")]
+    Truncated,
+    /// A field is neither a varint nor length-delimited.
+    #[error("the API has no fields of wire type {0:?}")]
+    UnusedWireType(WireType),
+}
+
 /// Whether JSON output has a space after each comma. Go's protobuf library chooses pseudo-randomly
 /// for each binary, and etcd 3.7.1, built from its tag, writes the space. etcd passes streaming
 /// responses through a second encoder, which removes the spaces.
@@ -29,14 +49,14 @@ pub fn to_json(
     message: usize,
     wire: &[u8],
     spaces: Spaces,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, WriteError> {
     let mut writer = Writer { schema, out: Vec::with_capacity(wire.len() * 2), spaces, depth: 0 };
     writer.message(message, wire)?;
     Ok(writer.out)
 }
 
 /// Formats one message of a streaming response as `{"result":...}` and a newline.
-pub fn result_line(schema: &Schema, message: usize, wire: &[u8]) -> Result<Vec<u8>, String> {
+pub fn result_line(schema: &Schema, message: usize, wire: &[u8]) -> Result<Vec<u8>, WriteError> {
     let mut writer =
         Writer { schema, out: b"{\"result\":".to_vec(), spaces: Spaces::None, depth: 0 };
     writer.message(message, wire)?;
@@ -111,10 +131,10 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn message(&mut self, at: usize, wire: &[u8]) -> Result<(), String> {
+    fn message(&mut self, at: usize, wire: &[u8]) -> Result<(), WriteError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err("a message too deep to be written".into());
+            return Err(WriteError::TooDeep);
         }
         let schema = self.schema;
         let kind = &schema.messages[at];
@@ -145,7 +165,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn field(&mut self, field: &Field, values: &[Value<'_>]) -> Result<(), String> {
+    fn field(&mut self, field: &Field, values: &[Value<'_>]) -> Result<(), WriteError> {
         if !field.is_list {
             return self.single(field, values);
         }
@@ -167,7 +187,7 @@ impl Writer<'_> {
                 (Value::Bytes(packed), _) => *packed,
             };
             while !packed.is_empty() {
-                let number = decode_varint(&mut packed).map_err(|e| e.to_string())?;
+                let number = decode_varint(&mut packed)?;
                 self.separate(&mut first);
                 self.value(field.kind, &Value::Varint(number))?;
             }
@@ -184,7 +204,7 @@ impl Writer<'_> {
 
     /// Writes a field that is not repeated. If the field occurs several times, the last scalar wins
     /// and messages are merged, as protobuf specifies.
-    fn single(&mut self, field: &Field, values: &[Value<'_>]) -> Result<(), String> {
+    fn single(&mut self, field: &Field, values: &[Value<'_>]) -> Result<(), WriteError> {
         if let (Kind::Message(inner), true) = (field.kind, values.len() > 1) {
             let parts = values.iter().filter_map(|value| match value {
                 Value::Bytes(bytes) => Some(*bytes),
@@ -199,7 +219,7 @@ impl Writer<'_> {
         }
     }
 
-    fn value(&mut self, kind: Kind, value: &Value<'_>) -> Result<(), String> {
+    fn value(&mut self, kind: Kind, value: &Value<'_>) -> Result<(), WriteError> {
         match (kind, value) {
             (Kind::Message(at), Value::Bytes(wire)) => return self.message(at, wire),
             (Kind::Blob, Value::Bytes(bytes)) => {
@@ -226,7 +246,7 @@ impl Writer<'_> {
                     None => self.print(format_args!("{number}")),
                 }
             }
-            _ => return Err("a field of another type than it has".into()),
+            _ => return Err(WriteError::WrongType),
         }
         Ok(())
     }
@@ -249,20 +269,19 @@ fn is_shown(field: &Field, values: &[Value<'_>]) -> bool {
     }
 }
 
-fn field<'a>(rest: &mut &'a [u8]) -> Result<(u32, Value<'a>), String> {
-    let broken = |error: prost::DecodeError| error.to_string();
-    let (number, wire) = decode_key(rest).map_err(broken)?;
+fn field<'a>(rest: &mut &'a [u8]) -> Result<(u32, Value<'a>), WriteError> {
+    let (number, wire) = decode_key(rest)?;
     let value = match wire {
-        WireType::Varint => Value::Varint(decode_varint(rest).map_err(broken)?),
+        WireType::Varint => Value::Varint(decode_varint(rest)?),
         WireType::LengthDelimited => {
-            let len = decode_varint(rest).map_err(broken)?;
+            let len = decode_varint(rest)?;
             let len = usize::try_from(len).ok().filter(|len| *len <= rest.len());
-            let len = len.ok_or("a message that ends early")?;
+            let len = len.ok_or(WriteError::Truncated)?;
             let (value, behind) = rest.split_at(len);
             *rest = behind;
             Value::Bytes(value)
         }
-        other => return Err(format!("the API has no fields of wire type {other:?}")),
+        other => return Err(WriteError::UnusedWireType(other)),
     };
     Ok((number, value))
 }

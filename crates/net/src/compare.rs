@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use tokio::time::{Instant, sleep};
 
 use crate::{InitialCluster, Url, urls};
@@ -21,21 +22,21 @@ pub trait Lookup {
         url: &Url,
         host: &str,
         port: u16,
-    ) -> impl Future<Output = Result<SocketAddr, String>>;
+    ) -> impl Future<Output = anyhow::Result<SocketAddr>>;
 }
 
 struct System;
 
 impl Lookup for System {
-    async fn address(&self, _: &Url, host: &str, port: u16) -> Result<SocketAddr, String> {
+    async fn address(&self, _: &Url, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
         lowest_address(host, port).await
     }
 }
 
 /// The host's lowest address, which stays the same when DNS rotates its answers.
-pub async fn lowest_address(host: &str, port: u16) -> Result<SocketAddr, String> {
-    let found = crate::resolve(host, port).await.map_err(|error| error.to_string())?;
-    found.into_iter().min().ok_or_else(|| format!("lookup {host}: no such host"))
+pub async fn lowest_address(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
+    let found = crate::resolve(host, port).await?;
+    found.into_iter().min().ok_or_else(|| anyhow!("lookup {host}: no such host"))
 }
 
 /// Runs [`UrlResolver::check_advertised`] with the system's resolver, and blocks until it ends.
@@ -44,9 +45,9 @@ pub fn check_advertised_blocking(
     initial: &InitialCluster,
     name: &str,
     advertised: &[Url],
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|why| format!("cannot start a runtime: {why}"))?;
+    let runtime = runtime.map_err(|why| anyhow!("cannot start a runtime: {why}"))?;
     runtime.block_on(UrlResolver::new(System).check_advertised(initial, name, advertised))
 }
 
@@ -92,7 +93,7 @@ impl<L: Lookup> UrlResolver<L> {
     }
 
     /// The URLs with their host names resolved, sorted. The error names a URL that does not resolve.
-    pub async fn addresses(&self, urls: &[Url]) -> Result<Vec<Normalized>, String> {
+    pub async fn addresses(&self, urls: &[Url]) -> anyhow::Result<Vec<Normalized>> {
         let mut out = Vec::with_capacity(urls.len());
         for url in urls {
             out.push(self.address(url).await?);
@@ -100,7 +101,7 @@ impl<L: Lookup> UrlResolver<L> {
         Ok(sorted(out))
     }
 
-    async fn address(&self, url: &Url) -> Result<Normalized, String> {
+    async fn address(&self, url: &Url) -> anyhow::Result<Normalized> {
         let mut address = normal(url);
         let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) else {
             return Ok(address);
@@ -108,8 +109,9 @@ impl<L: Lookup> UrlResolver<L> {
         if host == "localhost" || parse_ip(host).is_some() {
             return Ok(address);
         }
-        let unresolved = |why: String| format!("failed to resolve {:?} ({why})", url.to_string());
-        let port = port.parse::<u16>().map_err(|why| unresolved(why.to_string()))?;
+        let unresolved =
+            |why: anyhow::Error| anyhow!("failed to resolve {:?} ({why})", url.to_string());
+        let port = port.parse::<u16>().map_err(|why| unresolved(why.into()))?;
         address.1 = self.lookup.address(url, host, port).await.map_err(unresolved)?.to_string();
         Ok(address)
     }
@@ -121,7 +123,7 @@ impl<L: Lookup> UrlResolver<L> {
         initial: &InitialCluster,
         name: &str,
         advertised: &[Url],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let listed = initial.urls_of(name)?;
         let Err(why) = self.same(advertised, listed).await else { return Ok(()) };
         let texts = urls::join(advertised);
@@ -133,19 +135,19 @@ impl<L: Lookup> UrlResolver<L> {
             .collect();
         if !missing.is_empty() {
             let missing = missing.join(",");
-            return Err(format!(
+            bail!(
                 "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={texts} ({why})"
-            ));
+            );
         }
         let extra: Vec<_> =
             advertised.iter().filter(|url| !listed.contains(url)).cloned().collect();
         if !extra.is_empty() {
             let extra = urls::join(&extra);
-            return Err(format!(
+            bail!(
                 "--initial-advertise-peer-urls has {extra} but missing from --initial-cluster={initial}"
-            ));
+            );
         }
-        Err(format!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
+        Err(anyhow!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
     }
 
     /// Sleeps until the next attempt; false once the deadline has passed.
@@ -155,9 +157,9 @@ impl<L: Lookup> UrlResolver<L> {
     }
 
     /// Whether both lists name the same addresses; if not, the error says how they differ.
-    pub async fn same(&self, a: &[Url], b: &[Url]) -> Result<(), String> {
+    pub async fn same(&self, a: &[Url], b: &[Url]) -> anyhow::Result<()> {
         if a.len() != b.len() {
-            return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
+            bail!("len({}) != len({})", quoted(a), quoted(b));
         }
         if same_texts(a, b) {
             return Ok(());
@@ -174,10 +176,10 @@ impl<L: Lookup> UrlResolver<L> {
     }
 }
 
-fn differ(a: &[Normalized], b: &[Normalized]) -> Result<(), String> {
+fn differ(a: &[Normalized], b: &[Normalized]) -> anyhow::Result<()> {
     let text = |(scheme, host, path): &Normalized| format!("{scheme}://{host}{path}");
     match a.iter().zip(b).find(|(a, b)| a != b) {
-        Some((a, b)) => Err(format!("resolved urls: {:?} != {:?}", text(a), text(b))),
+        Some((a, b)) => Err(anyhow!("resolved urls: {:?} != {:?}", text(a), text(b))),
         None => Ok(()),
     }
 }

@@ -24,6 +24,7 @@ mod tunnel;
 pub use address::endpoint::{Address, Target};
 pub use address::members::{InitialCluster, ListEntry, ListError};
 pub use address::network::Network;
+pub use address::url_error::{SyntaxError, UrlError};
 pub use address::urls::{self, Url};
 pub use address::{join_host_port, parse_ip, peers as peer_urls, split_host_port};
 pub use compare::{

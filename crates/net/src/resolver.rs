@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use futures_util::future::{BoxFuture, Either, ready, select};
 use hickory_proto::rr::{Name, RData, RecordType};
 
@@ -201,7 +202,7 @@ impl Resolver {
         &self,
         domain: &str,
         name: &str,
-    ) -> Result<Vec<(&'static str, Service)>, String> {
+    ) -> anyhow::Result<Vec<(&'static str, Service)>> {
         let mut found = Vec::new();
         let mut errors = Vec::new();
         for (scheme, service) in service_names("client", name) {
@@ -210,7 +211,7 @@ impl Resolver {
                 Err(error) => errors.push(error.to_string()),
             }
         }
-        if found.is_empty() { Err(errors.join(" and ")) } else { Ok(found) }
+        if found.is_empty() { Err(anyhow!(errors.join(" and "))) } else { Ok(found) }
     }
 
     /// Expands `name` with the search domains, and returns the fully qualified names in the order

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_client::Tls;
 use etch_net::{Resolver, Service};
 use etch_os::logging::Logger;
@@ -61,7 +62,7 @@ pub(crate) struct Discovery<'a> {
 ///
 /// # Errors
 /// DNS has no records.
-pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<Target>, String> {
+pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> anyhow::Result<Vec<Target>> {
     if what.domain.is_empty() {
         return Ok(Vec::new());
     }
@@ -82,7 +83,7 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
 }
 
 /// Looks up the SRV records of the TLS service, then of the plain service, each sorted by priority.
-async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>, String> {
+async fn lookup(dns: &Resolver, domain: &str, name: &str) -> anyhow::Result<Vec<Target>> {
     let found = dns.client_services(domain, name).await;
     let target = |(scheme, Service { host, port, priority, weight })| Target {
         host,
@@ -91,7 +92,7 @@ async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>,
         weight,
         is_tls: scheme == "https",
     };
-    Ok(found.map_err(|why| format!("dns lookup errors: {why}"))?.into_iter().map(target).collect())
+    Ok(found.map_err(|why| anyhow!("dns lookup errors: {why}"))?.into_iter().map(target).collect())
 }
 
 /// Keeps the endpoints with a certificate for the domain, and returns the errors of the others.
@@ -100,7 +101,7 @@ async fn keep_valid(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<String
         Ok(config) => config,
         Err(why) => {
             found.clear();
-            return vec![why];
+            return vec![why.to_string()];
         }
     };
     let mut errors = Vec::new();
@@ -120,21 +121,20 @@ async fn keep_valid(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<String
     errors
 }
 
-fn tls_config(what: &Discovery<'_>) -> Result<Arc<ClientConfig>, String> {
+fn tls_config(what: &Discovery<'_>) -> anyhow::Result<Arc<ClientConfig>> {
     let tls = match what.ca_file {
         "" => Tls::new(),
         path => Tls::new().ca_file(path),
     };
-    tls.load().map_err(|error| error.to_string())
+    Ok(tls.load()?)
 }
 
-async fn validate(config: &Arc<ClientConfig>, target: &Target, domain: &str) -> Result<(), String> {
-    let stream = sockets::dial(&target.host, target.port, VALIDATION_TIMEOUT).await;
-    let stream = stream.map_err(|error| error.to_string())?;
+async fn validate(config: &Arc<ClientConfig>, target: &Target, domain: &str) -> anyhow::Result<()> {
+    let stream = sockets::dial(&target.host, target.port, VALIDATION_TIMEOUT).await?;
     let handshake = etch_tls::handshake(Arc::clone(config), domain.trim_end_matches('.'), stream);
     match tokio::time::timeout(VALIDATION_TIMEOUT, handshake).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("TLS handshake timeout".to_owned()),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => Err(anyhow!("TLS handshake timeout")),
     }
 }

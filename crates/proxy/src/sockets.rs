@@ -5,6 +5,7 @@ use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_gotext::os_error_text;
 use etch_os::logging::Logger;
 use etch_os::{log_warn, tcp};
@@ -31,9 +32,9 @@ pub(crate) fn is_our_own(ip: IpAddr) -> bool {
 ///
 /// # Errors
 /// Returns the bind error, worded as in Go.
-pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
+pub(crate) fn listen(address: &str) -> anyhow::Result<TcpListener> {
     tcp::listen_on(address, false)
-        .map_err(|error| format!("listen tcp {address}: bind: {}", os_error_text(&error)))
+        .map_err(|error| anyhow!("listen tcp {address}: bind: {}", os_error_text(&error)))
 }
 
 /// Connects to an endpoint directly. The timeout starts after the lookup of its name.

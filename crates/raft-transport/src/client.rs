@@ -104,7 +104,7 @@ impl Client {
         for url in urls {
             let asked = match Address::of_url(url) {
                 Ok(url) => self.ask(&url, &request, limits).await,
-                Err(why) => Err(CallError::Url(why)),
+                Err(why) => Err(CallError::Url(why.to_string())),
             };
             match asked {
                 Ok(answer) => return Ok(answer),
@@ -131,7 +131,7 @@ impl Client {
         request: Request<impl Body<Data = Bytes, Error = BoxError> + Send + 'static>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let url = Address::of_url(url).map_err(CallError::Url)?;
+        let url = Address::of_url(url).map_err(|why| CallError::Url(why.to_string()))?;
         self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
     }
 

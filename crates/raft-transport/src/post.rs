@@ -27,7 +27,7 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
         let Err(why) = transport.post(&peer, &message).await else { continue };
         // The queued messages would be stale when the peer is back.
         peer.clear_posts();
-        transport.request_failed(&peer, "write", POST, &why);
+        transport.request_failed(&peer, "write", POST, &why.to_string());
         peer.counters.sent_failures.fetch_add(1, Relaxed);
         if peer.counters.is_peer.load(Relaxed) {
             transport.owner().unreachable(peer.id);
@@ -36,13 +36,13 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
 }
 
 impl Transport {
-    async fn post(&self, peer: &Peer, message: &Message) -> Result<(), String> {
+    async fn post(&self, peer: &Peer, message: &Message) -> Result<(), Refused> {
         let body = Bytes::from(message.encode_to_vec());
         let time = Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
         let limits = CallLimits { time: self.settings().read_timeout + time, body: 64 * 1024 };
         let size = body.len() as u64;
         let request = self.request(Method::POST, "/raft", "application/protobuf", body);
-        let mut why = "the peer has no URL".to_owned();
+        let mut why = Refused::Other("the peer has no URL".to_owned());
         let urls = peer.url().map_or(0, |(_, count)| count);
         // Never retry a proposal at another URL. A request that got no response may still have been
         // processed, so the proposal could be applied twice.
@@ -68,8 +68,12 @@ impl Transport {
         peer: &Peer,
         request: &Request<Bytes>,
         limits: CallLimits,
-    ) -> Result<(), String> {
-        let answer = self.client.ask(url, request, limits).await.map_err(|e| e.to_string())?;
+    ) -> Result<(), Refused> {
+        let answer = self
+            .client
+            .ask(url, request, limits)
+            .await
+            .map_err(|e| Refused::Other(e.to_string()))?;
         peer.record_response();
         if answer.status() == StatusCode::NO_CONTENT {
             return Ok(());
@@ -77,8 +81,8 @@ impl Transport {
         let refused = header::read_refusal(answer.status(), answer.headers(), answer.body());
         self.refused(peer, &refused);
         Err(match refused {
-            Refused::Other(why) => format!("{url}: {why}"),
-            refused => refused.to_string(),
+            Refused::Other(why) => Refused::Other(format!("{url}: {why}")),
+            refused => refused,
         })
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{anyhow, bail};
 use http::{Method, StatusCode};
 
 use crate::client::CallLimits;
@@ -43,7 +44,7 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
                 failures = failures.wrapping_add(1);
                 // The first failure is not logged: the peer may be starting.
                 if failures % PROBES_PER_LOG_LINE == 2 {
-                    transport.log(Event::Unhealthy { member, error });
+                    transport.log(Event::Unhealthy { member, error: error.to_string() });
                 }
             }
         }
@@ -60,19 +61,18 @@ fn drift(now: SystemTime, round_trip: Duration) -> Duration {
 
 impl Transport {
     /// Sends a probe request, and returns the wall-clock time that the peer reports.
-    async fn probe(&self, peer: &Peer) -> Result<SystemTime, String> {
-        let Some((url, _)) = peer.url() else { return Err("the peer has no URL".to_owned()) };
+    async fn probe(&self, peer: &Peer) -> anyhow::Result<SystemTime> {
+        let Some((url, _)) = peer.url() else { bail!("the peer has no URL") };
         let request = self.request(Method::GET, "/raft/probing", "", Default::default());
         let limits = CallLimits { time: self.settings().read_timeout, body: 4096 };
-        let answer =
-            self.client.ask(&url, &request, limits).await.map_err(|error| error.to_string())?;
+        let answer = self.client.ask(&url, &request, limits).await?;
         let text = String::from_utf8_lossy(answer.body());
         if answer.status() != StatusCode::OK || !text.contains("\"OK\":true") {
-            return Err(format!("{url}: unexpected answer to a probe ({})", answer.status()));
+            bail!("{url}: unexpected answer to a probe ({})", answer.status());
         }
         let now = text.split_once("\"Now\":\"").and_then(|(_, now)| now.split_once('"'));
         now.and_then(|(now, _)| date::read(now))
-            .ok_or_else(|| format!("{url}: no time in {text:?}"))
+            .ok_or_else(|| anyhow!("{url}: no time in {text:?}"))
     }
 }
 

@@ -185,7 +185,7 @@ impl Transport {
         }
         match self.receive(sender, message) {
             Ok(()) => header::empty(StatusCode::NO_CONTENT),
-            Err(why) => bad("wrong raft message type", why),
+            Err(why) => bad("wrong raft message type", why.to_string()),
         }
     }
 
@@ -221,7 +221,7 @@ impl Transport {
                 self.log_rate_limited(
                     sender,
                     "snapshot",
-                    Event::BadMessage { member: sender, error: why },
+                    Event::BadMessage { member: sender, error: why.to_string() },
                 );
                 return header::refusal(StatusCode::BAD_REQUEST, &text);
             }

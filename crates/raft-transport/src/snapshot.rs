@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::body::{self, Content};
 use crate::client::whole;
-use crate::codec::{self, MessageDecoder};
+use crate::codec::MessageDecoder;
 use crate::connection::{Connection, Timeouts, explain};
 use crate::event::Event;
 use crate::header::{self, Refused};
@@ -285,20 +285,19 @@ impl SnapshotBody {
     }
 
     /// Reads the raft message at the start of the body, and returns it with its encoded size.
-    pub(crate) async fn message(&mut self) -> Result<(Message, u64), String> {
+    pub(crate) async fn message(&mut self) -> io::Result<(Message, u64)> {
         let mut decoder = MessageDecoder::limited(MESSAGE_MAX);
-        while let Some(bytes) = self.next().await.map_err(|error| error.to_string())? {
+        while let Some(bytes) = self.next().await? {
             decoder.push(bytes);
-            if let Some(message) =
-                decoder.decode().map_err(|error: codec::Error| error.to_string())?
-            {
+            if let Some(message) = decoder.decode().map_err(io::Error::other)? {
                 self.rest = decoder.into_rest();
                 let size = self.received - self.rest.len() as u64;
                 self.received = 0;
                 return Ok((message, size));
             }
         }
-        Err(if self.received == 0 { "EOF" } else { "unexpected EOF" }.to_owned())
+        let text = if self.received == 0 { "EOF" } else { "unexpected EOF" };
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, text))
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_net::Address;
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
@@ -126,12 +127,12 @@ impl Transport {
         self.activate(peer);
         self.log(Event::StreamOpened { member, stream, writes: false });
         let end = self.read(peer, kind, connection, body).await;
-        let error = end.clone().err().unwrap_or_else(|| "EOF".to_owned());
+        let error = end.as_ref().err().map_or_else(|| "EOF".to_owned(), ToString::to_string);
         self.log(Event::StreamLost { member, stream, writes: false, error });
         // After a clean end of the stream the peer may still be up, so only an error marks it as
         // unreachable.
         if let Err(why) = end {
-            self.deactivate(peer, "read", stream, &why);
+            self.deactivate(peer, "read", stream, &why.to_string());
         }
     }
 
@@ -141,7 +142,7 @@ impl Transport {
         kind: StreamKind,
         mut connection: Connection,
         mut body: Incoming,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let mut decoder = match kind {
             StreamKind::Append => {
                 Decoder::Append(AppendDecoder::new(peer.id, self.settings().member))
@@ -149,11 +150,11 @@ impl Transport {
             StreamKind::Message => Decoder::Message(MessageDecoder::default()),
         };
         while let Some(bytes) = connection.read(&mut body).await {
-            let bytes = bytes.map_err(|error| explain(&error))?;
+            let bytes = bytes.map_err(|error| anyhow!(explain(&error)))?;
             peer.record_response();
             peer.counters.received_bytes.fetch_add(bytes.len() as u64, Relaxed);
             decoder.push(bytes);
-            while let Some(message) = decoder.decode().map_err(|error| error.to_string())? {
+            while let Some(message) = decoder.decode()? {
                 if !is_link_heartbeat(&message) && self.receive(peer.id, message).is_err() {
                     peer.counters.received_failures.fetch_add(1, Relaxed);
                 }

@@ -33,6 +33,23 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// logged.
 const LOGGED_EVENTS_MAX: usize = 256;
 
+/// Why a raft message from a peer is dropped.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidMessage {
+    /// The entries of an append do not have consecutive indexes.
+    #[error(transparent)]
+    Entries(#[from] codec::Error),
+    /// Peers do not send messages of this type in streams or POST requests.
+    #[error("a message of type {0} does not travel")]
+    LocalType(&'static str),
+    /// The message names another sender than the peer that has sent it.
+    #[error("a message from {claimed:x} came from {actual:x}")]
+    Sender { claimed: u64, actual: u64 },
+    /// The message is addressed to another member.
+    #[error("a message to {0:x} came here")]
+    Recipient(u64),
+}
+
 /// A command for the event loop.
 pub(crate) enum Command {
     /// Start the tasks that send a peer's messages as POST requests.
@@ -348,38 +365,37 @@ impl Transport {
     }
 
     /// Validates a message from the peer `from`, and passes it to raft.
-    pub(crate) fn receive(&self, from: u64, message: Message) -> Result<(), String> {
+    pub(crate) fn receive(&self, from: u64, message: Message) -> Result<(), InvalidMessage> {
         self.check(from, &message).inspect_err(|why| {
             self.log_rate_limited(
                 from,
                 "message",
-                Event::BadMessage { member: from, error: why.clone() },
+                Event::BadMessage { member: from, error: why.to_string() },
             );
         })?;
         self.owner.receive(message);
         Ok(())
     }
 
-    fn check(&self, from: u64, message: &Message) -> Result<(), String> {
+    fn check(&self, from: u64, message: &Message) -> Result<(), InvalidMessage> {
         use MessageType::*;
         let kind = message.r#type();
         match kind {
             MsgProp | MsgAppResp | MsgVote | MsgVoteResp | MsgHeartbeat | MsgHeartbeatResp
             | MsgTimeoutNow | MsgReadIndex | MsgReadIndexResp | MsgPreVote | MsgPreVoteResp
             | MsgTransferLeader => {}
-            MsgApp => codec::continues(message.index(), &message.entries)
-                .map_err(|error| error.to_string())?,
-            _ => return Err(format!("a message of type {} does not travel", kind.as_str_name())),
+            MsgApp => codec::continues(message.index(), &message.entries)?,
+            _ => return Err(InvalidMessage::LocalType(kind.as_str_name())),
         }
         // `message.from` may differ from the sending peer. A former leader forwards requests under
         // the original sender's ID, and in `MsgTransferLeader` the field names the next leader.
         let may_be_of_another = matches!(kind, MsgProp | MsgReadIndex | MsgTransferLeader);
         let is_of_sender = message.from() == from || may_be_of_another && message.from() != 0;
         if !is_of_sender || from == self.settings.member {
-            return Err(format!("a message from {:x} came from {from:x}", message.from()));
+            return Err(InvalidMessage::Sender { claimed: message.from(), actual: from });
         }
         if message.to() != self.settings.member {
-            return Err(format!("a message to {:x} came here", message.to()));
+            return Err(InvalidMessage::Recipient(message.to()));
         }
         Ok(())
     }

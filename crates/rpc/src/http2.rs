@@ -103,9 +103,16 @@ pub(crate) fn check_metadata(headers: &HeaderMap) -> Result<(), Status> {
     Ok(())
 }
 
+/// The value of a `-bin` header is not base64. Displays as Go's message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("illegal base64 data at input byte {at}")]
+pub struct InvalidBase64 {
+    at: usize,
+}
+
 /// Checks that a binary metadata value is base64, padded or not. The error text is the same as
 /// Go's.
-pub fn check_binary(value: &[u8]) -> Result<(), String> {
+pub fn check_binary(value: &[u8]) -> Result<(), InvalidBase64> {
     let engine = if value.len().is_multiple_of(4) { STANDARD } else { STANDARD_NO_PAD };
     let at = match engine.decode(value) {
         Ok(_) => return Ok(()),
@@ -114,7 +121,7 @@ pub fn check_binary(value: &[u8]) -> Result<(), String> {
         ) => at,
         Err(DecodeError::InvalidLength(_) | DecodeError::InvalidPadding) => value.len(),
     };
-    Err(format!("illegal base64 data at input byte {at}"))
+    Err(InvalidBase64 { at })
 }
 
 /// The status for an unknown path, with Go's text.
@@ -144,14 +151,27 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<bool, Status> {
     }
 }
 
+/// Why a `grpc-timeout` header is malformed, with grpc-go's message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum TimeoutError {
+    #[error("transport: timeout string is too short: {0:?}")]
+    TooShort(String),
+    #[error("transport: timeout string is too long: {0:?}")]
+    TooLong(String),
+    #[error("strconv.ParseUint: parsing {0:?}: invalid syntax")]
+    Number(String),
+    #[error("transport: timeout unit is not recognized: {0:?}")]
+    Unit(String),
+}
+
 /// Parses a `grpc-timeout` value: up to eight digits and a unit.
-fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
+fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     let text = String::from_utf8_lossy(value);
     if value.len() < 2 {
-        return Err(format!("transport: timeout string is too short: {text:?}"));
+        return Err(TimeoutError::TooShort(text.into_owned()));
     }
     if value.len() > 9 {
-        return Err(format!("transport: timeout string is too long: {text:?}"));
+        return Err(TimeoutError::TooLong(text.into_owned()));
     }
     let (digits, unit) = value.split_at(value.len() - 1);
     let digits = String::from_utf8_lossy(digits);
@@ -161,7 +181,7 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
             .parse::<u64>()
             .ok()
             .filter(|_| all_digits)
-            .ok_or_else(|| format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"))
+            .ok_or_else(|| TimeoutError::Number(digits.to_string()))
     };
     match unit {
         b"H" => number().map(|n| Duration::from_secs(n * 3600)),
@@ -170,7 +190,7 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
         b"m" => number().map(Duration::from_millis),
         b"u" => number().map(Duration::from_micros),
         b"n" => number().map(Duration::from_nanos),
-        _ => Err(format!("transport: timeout unit is not recognized: {text:?}")),
+        _ => Err(TimeoutError::Unit(text.into_owned())),
     }
 }
 
@@ -219,7 +239,7 @@ mod tests {
             ("a5S", "strconv.ParseUint: parsing \"a5\": invalid syntax"),
             ("+5S", "strconv.ParseUint: parsing \"+5\": invalid syntax"),
         ] {
-            assert_eq!(parse_timeout(bad.as_bytes()), Err(text.to_string()));
+            assert_eq!(parse_timeout(bad.as_bytes()).expect_err(bad).to_string(), text);
         }
     }
 
@@ -228,9 +248,9 @@ mod tests {
         for good in ["", "AAEC", "AAE=", "AAE", "AA"] {
             assert_eq!(check_binary(good.as_bytes()), Ok(()), "{good}");
         }
-        let wrong = |at: u8| Err(format!("illegal base64 data at input byte {at}"));
-        assert_eq!(check_binary(b"!!!"), wrong(0));
-        assert_eq!(check_binary(b"AA!A"), wrong(2));
+        let error_of = |value: &[u8]| check_binary(value).expect_err("no base64").to_string();
+        assert_eq!(error_of(b"!!!"), "illegal base64 data at input byte 0");
+        assert_eq!(error_of(b"AA!A"), "illegal base64 data at input byte 2");
         let mut map = HeaderMap::new();
         map.insert("x-bin", HeaderValue::from_static("!!!"));
         let status = check_metadata(&map).expect_err("malformed");

@@ -43,7 +43,7 @@ pub use call::{CallInfo, Handler, LocalFuture, Peer, Route};
 pub use codec::frame::{ProtocolError, Reason};
 pub use connection::{Closed, serve_connection};
 pub use gzip::packed_page;
-pub use http2::check_binary;
+pub use http2::{InvalidBase64, check_binary};
 pub use limits::Limits;
 pub use local::LocalStream;
 pub use payload::{Made, MessageBuf, Payload, PayloadSource, Run, RunBuf};

@@ -3,13 +3,13 @@
 use etch_config::Config;
 
 /// Refuses the flag of a feature that is left out, and checks the archive's URL, key and credentials.
-pub fn check_features(config: &Config) -> Result<(), String> {
+pub fn check_features(config: &Config) -> anyhow::Result<()> {
     for (flag, is_given, feature, is_built) in [
         ("--archive-url", config.archive.has_url(), "archive", cfg!(feature = "archive")),
         ("--enable-pprof", config.enable_pprof, "pprof", cfg!(feature = "pprof")),
     ] {
         if is_given && !is_built {
-            return Err(format!("{flag} needs the Cargo feature \"{feature}\" of etch-server"));
+            anyhow::bail!("{flag} needs the Cargo feature \"{feature}\" of etch-server");
         }
     }
     #[cfg(feature = "archive")]

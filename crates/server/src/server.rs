@@ -125,7 +125,7 @@ impl Builder {
         to_error: fn(Cause) -> StartError,
     ) -> Result<Server, StartError> {
         let (config, log) = etch_config::from_flags(self.flags, check_features, self.on_log)
-            .map_err(StartError::Flags)?;
+            .map_err(|e| StartError::Flags(e.to_string()))?;
         // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
         let builder =
             thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);

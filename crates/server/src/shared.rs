@@ -139,7 +139,9 @@ impl Shared {
             status: Status { instance: random(), ..bare_status(config) },
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Guard::new(config, log, threads)?,
-            needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
+            needs_certificates: tls::options(&config.client_tls, config)
+                .map_err(|e| e.to_string())?
+                .demands_certificates(),
             defragmenting: pool("defragment"),
             scans: pool("scan"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),

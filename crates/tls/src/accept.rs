@@ -55,8 +55,8 @@ pub struct Refused {
 }
 
 impl Refused {
-    fn because(mut self, why: impl Into<String>) -> Refused {
-        self.why = why.into();
+    fn because(mut self, why: impl std::fmt::Display) -> Refused {
+        self.why = why.to_string();
         self
     }
 

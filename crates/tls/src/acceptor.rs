@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
@@ -44,7 +45,7 @@ impl fmt::Debug for Acceptor {
 
 impl Acceptor {
     /// Loads and validates the files. The error names the file and the problem.
-    pub fn new(options: Options, tell: Tell) -> Result<Acceptor, String> {
+    pub fn new(options: Options, tell: Tell) -> anyhow::Result<Acceptor> {
         options.check()?;
         ciphers::check(&options.cipher_suites)?;
         let unspoken = ciphers::unspoken(&options.cipher_suites);
@@ -107,7 +108,7 @@ impl Acceptor {
 }
 
 /// Builds a configuration from the files' contents.
-fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, String> {
+fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> anyhow::Result<Loaded> {
     let provider = provider(&options.cipher_suites);
     let cert = texts.of(&options.cert_file);
     let key = texts.of(&options.key_file);
@@ -131,15 +132,14 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
             files::trusted(texts.of(file))?
         });
         if trusted.is_empty() {
-            return Err(
+            bail!(
                 "clients must show a certificate, but there is no trusted authority: give --trusted-ca-file"
-                    .to_owned(),
             );
         }
         let revoked = if list.is_empty() {
             Revoked::default()
         } else {
-            Revoked::parse(texts.of(list).text).map_err(|why| format!("{list}: {why}"))?
+            Revoked::parse(texts.of(list).text).map_err(|why| anyhow!("{list}: {why}"))?
         };
         let trusted = Arc::clone(&trusted);
         let allowed = Allowed::of(options);

@@ -4,8 +4,45 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, GeneralName, NameConstraints, X509Certificate, X509Version};
 
 use crate::constraints;
-use crate::leaf::bare;
 use crate::signature::{Algorithms, Signature};
+
+/// Why a certificate cannot be parsed or is revoked, with the message of Go or etcd.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum X509Error {
+    #[error("x509: trailing data")]
+    TrailingData,
+    #[error("x509: malformed certificate: {0}")]
+    Malformed(String),
+    #[error("x509: malformed certificate")]
+    MalformedSignature,
+    #[error("x509: inner and outer signature algorithm identifiers don't match")]
+    AlgorithmMismatch,
+    #[error("x509: certificate contains duplicate extensions")]
+    DuplicateExtension,
+    /// Holds the extension's object identifier.
+    #[error("x509: malformed extension {0}")]
+    MalformedExtension(String),
+    #[error("x509: cannot parse IP address of length {0}")]
+    AddressLength(usize),
+    /// Holds the serial number in hexadecimal.
+    #[error("transport: certificate serial {0} revoked")]
+    Revoked(String),
+}
+
+/// Decodes a DER certificate, without checking its fields.
+pub(crate) fn decode(der: &[u8]) -> Result<X509Certificate<'_>, X509Error> {
+    match X509Certificate::from_der(der) {
+        Ok(([], cert)) => Ok(cert),
+        Ok(_) => Err(X509Error::TrailingData),
+        Err(error) => Err(X509Error::Malformed(error.to_string())),
+    }
+}
+
+/// Strips the leading zero bytes from a big-endian integer.
+pub(crate) fn without_leading_zeros(number: &[u8]) -> &[u8] {
+    let zeros = number.iter().take_while(|byte| **byte == 0).count();
+    &number[zeros..]
+}
 
 /// A parsed certificate that borrows from its DER encoding.
 #[derive(Debug)]
@@ -59,16 +96,10 @@ pub(crate) struct Purposes {
 
 impl<'a> Certificate<'a> {
     /// Parses a certificate. Fails if a field that validation needs is malformed.
-    pub(crate) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
-        let cert = match X509Certificate::from_der(der) {
-            Ok(([], cert)) => cert,
-            Ok(_) => return Err("x509: trailing data".to_owned()),
-            Err(error) => return Err(format!("x509: malformed certificate: {error}")),
-        };
+    pub(crate) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, X509Error> {
+        let cert = decode(der)?;
         if cert.tbs_certificate.signature != cert.signature_algorithm {
-            return Err(
-                "x509: inner and outer signature algorithm identifiers don't match".to_owned()
-            );
+            return Err(X509Error::AlgorithmMismatch);
         }
         let tbs = &cert.tbs_certificate;
         let common_name = tbs.subject.iter_common_name().last();
@@ -78,7 +109,7 @@ impl<'a> Certificate<'a> {
             subject: tbs.subject.as_raw(),
             issuer: tbs.issuer.as_raw(),
             public_key: tbs.subject_pki.raw,
-            serial: bare(tbs.raw_serial()),
+            serial: without_leading_zeros(tbs.raw_serial()),
             common_name: common_name.and_then(|name| name.as_str().ok()).unwrap_or(""),
             names: Vec::new(),
             validity: (tbs.validity.not_before.timestamp(), tbs.validity.not_after.timestamp()),
@@ -87,18 +118,18 @@ impl<'a> Certificate<'a> {
             purposes: None,
             constraints: None,
             has_unknown_critical: false,
-            signature: Signature::of(der).ok_or("x509: malformed certificate")?,
+            signature: Signature::of(der).ok_or(X509Error::MalformedSignature)?,
         };
         parsed.take_extensions(&cert)?;
         Ok(parsed)
     }
 
-    fn take_extensions(&mut self, cert: &X509Certificate<'a>) -> Result<(), String> {
+    fn take_extensions(&mut self, cert: &X509Certificate<'a>) -> Result<(), X509Error> {
         let mut seen = Vec::new();
         let mut may_sign = true;
         for extension in cert.extensions() {
             if seen.contains(&&extension.oid) {
-                return Err("x509: certificate contains duplicate extensions".to_owned());
+                return Err(X509Error::DuplicateExtension);
             }
             seen.push(&extension.oid);
             match extension.parsed_extension() {
@@ -129,7 +160,7 @@ impl<'a> Certificate<'a> {
                 ParsedExtension::CertificatePolicies(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 ParsedExtension::ParseError { .. } => {
-                    return Err(format!("x509: malformed extension {}", extension.oid));
+                    return Err(X509Error::MalformedExtension(extension.oid.to_string()));
                 }
                 _ => self.has_unknown_critical |= extension.critical,
             }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use anyhow::anyhow;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -57,13 +58,13 @@ impl Paths {
     }
 
     /// The first of `kinds` that has a certificate or key in `dir`.
-    pub fn find(dir: &Path, kinds: &[Kind]) -> Result<(Kind, Self), String> {
-        fs::metadata(dir.join(".")).map_err(|e| etch_gotext::io_error("open", dir, &e))?;
+    pub fn find(dir: &Path, kinds: &[Kind]) -> anyhow::Result<(Kind, Self)> {
+        fs::metadata(dir.join(".")).map_err(|e| anyhow!(etch_gotext::io_error("open", dir, &e)))?;
         let exists = |path: &str| fs::symlink_metadata(path).is_ok();
         let mut all = kinds.iter().map(|kind| (*kind, Self::new(dir, *kind)));
         all.find(|(_, paths)| exists(&paths.cert) || exists(&paths.key)).ok_or_else(|| {
             let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
-            format!(
+            anyhow!(
                 "{} has no {}.crt: give the directory that `etch certs` has made for one {}",
                 dir.display(),
                 names.join(".crt or "),
@@ -74,9 +75,9 @@ impl Paths {
 
     /// Checks that the files can be loaded, and that the certificate is a member certificate, is
     /// signed by a trusted CA, and is valid for all `hosts`.
-    pub fn check_member(&self, hosts: &[&str]) -> Result<(), String> {
+    pub fn check_member(&self, hosts: &[&str]) -> anyhow::Result<()> {
         let read = |path: &str| {
-            fs::read(path).map_err(|e| etch_gotext::io_error("open", Path::new(path), &e))
+            fs::read(path).map_err(|e| anyhow!(etch_gotext::io_error("open", Path::new(path), &e)))
         };
         let ca = read(&self.ca)?;
         let cert = read(&self.cert)?;
@@ -84,11 +85,11 @@ impl Paths {
         let identity =
             (Named { name: &self.cert, text: &cert }, Named { name: &self.key, text: &key });
         let trust = Trust::Only(Named { name: &self.ca, text: &ca });
-        Client { identity: Some(identity), trust }.load().map_err(|why| why.to_string())?;
+        Client { identity: Some(identity), trust }.load()?;
 
-        let invalid = |why: String| format!("{}: {why}", self.cert);
+        let invalid = |why: String| anyhow!("{}: {why}", self.cert);
         let der = CertificateDer::from_pem_slice(&cert).map_err(|e| invalid(e.to_string()))?;
-        let leaf = Leaf::parse(&der).map_err(invalid)?;
+        let leaf = Leaf::parse(&der).map_err(|e| invalid(e.to_string()))?;
         if leaf.common_name != MEMBER_NAME {
             let name = &leaf.common_name;
             return Err(invalid(format!("the common name is {name:?}, not {MEMBER_NAME:?}")));

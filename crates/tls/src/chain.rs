@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, DistinguishedName};
 
 use crate::anchors::Anchor;
-use crate::certificate::{Authority, Certificate};
+use crate::certificate::{Authority, Certificate, X509Error};
 use crate::constraints;
 use crate::reasons::invalid;
 use crate::signature::Algorithms;
@@ -32,7 +32,7 @@ pub(crate) struct Trusted(HashMap<Vec<u8>, Vec<CertificateDer<'static>>>);
 
 impl Trusted {
     /// Adds a certificate. Fails if it cannot be parsed.
-    pub(crate) fn add(&mut self, der: CertificateDer<'static>) -> Result<(), String> {
+    pub(crate) fn add(&mut self, der: CertificateDer<'static>) -> Result<(), X509Error> {
         let subject = Certificate::parse(&der)?.subject.to_vec();
         self.0.entry(subject).or_default().push(der);
         Ok(())

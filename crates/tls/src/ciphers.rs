@@ -1,6 +1,7 @@
 //! Go's names of cipher suites, and which of them rustls supports. As in Go, the order in which the
 //! suites are configured is ignored.
 
+use anyhow::anyhow;
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
@@ -61,25 +62,26 @@ const NAMES: &[(&str, Option<CipherSuite>)] = &[
 ];
 
 /// Checks that every name is a cipher suite known to Go. The error message is the same as etcd's.
-pub fn check(names: &[String]) -> Result<(), String> {
+pub fn check(names: &[String]) -> anyhow::Result<()> {
     match names.iter().find(|name| !NAMES.iter().any(|(known, _)| known == name)) {
-        Some(name) => Err(format!("unexpected TLS cipher suite {name:?}")),
+        Some(name) => Err(anyhow!("unexpected TLS cipher suite {name:?}")),
         None => Ok(()),
     }
 }
 
 /// Checks that a list of cipher suites has one of the two suites that Go's HTTP/2 server requires.
 /// Go does not require them if the minimum version is TLS 1.3.
-pub fn check_http2(names: &[String]) -> Result<(), String> {
+pub fn check_http2(names: &[String]) -> anyhow::Result<()> {
     const NEEDED: [&str; 2] =
         ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"];
     if names.is_empty() || names.iter().any(|name| NEEDED.contains(&name.as_str())) {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "http2: TLSConfig.CipherSuites is missing an HTTP/2-required AES_128_GCM_SHA256 cipher \
          (need at least one of {} or {})",
-        NEEDED[0], NEEDED[1]
+        NEEDED[0],
+        NEEDED[1]
     ))
 }
 

@@ -34,7 +34,7 @@ pub enum Trust<'t> {
 
 impl Client<'_> {
     /// Builds the rustls configuration, without ALPN protocols. The error names the invalid input.
-    pub fn load(&self) -> Result<ClientConfig, String> {
+    pub fn load(&self) -> anyhow::Result<ClientConfig> {
         self.load_with(&Options::default(), &|_| {}).map(|(config, _)| config)
     }
 
@@ -44,7 +44,7 @@ impl Client<'_> {
         &self,
         options: &Options,
         tell: &dyn Fn(Event),
-    ) -> Result<(ClientConfig, Arc<Trusted>), String> {
+    ) -> anyhow::Result<(ClientConfig, Arc<Trusted>)> {
         let provider = provider(&options.cipher_suites);
         let own = match self.identity {
             Some((cert, key)) => Some(identity(cert, key, &provider, tell)?),

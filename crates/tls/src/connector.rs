@@ -55,7 +55,7 @@ impl fmt::Debug for Connector {
 
 impl Connector {
     /// Loads and validates the files. The error names the file and the problem.
-    pub fn new(options: PeerClientOptions, tell: Tell) -> Result<Connector, String> {
+    pub fn new(options: PeerClientOptions, tell: Tell) -> anyhow::Result<Connector> {
         if !options.tls.is_empty() {
             options.tls.check()?;
         }
@@ -108,7 +108,7 @@ fn shown(options: &Options) -> (&String, &String) {
 }
 
 /// Builds a configuration from the files' contents.
-fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, String> {
+fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> anyhow::Result<Loaded> {
     let tls = &options.tls;
     let (cert, key) = shown(tls);
     let client = Client {

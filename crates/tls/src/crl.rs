@@ -4,11 +4,13 @@
 
 use std::collections::HashSet;
 
+use anyhow::{anyhow, bail};
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
-use crate::leaf::{bare, serial};
+use crate::certificate::{X509Error, without_leading_zeros};
+use crate::leaf::serial;
 
 /// Revoked serial numbers.
 #[derive(Debug, Default)]
@@ -16,7 +18,7 @@ pub(crate) struct Revoked(HashSet<Vec<u8>>);
 
 impl Revoked {
     /// Parses one DER-encoded CRL, or one or more PEM-encoded CRLs.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Revoked, String> {
+    pub(crate) fn parse(bytes: &[u8]) -> anyhow::Result<Revoked> {
         let mut revoked = Revoked::default();
         let pem: Vec<_> = CertificateRevocationListDer::pem_slice_iter(bytes)
             .collect::<Result<_, _>>()
@@ -30,13 +32,15 @@ impl Revoked {
         Ok(revoked)
     }
 
-    fn add(&mut self, der: &[u8]) -> Result<(), String> {
-        let (rest, list) = CertificateRevocationList::from_der(der)
-            .map_err(|_| "x509: malformed crl".to_owned())?;
+    fn add(&mut self, der: &[u8]) -> anyhow::Result<()> {
+        let (rest, list) =
+            CertificateRevocationList::from_der(der).map_err(|_| anyhow!("x509: malformed crl"))?;
         if !rest.is_empty() {
-            return Err("x509: malformed crl: trailing data".to_owned());
+            bail!("x509: malformed crl: trailing data");
         }
-        self.0.extend(list.iter_revoked_certificates().map(|one| bare(one.raw_serial()).to_vec()));
+        for revoked in list.iter_revoked_certificates() {
+            self.0.insert(without_leading_zeros(revoked.raw_serial()).to_vec());
+        }
         Ok(())
     }
 
@@ -44,7 +48,7 @@ impl Revoked {
     pub(crate) fn check<'a>(
         &self,
         chain: impl IntoIterator<Item = &'a [u8]>,
-    ) -> Result<(), String> {
+    ) -> Result<(), X509Error> {
         if self.0.is_empty() {
             return Ok(());
         }
@@ -52,7 +56,7 @@ impl Revoked {
             let serial = serial(der)?;
             if self.0.contains(&serial) {
                 let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-                return Err(format!("transport: certificate serial {hex} revoked"));
+                return Err(X509Error::Revoked(hex));
             }
         }
         Ok(())

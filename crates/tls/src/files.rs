@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::anyhow;
 use rustls::pki_types::pem::{Error as PemError, PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls_native_certs::load_native_certs;
@@ -86,25 +87,25 @@ pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Like [`read_file`], with error messages that are worded as in Go.
-pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn read(path: &str) -> anyhow::Result<Vec<u8>> {
     read_file(Path::new(path)).map_err(|error| {
         let why = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".to_owned(),
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-            io::ErrorKind::IsADirectory => return format!("read {path}: is a directory"),
+            io::ErrorKind::IsADirectory => return anyhow!("read {path}: is a directory"),
             _ => error.to_string(),
         };
-        format!("open {path}: {why}")
+        anyhow!("open {path}: {why}")
     })
 }
 
 /// All certificates in a PEM text. Fails if there is none.
 pub(crate) fn chain(
     Named { name: path, text }: Named<'_>,
-) -> Result<Vec<CertificateDer<'static>>, String> {
+) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let found: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text)
         .collect::<Result<_, _>>()
-        .map_err(|why| format!("{path}: {}", broken(&why)))?;
+        .map_err(|why| anyhow!("{path}: {}", broken(&why)))?;
     if !found.is_empty() {
         return Ok(found);
     }
@@ -120,11 +121,11 @@ pub(crate) fn chain(
              blocks of the following types: {skipped:?}"
         ),
     };
-    Err(format!("{path}: {why}"))
+    Err(anyhow!("{path}: {why}"))
 }
 
 /// Parses the first private key in a PEM text.
-pub(crate) fn key(Named { name: path, text }: Named<'_>) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn key(Named { name: path, text }: Named<'_>) -> anyhow::Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(text).map_err(|error| {
         let why = match (error, kinds(text).as_slice()) {
             (_, []) if contains(text, b"ENCRYPTED PRIVATE KEY") => {
@@ -139,15 +140,15 @@ pub(crate) fn key(Named { name: path, text }: Named<'_>) -> Result<PrivateKeyDer
             }
             (error, _) => format!("tls: failed to parse private key: {}", broken(&error)),
         };
-        format!("{path}: {why}")
+        anyhow!("{path}: {why}")
     })
 }
 
 /// The trusted certificates in a PEM text.
-pub(crate) fn trusted(pem: Named<'_>) -> Result<Trusted, String> {
+pub(crate) fn trusted(pem: Named<'_>) -> anyhow::Result<Trusted> {
     let mut trusted = Trusted::default();
     for cert in chain(pem)? {
-        trusted.add(cert).map_err(|why| format!("{}: {why}", pem.name))?;
+        trusted.add(cert).map_err(|why| anyhow!("{}: {why}", pem.name))?;
     }
     Ok(trusted)
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use rustls::SupportedProtocolVersion;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::sign::CertifiedKey;
@@ -22,7 +23,7 @@ pub(crate) fn identity(
     key: Named<'_>,
     provider: &CryptoProvider,
     tell: &dyn Fn(Event),
-) -> Result<CertifiedKey, String> {
+) -> anyhow::Result<CertifiedKey> {
     let cert_file = cert.name;
     let key_file = key.name;
     let chain = files::chain(cert)?;
@@ -30,12 +31,10 @@ pub(crate) fn identity(
     let key = provider
         .key_provider
         .load_private_key(key)
-        .map_err(|error| format!("{key_file}: tls: failed to parse private key: {error}"))?;
-    let leaf = Certificate::parse(&chain[0]).map_err(|why| format!("{cert_file}: {why}"))?;
+        .map_err(|error| anyhow!("{key_file}: tls: failed to parse private key: {error}"))?;
+    let leaf = Certificate::parse(&chain[0]).map_err(|why| anyhow!("{cert_file}: {why}"))?;
     if key.public_key().is_some_and(|own| own.as_ref() != leaf.public_key) {
-        return Err(format!(
-            "{key_file}: tls: private key does not match public key of {cert_file}"
-        ));
+        bail!("{key_file}: tls: private key does not match public key of {cert_file}");
     }
     let end = leaf.validity.1;
     if end < ASN1Time::now().timestamp() {
@@ -69,8 +68,8 @@ pub(crate) fn versions(
 }
 
 /// The error for cipher suites that fit no enabled protocol version.
-pub(crate) fn none_spoken(cipher_suites: &[String]) -> String {
-    format!(
+pub(crate) fn none_spoken(cipher_suites: &[String]) -> anyhow::Error {
+    anyhow!(
         "none of the cipher suites is spoken, and TLS 1.3 is switched off: {}",
         cipher_suites.join(", ")
     )

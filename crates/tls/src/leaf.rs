@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::GeneralName;
 
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, X509Error, decode, without_leading_zeros};
 
 /// The names in a certificate that access checks use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,12 +19,12 @@ pub(crate) struct Leaf {
 
 impl Leaf {
     /// Parses a DER certificate.
-    pub(crate) fn parse(der: &[u8]) -> Result<Leaf, String> {
+    pub(crate) fn parse(der: &[u8]) -> Result<Leaf, X509Error> {
         Leaf::of(&Certificate::parse(der)?)
     }
 
     /// Extracts the names from a parsed certificate.
-    pub(crate) fn of(cert: &Certificate<'_>) -> Result<Leaf, String> {
+    pub(crate) fn of(cert: &Certificate<'_>) -> Result<Leaf, X509Error> {
         let mut leaf = Leaf { common_name: cert.common_name.to_owned(), ..Leaf::default() };
         for name in &cert.names {
             match name {
@@ -37,35 +37,19 @@ impl Leaf {
     }
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
-    match X509Certificate::from_der(der) {
-        Ok(([], cert)) => Ok(cert),
-        Ok(_) => Err("x509: trailing data".to_owned()),
-        Err(error) => Err(format!("x509: malformed certificate: {error}")),
-    }
-}
-
 /// The public key in a certificate, as DER.
-pub fn public_key(der: &[u8]) -> Result<Vec<u8>, String> {
-    Ok(parse(der)?.public_key().raw.to_vec())
+pub fn public_key(der: &[u8]) -> anyhow::Result<Vec<u8>> {
+    Ok(decode(der)?.public_key().raw.to_vec())
 }
 
 /// The serial number of a certificate, without leading zeros.
-pub(crate) fn serial(der: &[u8]) -> Result<Vec<u8>, String> {
-    Ok(bare(parse(der)?.raw_serial()).to_vec())
+pub(crate) fn serial(der: &[u8]) -> Result<Vec<u8>, X509Error> {
+    Ok(without_leading_zeros(decode(der)?.raw_serial()).to_vec())
 }
 
-/// Strips the leading zero bytes from a big-endian integer.
-pub(crate) fn bare(number: &[u8]) -> &[u8] {
-    let zeros = number.iter().take_while(|byte| **byte == 0).count();
-    &number[zeros..]
-}
-
-fn address(bytes: &[u8]) -> Result<IpAddr, String> {
+fn address(bytes: &[u8]) -> Result<IpAddr, X509Error> {
     if let Ok(four) = <[u8; 4]>::try_from(bytes) {
         return Ok(four.into());
     }
-    <[u8; 16]>::try_from(bytes)
-        .map(IpAddr::from)
-        .map_err(|_| format!("x509: cannot parse IP address of length {}", bytes.len()))
+    <[u8; 16]>::try_from(bytes).map(IpAddr::from).map_err(|_| X509Error::AddressLength(bytes.len()))
 }

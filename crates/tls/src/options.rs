@@ -1,5 +1,7 @@
 //! The TLS options of a port, and the consistency checks that need no file access.
 
+use anyhow::{anyhow, bail};
+
 /// The TLS options of one port. An empty path means that the option is not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
@@ -51,13 +53,13 @@ pub enum Version {
 impl Version {
     /// Parses a value of `--tls-min-version` or `--tls-max-version`. An empty string gives `None`,
     /// which means the default.
-    pub fn parse(text: &str) -> Result<Option<Version>, String> {
+    pub fn parse(text: &str) -> anyhow::Result<Option<Version>> {
         match text {
             "" => Ok(None),
             "TLS1.2" => Ok(Some(Version::Tls12)),
             "TLS1.3" => Ok(Some(Version::Tls13)),
             other => {
-                Err(format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"))
+                Err(anyhow!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"))
             }
         }
     }
@@ -76,25 +78,27 @@ impl Options {
 
     /// Checks that the options are consistent, without reading any file. The error messages are the
     /// same as etcd's.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         if self.cert_file.is_empty() || self.key_file.is_empty() {
-            return Err(format!(
+            bail!(
                 "KeyFile and CertFile must both be present[key: {}, cert: {}]",
-                self.key_file, self.cert_file
-            ));
+                self.key_file,
+                self.cert_file
+            );
         }
         if self.client_cert_file.is_empty() != self.client_key_file.is_empty() {
-            return Err(format!(
+            bail!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: {}]",
-                self.client_key_file, self.client_cert_file
-            ));
+                self.client_key_file,
+                self.client_cert_file
+            );
         }
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
-            return Err(format!(
+            bail!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
                 etch_gotext::quote_list(&self.allowed_cns),
                 etch_gotext::quote_list(&self.allowed_hostnames)
-            ));
+            );
         }
         Ok(())
     }

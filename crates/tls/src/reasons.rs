@@ -20,8 +20,8 @@ impl std::fmt::Display for Reason {
 impl std::error::Error for Reason {}
 
 /// Rejects a client's certificate with a custom message.
-pub(crate) fn refusal(why: String) -> Error {
-    let other = rustls::OtherError(std::sync::Arc::new(Reason(why)));
+pub(crate) fn refusal(why: impl std::fmt::Display) -> Error {
+    let other = rustls::OtherError(std::sync::Arc::new(Reason(why.to_string())));
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 

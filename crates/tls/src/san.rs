@@ -14,8 +14,22 @@ use crate::names::stands_for;
 /// How many lookups for one certificate run at a time. Each takes a few file descriptors.
 const CONCURRENT_LOOKUPS: usize = 16;
 
-/// Checks the SANs against `remote`. The error has etcd's text.
-pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
+/// Why a certificate does not match the client's source address, with etcd's message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SanError {
+    /// The certificate has only IP SANs, and none is the source address.
+    #[error("x509: certificate is valid for {addresses}, not {host}")]
+    OtherAddress { host: String, addresses: String },
+    /// No DNS SAN resolves to the source address, or from it.
+    #[error("tls: {host:?} does not match any of DNSNames {names}")]
+    OtherName { host: String, names: String },
+    /// No DNS SAN has matched, and at least one lookup has failed.
+    #[error("tls: {host:?} does not match any of DNSNames {names} ({why})")]
+    Lookup { host: String, names: String, why: etch_net::Error },
+}
+
+/// Checks the SANs against `remote`.
+pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), SanError> {
     let names = &leaf.dns_names;
     let addresses = &leaf.addresses;
     let host = remote.to_canonical().to_string();
@@ -27,14 +41,13 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
     }
     if names.is_empty() {
         let own: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        return Err(format!("x509: certificate is valid for {}, not {host}", own.join(", ")));
+        return Err(SanError::OtherAddress { host, addresses: own.join(", ") });
     }
-    let why = match is_in_dns(remote.to_canonical(), names).await {
-        Ok(true) => return Ok(()),
-        Ok(false) => String::new(),
-        Err(why) => format!(" ({why})"),
-    };
-    Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quote_list(names)))
+    match is_in_dns(remote.to_canonical(), names).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(SanError::OtherName { host, names: quote_list(names) }),
+        Err(why) => Err(SanError::Lookup { host, names: quote_list(names), why }),
+    }
 }
 
 /// Whether a reverse or forward lookup links the address to one of the names. The lookups run
@@ -94,8 +107,8 @@ mod tests {
         assert_eq!(check(&leaf(&[], &[]), remote).await, Ok(()));
         assert_eq!(check(&leaf(&["x.invalid"], &["127.0.0.1"]), remote).await, Ok(()));
         assert_eq!(
-            check(&leaf(&[], &["10.0.0.1", "10.0.0.2"]), remote).await,
-            Err("x509: certificate is valid for 10.0.0.1, 10.0.0.2, not 127.0.0.1".to_owned())
+            check(&leaf(&[], &["10.0.0.1", "10.0.0.2"]), remote).await.unwrap_err().to_string(),
+            "x509: certificate is valid for 10.0.0.1, 10.0.0.2, not 127.0.0.1"
         );
         // Resolved through the hosts file.
         assert_eq!(check(&leaf(&["localhost"], &["10.0.0.1"]), remote).await, Ok(()));

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
@@ -39,11 +40,11 @@ const YEAR: i64 = 365 * 24 * 60 * 60;
 
 /// Reuses the certificate that etch or etcd left in the directory, or generates one for `hosts` (`host:port`) that is
 /// valid for `years` years.
-pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigned, String> {
+pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> anyhow::Result<SelfSigned> {
     if years == 0 {
-        return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
+        bail!("selfSignedCertValidity is invalid,it should be greater than 0");
     }
-    let failed = |what: &str, error: &dyn std::fmt::Display| format!("{what}: {error}");
+    let failed = |what: &str, error: &dyn std::fmt::Display| anyhow!("{what}: {error}");
     let mut builder = DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
@@ -68,11 +69,11 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigne
 }
 
 /// Generates a self-signed certificate and its private key, both as PEM.
-fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), String> {
+fn make(hosts: &[String], begin: i64, end: i64) -> anyhow::Result<(String, String)> {
     let time = |at: i64| ASN1Time::from_timestamp(at).map(|t| t.to_datetime());
     let mut params = CertificateParams::default();
-    params.not_before = time(begin).map_err(|e| e.to_string())?;
-    params.not_after = time(end).map_err(|_| "it would be good for too long".to_owned())?;
+    params.not_before = time(begin)?;
+    params.not_after = time(end).map_err(|_| anyhow!("it would be good for too long"))?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etch");
     params.is_ca = IsCa::ExplicitNoCa;
@@ -83,15 +84,15 @@ fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), Stri
         let name = match etch_net::parse_ip(bare) {
             Some(address) => SanType::IpAddress(address),
             None if bare.is_empty() => continue,
-            None => SanType::DnsName(bare.try_into().map_err(|e: rcgen::Error| e.to_string())?),
+            None => SanType::DnsName(bare.try_into()?),
         };
         if !params.subject_alt_names.contains(&name) {
             params.subject_alt_names.push(name);
         }
     }
     // Use P-256. etcd generates a P-521 key, which browsers do not support.
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| e.to_string())?;
-    let cert = params.self_signed(&key).map_err(|e| e.to_string())?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let cert = params.self_signed(&key)?;
     Ok((cert.pem(), key.serialize_pem()))
 }
 

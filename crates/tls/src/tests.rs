@@ -340,7 +340,7 @@ async fn versions_and_suites_are_those_that_were_asked_for() {
         let acceptor = Acceptor::new(options, silent()).expect("good files");
         assert_eq!(refused(&acceptor, only_12(files.client(None))).await, why);
     }
-    let error = |options| Acceptor::new(options, silent()).expect_err("no good");
+    let error = |options| Acceptor::new(options, silent()).expect_err("no good").to_string();
     assert_eq!(error(with(Version::Tls12, None, &["X"])), "unexpected TLS cipher suite \"X\"");
     let none = with(Version::Tls12, Some(Version::Tls12), &["TLS_RSA_WITH_RC4_128_SHA"]);
     assert!(error(none).starts_with("none of the cipher suites is spoken"));
@@ -353,7 +353,8 @@ fn what_is_wrong_with_a_file_is_said_with_its_name() {
     files.write("empty.pem", "nothing in here\n");
     files.write("torn.pem", "-----BEGIN CERTIFICATE-----\nAAAA\n");
     let path = |name: &str| files.path(name);
-    let error = |options: Options| Acceptor::new(options, silent()).expect_err("no good");
+    let error =
+        |options: Options| Acceptor::new(options, silent()).expect_err("no good").to_string();
     let with = |cert: &str, key: &str| Options {
         cert_file: path(cert),
         key_file: path(key),

@@ -146,7 +146,7 @@ impl Servers {
             // As in etcd, an allow list of names can be satisfied only by a verified certificate
             // chain.
             if self.allowed != Allowed::default() {
-                return Err(refusal("client certificate authentication failed".to_owned()));
+                return Err(refusal("client certificate authentication failed"));
             }
             return Ok(());
         };

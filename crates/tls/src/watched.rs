@@ -53,8 +53,8 @@ impl<T> Watched<T> {
     /// Reads the files and builds the initial value. Empty paths are skipped.
     pub(crate) fn new(
         paths: &[&String],
-        load: impl FnOnce(&Texts<'_>) -> Result<T, String>,
-    ) -> Result<Watched<T>, String> {
+        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Watched<T>> {
         let given = paths.iter().filter(|path| !path.is_empty());
         let paths: Vec<String> = given.map(|path| (*path).clone()).collect();
         let stamps: Vec<_> = paths.iter().map(|path| Stamp::of(path)).collect();
@@ -73,7 +73,7 @@ impl<T> Watched<T> {
     /// The current value, reloaded first if a file has changed. Otherwise it costs one `stat` per file.
     pub(crate) fn current(
         &self,
-        load: impl FnOnce(&Texts<'_>) -> Result<T, String>,
+        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
     ) -> (Arc<T>, Option<Event>) {
         let stamps: Vec<_> = self.paths.iter().map(|path| Stamp::of(path)).collect();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,17 +94,17 @@ impl<T> Watched<T> {
         &self,
         state: &mut State<T>,
         stamps: Vec<Option<Stamp>>,
-        load: impl FnOnce(&Texts<'_>) -> Result<T, String>,
+        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
     ) -> Option<Event> {
         let seen = state.stamps == stamps;
         state.settled = settled(&stamps);
         state.stamps = stamps;
         let read = read_all(&self.paths);
-        state.has_failed = read.as_ref() != Ok(&state.texts);
+        state.has_failed = read.as_ref().ok() != Some(&state.texts);
         let texts = match read {
             Ok(texts) if texts == state.texts => return None,
             Ok(texts) => texts,
-            Err(why) => return (!seen).then_some(Event::Kept(why)),
+            Err(why) => return (!seen).then_some(Event::Kept(why.to_string())),
         };
         match load(&Texts { paths: &self.paths, texts: &texts }) {
             Ok(value) => {
@@ -118,7 +118,7 @@ impl<T> Watched<T> {
                 Some(event)
             }
             // Report a failed reload once for each change of the files, not for every connection.
-            Err(why) => (!seen).then_some(Event::Kept(why)),
+            Err(why) => (!seen).then_some(Event::Kept(why.to_string())),
         }
     }
 }
@@ -127,6 +127,6 @@ fn settled(stamps: &[Option<Stamp>]) -> bool {
     stamps.iter().flatten().all(Stamp::is_settled)
 }
 
-fn read_all(paths: &[String]) -> Result<Vec<Vec<u8>>, String> {
+fn read_all(paths: &[String]) -> anyhow::Result<Vec<Vec<u8>>> {
     paths.iter().map(|path| files::read(path)).collect()
 }

@@ -109,7 +109,7 @@ pub struct Lines {
 /// Converts one protobuf message of a streaming response to a JSON line.
 pub fn line(common: &Common, endpoint: &Endpoint, message: &[u8]) -> Result<Bytes, Status> {
     let line = result_line(&common.gateway.schema, endpoint.output, message);
-    line.map(Bytes::from).map_err(|why| Status::new(etch_rpc::Code::Internal, why))
+    line.map(Bytes::from).map_err(|why| Status::internal(why.to_string()))
 }
 
 impl Body for Lines {

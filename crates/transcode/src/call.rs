@@ -33,6 +33,10 @@ const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest ratio of a message's length in compact JSON to that in protobuf.
 const INFLATION: usize = 2;
 
+fn invalid_argument(why: impl std::fmt::Display) -> Status {
+    Status::new(Code::InvalidArgument, why.to_string())
+}
+
 fn too_large(len: usize, max: usize) -> Status {
     let text = format!("grpc: received message larger than max ({len} vs. {max})");
     Status::new(Code::ResourceExhausted, text)
@@ -59,12 +63,11 @@ impl Requests {
         common: &Common,
         endpoint: &Endpoint,
     ) -> Result<Option<Bytes>, Status> {
-        let invalid = |why: String| Status::new(Code::InvalidArgument, why);
         loop {
             let value = if self.ended { self.values.end() } else { self.values.take_next() };
-            if let Some(value) = value.map_err(invalid)? {
-                let wire =
-                    to_wire(&common.gateway.schema, endpoint.input, &value).map_err(invalid)?;
+            if let Some(value) = value.map_err(invalid_argument)? {
+                let wire = to_wire(&common.gateway.schema, endpoint.input, &value)
+                    .map_err(invalid_argument)?;
                 if wire.len() > self.max {
                     return Err(too_large(wire.len(), self.max));
                 }
@@ -162,7 +165,7 @@ impl<H: Handler> JsonHandler<H> {
                 };
                 response
             }
-            Err(why) => refused(&Status::new(Code::Internal, why)),
+            Err(status) => refused(&status),
         }
     }
 
@@ -254,8 +257,9 @@ impl<H: Handler> JsonHandler<H> {
     }
 }
 
-fn converted(common: &Common, output: usize, message: &[u8]) -> Result<Vec<u8>, String> {
+fn converted(common: &Common, output: usize, message: &[u8]) -> Result<Vec<u8>, Status> {
     to_json(&common.gateway.schema, output, message, Spaces::Behind)
+        .map_err(|why| Status::internal(why.to_string()))
 }
 
 /// Converts a response to JSON on a blocking thread.
@@ -263,14 +267,14 @@ async fn converted_elsewhere(
     common: Arc<Common>,
     output: usize,
     message: Bytes,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, Status> {
     let permit = CONVERTING.acquire().await;
     let converting = move || {
         let _permit = permit;
         converted(&common, output, &message)
     };
     let text = tokio::task::spawn_blocking(converting).await;
-    text.unwrap_or_else(|error| Err(error.to_string()))
+    text.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
 }
 
 /// Awaits the conversion `making`, and meanwhile polls the response's exhausted `source`

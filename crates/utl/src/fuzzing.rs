@@ -6,7 +6,7 @@ use crate::v2::store::Store;
 use crate::v2::{log, request};
 
 /// Finds the settings in a file as `doctor` does, and reads each value as every type.
-pub fn settings(file: &[u8]) -> Result<(), String> {
+pub fn settings(file: &[u8]) -> anyhow::Result<()> {
     let settings = Settings::parse(file)?;
     for setting in &settings.list {
         let _ = (setting.is_on(), settings.number(&setting.name), settings.size(&setting.name));
@@ -15,7 +15,7 @@ pub fn settings(file: &[u8]) -> Result<(), String> {
 }
 
 /// Loads a v2 store from a snapshot, and applies a segment of its log. Returns the number of entries.
-pub fn replay_v2(snapshot: &[u8], segment: &[u8]) -> Result<usize, String> {
+pub fn replay_v2(snapshot: &[u8], segment: &[u8]) -> anyhow::Result<usize> {
     let mut store = Store::from_snapshot(snapshot)?;
     let entries = log::entries_in(segment)?;
     for entry in &entries {

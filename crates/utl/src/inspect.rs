@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::Snapshot;
@@ -52,15 +53,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     show(matches, &facts.map_err(|why| Failure::new(exit::ERROR, why))?)
 }
 
-fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact>, String> {
+fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> anyhow::Result<Vec<Fact>> {
     let disk = files::disk();
     let start = Start::find(&disk, wal_dir, snap_dir)?;
     let mut summary = LogSummary::default();
-    let log = wal::replay(disk.as_ref(), wal_dir, &start.note, &mut summary)
-        .map_err(|e| e.to_string())?;
-    let ids = Metadata::decode(log.metadata).map_err(|e| format!("metadata of the log: {e}"))?;
+    let log = wal::replay(disk.as_ref(), wal_dir, &start.note, &mut summary)?;
+    let ids = Metadata::decode(log.metadata).map_err(|e| anyhow!("metadata of the log: {e}"))?;
     let last = start.note.index() + summary.len();
-    let invalid = |e: io::Error| files::invalid(&e).text;
+    let invalid = |e: io::Error| anyhow!(files::invalid(&e).text);
     let members = Members::load(database).map_err(invalid)?;
     // Up to etcd 3.5, names are only in the log.
     let published = start.attributes(&summary, last);

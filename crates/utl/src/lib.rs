@@ -31,6 +31,11 @@ use etch_cli::{Command, Failure, Flag, Matches, Program, Streams};
 
 pub use verify::snapshot as verify_snapshot;
 
+/// Creates the failure of a command, with the general exit status for errors.
+fn failed(why: impl std::fmt::Display) -> etch_cli::Failure {
+    etch_cli::Failure::new(exit::ERROR, why)
+}
+
 /// Exit statuses, matching etcd's tools.
 mod exit {
     /// A general error.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::etcdserverpb::DowngradeVersionTestRequest;
 use etch_api::pb::raftpb::{Entry, EntryType};
@@ -15,7 +16,7 @@ use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 use serde_json::json;
 
-use crate::{exit, files, log};
+use crate::{exit, failed, files, log};
 
 /// The oldest supported target version. etcd 3.5 stores no storage version.
 const OLDEST: Version = Version { major: 3, minor: 5, patch: 0 };
@@ -42,7 +43,6 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         parse(matches.text("target-version")).map_err(|why| Failure::new(exit::BAD_ARGS, why))?;
     let dir = Path::new(matches.text("data-dir"));
     let bolt = files::open_to_write(&files::db_path(dir), matches)?;
-    let failed = |why: String| Failure::new(exit::ERROR, why);
     let snapshot = bolt.snapshot();
     let current = detect(&snapshot).map_err(failed)?;
     if current == target {
@@ -54,14 +54,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     match check(current, target, from_log) {
         Ok(()) => {}
         Err(why) if matches.is_on("force") => {
-            let fields = [("error", json!(why))];
+            let fields = [("error", json!(why.to_string()))];
             log::info("utl/migrate.rs", "normal migrate failed, trying with force", &fields);
         }
         Err(why) => return Err(failed(why)),
     }
     let mut batch = Batch::new();
     offline::set_storage_version(&mut batch, target);
-    bolt.commit(&mut batch).map_err(|e| failed(e.to_string()))?;
+    bolt.commit(&mut batch).map_err(failed)?;
     report(target, matches.is_on("force"));
     Ok(())
 }
@@ -84,50 +84,43 @@ fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-fn parse(text: &str) -> Result<Version, String> {
+fn parse(text: &str) -> anyhow::Result<Version> {
     let Some((major, minor)) = text.split_once('.').filter(|(_, minor)| !minor.contains('.'))
     else {
-        return Err(format!(
-            "wrong target version format, expected \"X.Y\", got {}",
-            go::quote(text)
-        ));
+        bail!("wrong target version format, expected \"X.Y\", got {}", go::quote(text));
     };
     let number = |part: &str| {
         let number = go::parse_int(part, 0).ok().and_then(|n| u32::try_from(n).ok());
         number.ok_or_else(|| {
             let part = go::quote(part);
-            format!(
+            anyhow!(
                 "failed to parse target version: strconv.ParseInt: parsing {part}: invalid syntax"
             )
         })
     };
     let version = Version { major: number(major)?, minor: number(minor)?, patch: 0 };
     if version < OLDEST {
-        return Err(format!(
-            "target version \"{}\" not supported. Minimal \"3.5\"",
-            short(version)
-        ));
+        bail!("target version \"{}\" not supported. Minimal \"3.5\"", short(version));
     }
     Ok(version)
 }
 
 /// Detects the storage version of a database. etcd 3.5 stores a term but no version, and older
 /// releases store neither.
-fn detect(snapshot: &Snapshot) -> Result<Version, String> {
-    let read = |e: std::io::Error| e.to_string();
-    if let Some(version) = offline::storage_version(snapshot).map_err(read)? {
+fn detect(snapshot: &Snapshot) -> anyhow::Result<Version> {
+    if let Some(version) = offline::storage_version(snapshot)? {
         return Ok(version.cluster());
     }
-    match offline::term(snapshot).map_err(read)? {
-        0 => Err("missing term information".to_owned()),
+    match offline::term(snapshot)? {
+        0 => Err(anyhow!("missing term information")),
         _ => Ok(OLDEST),
     }
 }
 
 /// Checks that migrating from `current` to `target` is supported. `from_log` is the minimum version
 /// that the WAL requires.
-fn check(current: Version, target: Version, from_log: Option<Version>) -> Result<(), String> {
-    let plan = |why: String| format!("cannot create migration plan: {why}");
+fn check(current: Version, target: Version, from_log: Option<Version>) -> anyhow::Result<()> {
+    let plan = |why: String| anyhow!("cannot create migration plan: {why}");
     if current.major != target.major {
         return Err(plan("changing major storage version is not supported".into()));
     }
@@ -141,10 +134,10 @@ fn check(current: Version, target: Version, from_log: Option<Version>) -> Result
         return Err(plan(format!("version \"{current}\" is not supported")));
     }
     if let Some(needed) = from_log.filter(|needed| target < current && target < *needed) {
-        return Err(format!(
+        bail!(
             "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is \
              lower than the version ({needed}) detected from WAL logs"
-        ));
+        );
     }
     Ok(())
 }
@@ -155,7 +148,7 @@ struct Needs {
     /// Each increase of the required version, with the position of the entry that caused it.
     versions: Vec<(u64, Version)>,
     count: u64,
-    broken: Option<String>,
+    broken: Option<anyhow::Error>,
 }
 
 impl Needs {
@@ -186,7 +179,8 @@ impl Entries for Needs {
 
     fn push(&mut self, entry: Entry) {
         if let Err(e) = self.see(&entry) {
-            self.broken.get_or_insert(format!("failed to read wal: entry {}: {e}", entry.index()));
+            self.broken
+                .get_or_insert_with(|| anyhow!("failed to read wal: entry {}: {e}", entry.index()));
         }
         self.count += 1;
     }
@@ -194,14 +188,14 @@ impl Entries for Needs {
 
 /// Returns the oldest etcd version that can read the WAL after its newest snapshot, or `None` if
 /// 3.5 can.
-fn version_of_log(dir: &Path) -> Result<Option<Version>, String> {
+fn version_of_log(dir: &Path) -> anyhow::Result<Option<Version>> {
     let disk = files::disk();
     let newest = wal::newest_snapshot(disk.as_ref(), dir)
-        .map_err(|e| format!("failed to get the lastest snapshot: {e}"))?;
+        .map_err(|e| anyhow!("failed to get the lastest snapshot: {e}"))?;
     let at = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
     let mut needs = Needs::default();
     wal::replay(disk.as_ref(), dir, &at, &mut needs)
-        .map_err(|e| format!("failed to read wal: {e}"))?;
+        .map_err(|e| anyhow!("failed to read wal: {e}"))?;
     match needs.broken {
         Some(why) => Err(why),
         None => Ok(needs.versions.last().map(|(_, version)| *version)),
@@ -218,7 +212,7 @@ mod tests {
 
     #[test]
     fn targets_are_read_as_etcdutl_reads_them() {
-        assert_eq!(parse("3.6"), Ok(v(6)));
+        assert_eq!(parse("3.6").unwrap(), v(6));
         let rows = [
             ("3", "wrong target version format, expected \"X.Y\", got \"3\""),
             ("3.4", "target version \"3.4\" not supported. Minimal \"3.5\""),
@@ -228,18 +222,18 @@ mod tests {
             ),
         ];
         for (text, why) in rows {
-            assert_eq!(parse(text), Err(why.to_owned()));
+            assert_eq!(parse(text).unwrap_err().to_string(), why);
         }
     }
 
     #[test]
     fn a_log_that_an_old_etcd_cannot_read_forbids_the_way_back() {
-        assert_eq!(check(v(7), v(5), None), Ok(()));
-        assert_eq!(check(v(5), v(7), Some(v(7))), Ok(()));
+        check(v(7), v(5), None).unwrap();
+        check(v(5), v(7), Some(v(7))).unwrap();
         assert!(check(v(7), v(6), Some(v(7))).is_err());
         assert_eq!(
-            check(v(7), v(9), None),
-            Err("cannot create migration plan: version \"3.8.0\" is not supported".into())
+            check(v(7), v(9), None).unwrap_err().to_string(),
+            "cannot create migration plan: version \"3.8.0\" is not supported"
         );
     }
 }

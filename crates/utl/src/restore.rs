@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt};
@@ -21,7 +22,7 @@ use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
 use serde_json::json;
 
-use crate::{exit, files, log};
+use crate::{exit, failed, files, log};
 
 /// Defines the `snapshot restore` command.
 pub fn command() -> Command {
@@ -71,14 +72,15 @@ fn flags() -> Vec<Flag> {
 }
 
 /// The members of the new cluster, checked as the server checks them.
-fn members(matches: &Matches) -> Result<Vec<Member>, String> {
+fn members(matches: &Matches) -> anyhow::Result<Vec<Member>> {
     let name = matches.text("name");
     let token = matches.text("initial-cluster-token");
     let advertised = urls::parse_list(matches.text("initial-advertise-peer-urls"))?;
-    let initial = InitialCluster::parse(matches.text("initial-cluster")).map_err(|e| e.text)?;
-    initial.urls_of(name).map_err(|e| e.text)?;
+    let initial =
+        InitialCluster::parse(matches.text("initial-cluster")).map_err(|e| anyhow!(e.text))?;
+    initial.urls_of(name).map_err(|e| anyhow!(e.text))?;
     etch_net::check_advertised_blocking(&initial, name, &advertised)?;
-    initial.check_urls_differ("initial").map_err(|e| e.text)?;
+    initial.check_urls_differ("initial").map_err(|e| anyhow!(e.text))?;
     let member = |(name, listed)| Member::new(name, &urls::strings(listed), token, None);
     Ok(initial.iter().map(member).collect())
 }
@@ -107,7 +109,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = "--mark-compacted required if --revision-bump > 0";
         return Err(Failure::new(exit::BAD_ARGS, why));
     }
-    let restore = Restore::plan(source, bump, matches).map_err(error)?;
+    let restore = Restore::plan(source, bump, matches).map_err(failed)?;
     let fields = [
         ("path", json!(restore.source)),
         ("wal-dir", json!(restore.wal_dir())),
@@ -116,21 +118,21 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         ("initial-memory-map-size", json!(matches.unsigned("initial-memory-map-size"))),
     ];
     log::info("utl/restore.rs", "restoring snapshot", &fields);
-    restore.run().map_err(error)?;
+    restore.run().map_err(failed)?;
     log::info("utl/restore.rs", "restored snapshot", &fields);
     Ok(())
 }
 
-fn error(why: String) -> Failure {
-    Failure::new(exit::ERROR, why)
-}
-
 impl Restore {
     /// Validates the flags and the target directories, before anything is written.
-    fn plan(source: &str, bump_revision: u64, matches: &Matches) -> Result<Self, String> {
+    fn plan(source: &str, bump_revision: u64, matches: &Matches) -> anyhow::Result<Self> {
         let members = members(matches)?;
         let name = matches.text("name");
-        let us = members.iter().find(|m| m.name == name).cloned().ok_or("no such member")?;
+        let us = members
+            .iter()
+            .find(|m| m.name == name)
+            .cloned()
+            .ok_or_else(|| anyhow!("no such member"))?;
         let data_dir = match matches.text("data-dir") {
             "" => PathBuf::from(format!("{name}.etcd")),
             dir => PathBuf::from(dir),
@@ -144,7 +146,7 @@ impl Restore {
         };
         if let Some(dir) = wal_dir.as_deref().filter(|dir| dir.exists()) {
             let dir = go::quote(dir.to_string_lossy().as_ref());
-            return Err(format!("wal-dir {dir} exists"));
+            bail!("wal-dir {dir} exists");
         }
         Ok(Self {
             source: source.into(),
@@ -163,11 +165,11 @@ impl Restore {
     }
 
     /// Runs the restore, and removes the partial result on failure.
-    fn run(&self) -> Result<(), String> {
+    fn run(&self) -> anyhow::Result<()> {
         let had_dir = self.data_dir.exists();
         let disk = files::disk();
         let source = disk.open(&self.source, Open::Read);
-        let source = source.map_err(|e| go::io_error("open", &self.source, &e))?;
+        let source = source.map_err(|e| anyhow!(go::io_error("open", &self.source, &e)))?;
         let _held = self.take_work(disk.as_ref())?;
         let outcome = self.make(source.as_ref(), &disk);
         if outcome.is_err() {
@@ -181,19 +183,17 @@ impl Restore {
 
     /// Creates and locks the temporary directory, and removes anything that an interrupted restore
     /// left in it.
-    fn take_work(&self, disk: &dyn Disk) -> Result<Arc<dyn File>, String> {
+    fn take_work(&self, disk: &dyn Disk) -> anyhow::Result<Arc<dyn File>> {
         let member = self.data_dir.join("member");
         disk.create_dir_all(&self.work)
-            .map_err(|e| go::io_error("mkdir", first_new(&member), &e))?;
-        let held = disk.open(&self.work, Open::Read).map_err(text)?;
-        let left = disk.list(&self.work).map_err(text)?;
+            .map_err(|e| anyhow!(go::io_error("mkdir", first_new(&member), &e)))?;
+        let held = disk.open(&self.work, Open::Read)?;
+        let left = disk.list(&self.work)?;
         // Network file systems cannot lock a directory. There, proceed only if it is empty.
         if !held.try_lock().unwrap_or(left.is_empty()) {
             return Err(not_empty(&self.data_dir));
         }
-        left.iter()
-            .try_for_each(|name| disk.remove_dir_all(&self.work.join(name)))
-            .map_err(text)?;
+        left.iter().try_for_each(|name| disk.remove_dir_all(&self.work.join(name)))?;
         Ok(held)
     }
 
@@ -201,51 +201,52 @@ impl Restore {
         NewDirectory { work: &self.work, members: &self.members, us: self.us.id }
     }
 
-    fn make(&self, source: &dyn File, disk: &Arc<dyn Disk>) -> Result<(), String> {
+    fn make(&self, source: &dyn File, disk: &Arc<dyn Disk>) -> anyhow::Result<()> {
         let new = self.new_directory();
-        disk.create_dir_all(&new.snap_dir()).map_err(text)?;
+        disk.create_dir_all(&new.snap_dir())?;
         self.copy(source, disk.as_ref(), &new.database())?;
         self.rewrite(disk, &new.database())?;
         let log = self.new_log(disk.as_ref())?;
         let written = new.write_log(disk, &log, wal::Options::default());
-        let made = written.and_then(|()| new.publish(disk.as_ref())).map_err(text);
+        let made = written.and_then(|()| new.publish(disk.as_ref()));
         // Remove the WAL separately, because it may be outside the temporary directory.
-        made.inspect_err(|_| drop(fs::remove_dir_all(&log)))
+        Ok(made.inspect_err(|_| drop(fs::remove_dir_all(&log)))?)
     }
 
     /// Copies the database to `db` without its trailing SHA-256. Verifies the hash, unless
     /// `--skip-hash-check` is set.
-    fn copy(&self, source: &dyn File, disk: &dyn Disk, db: &Path) -> Result<(), String> {
-        let len = source.len().map_err(text)?;
+    fn copy(&self, source: &dyn File, disk: &dyn Disk, db: &Path) -> anyhow::Result<()> {
+        let len = source.len()?;
         if len < digest::DIGEST {
-            return Err(format!("seek {}: invalid argument", self.source.display()));
+            bail!("seek {}: invalid argument", self.source.display());
         }
         let (len, has_digest) = digest::split(len);
         if !has_digest && !self.skip_hash_check {
-            return Err("snapshot missing hash but --skip-hash-check=false".into());
+            bail!("snapshot missing hash but --skip-hash-check=false");
         }
-        let target = disk.open(db, Open::Create).map_err(text)?;
+        let target = disk.open(db, Open::Create)?;
         let mut progress = Progress::new("restoring", Some(len));
         digest::read(source, &self.source, !self.skip_hash_check, |at, piece| {
             target.write_at(piece, at).map_err(|e| go::io_error("write", db, &e))?;
             progress.add(piece.len() as u64);
             Ok(())
-        })?;
-        target.sync().map_err(|e| go::io_error("sync", db, &e))
+        })
+        .map_err(anyhow::Error::msg)?;
+        target.sync().map_err(|e| anyhow!(go::io_error("sync", db, &e)))
     }
 
     /// Replaces the old cluster's members with the new cluster's members, in one commit.
-    fn rewrite(&self, disk: &Arc<dyn Disk>, db: &Path) -> Result<(), String> {
+    fn rewrite(&self, disk: &Arc<dyn Disk>, db: &Path) -> anyhow::Result<()> {
         let bolt =
             Bolt::open(Arc::clone(disk), db, backend::Options { grow: 0, ..Default::default() })
-                .map_err(|e| files::invalid(&e).text)?;
+                .map_err(|e| anyhow!(files::invalid(&e).text))?;
         let snapshot = bolt.snapshot();
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
-        let mut batch = self.new_directory().rewrite(&snapshot).map_err(text)?;
+        let mut batch = self.new_directory().rewrite(&snapshot)?;
         if self.bump_revision > 0 {
             self.bump(&snapshot, &mut batch)?;
         }
-        bolt.commit(&mut batch).map_err(text)?;
+        bolt.commit(&mut batch)?;
         let cluster = format!("{:x}", cluster_id(&self.members));
         for member in &self.members {
             let fields = [
@@ -260,9 +261,8 @@ impl Restore {
         Ok(())
     }
 
-    fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> Result<(), String> {
-        let (old, new) =
-            offline::bump_revision(snapshot, self.bump_revision, batch).map_err(text)?;
+    fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> anyhow::Result<()> {
+        let (old, new) = offline::bump_revision(snapshot, self.bump_revision, batch)?;
         let fields = [
             ("latest-revision", json!(old)),
             ("bump-amount", json!(self.bump_revision)),
@@ -275,9 +275,9 @@ impl Restore {
 
     /// Returns the directory in which to create the WAL. It is inside the temporary directory,
     /// unless `--wal-dir` is outside `member`.
-    fn new_log(&self, disk: &dyn Disk) -> Result<PathBuf, String> {
+    fn new_log(&self, disk: &dyn Disk) -> anyhow::Result<PathBuf> {
         let Some(named) = &self.wal_dir else { return Ok(self.work.join("wal")) };
-        let log = self.new_directory().log_dir(named).map_err(text)?;
+        let log = self.new_directory().log_dir(named)?;
         if !disk.exists(&log) {
             return Ok(log);
         }
@@ -285,14 +285,10 @@ impl Restore {
         // names that etcd's error would list.
         let quoted =
             |name: &String| go::quote(if name == RESTORING { "member" } else { name.as_str() });
-        let names: Vec<String> = disk.list(&log).map_err(text)?.iter().map(quoted).collect();
+        let names: Vec<String> = disk.list(&log)?.iter().map(quoted).collect();
         let named = go::quote(named.to_string_lossy().as_ref());
-        Err(format!("expected {named} to be empty, got [{}]", names.join(" ")))
+        Err(anyhow!("expected {named} to be empty, got [{}]", names.join(" ")))
     }
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }
 
 /// Returns the topmost missing directory in the path `dir`, which is the one that `mkdir` failed to
@@ -302,9 +298,9 @@ fn first_new(dir: &Path) -> &Path {
     way.take_while(|above| !above.is_dir()).last().unwrap_or(dir)
 }
 
-fn not_empty(dir: &Path) -> String {
+fn not_empty(dir: &Path) -> anyhow::Error {
     let dir = go::quote(dir.to_string_lossy().as_ref());
-    format!("data-dir {dir} not empty or could not be read")
+    anyhow!("data-dir {dir} not empty or could not be read")
 }
 
 /// Returns whether `dir` is empty, apart from `lost+found` and the remains of an interrupted
@@ -355,7 +351,7 @@ mod tests {
             skip_hash_check: true,
             bump_revision: 0,
         };
-        let why = restore.run().expect_err("the log is there");
+        let why = restore.run().expect_err("the log is there").to_string();
         assert!(why.ends_with(r#"to be empty, got ["0.wal"]"#), "{why}");
         assert!(log.join("0.wal").exists() && !data_dir.exists());
     }

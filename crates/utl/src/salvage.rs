@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use etch_api::pb::raftpb::{Entry, HardState};
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend, Bolt, Snapshot};
@@ -17,7 +18,7 @@ use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
 use prost::Message as _;
 
-use crate::{exit, files};
+use crate::{failed, files};
 
 const LONG: &str = "\
 Saves the newest version of each intact key of a stopped member, with all writes in its log, and lists what it leaves
@@ -39,7 +40,6 @@ pub fn command() -> Command {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let failed = |why: String| Failure::new(exit::ERROR, why);
     let dir = Path::new(&matches.args[0]);
     let target = &matches.args[1];
     if fs::symlink_metadata(target).is_ok() {
@@ -70,18 +70,18 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let saved = save(&root, &entries, &work, Path::new(target));
     // Ignore a cleanup error, so that it does not hide the result of `save`.
     let _ = fs::remove_dir_all(&work);
-    let losses = saved.map_err(|why| failed(why.to_string()))?;
+    let losses = saved.map_err(failed)?;
     etch_cli::print(format!("{losses}{lost_entries}Snapshot saved at {target}\n").as_bytes())
 }
 
 /// Reads the WAL entries after the index `applied`. Includes entries beyond the recorded commit
 /// index, which can lag behind acknowledged writes.
-pub fn log_after(wal_dir: &Path, applied: u64) -> Result<wal::Recovered, String> {
+pub fn log_after(wal_dir: &Path, applied: u64) -> anyhow::Result<wal::Recovered> {
     let disk = files::disk();
-    let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir).map_err(|why| why.to_string())?;
+    let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir)?;
     let start = snapshots.iter().rfind(|snapshot| snapshot.index() <= applied);
-    let start = start.ok_or_else(|| format!("it begins after the database's index {applied}"))?;
-    let mut log = wal::read(disk.as_ref(), wal_dir, start).map_err(|why| why.to_string())?;
+    let start = start.ok_or_else(|| anyhow!("it begins after the database's index {applied}"))?;
+    let mut log = wal::read(disk.as_ref(), wal_dir, start)?;
     log.entries.retain(|entry| entry.index() > applied);
     Ok(log)
 }

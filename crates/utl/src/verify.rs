@@ -7,6 +7,7 @@
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use etch_api::internal::decode_entry;
 use etch_api::pb::authpb;
 use etch_api::pb::etcdserverpb::Metadata;
@@ -132,12 +133,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// # Errors
 /// Returns the first damage found. A key with a missing lease is not damage, because servers start
 /// anyway.
-pub fn snapshot(path: &Path) -> Result<(), String> {
-    let snapshot = open_read_only(files::disk().as_ref(), path).map_err(|e| e.to_string())?;
+pub fn snapshot(path: &Path) -> anyhow::Result<()> {
+    let snapshot = open_read_only(files::disk().as_ref(), path)?;
     let mut damage = None;
     let mut say = |kind, what: &str| {
         if kind == Kind::Damage {
-            damage.get_or_insert_with(|| what.to_owned());
+            damage.get_or_insert_with(|| anyhow!("{what}"));
         }
     };
     check_database(&snapshot, None, &mut Findings { count: 0, say: &mut say });
@@ -309,18 +310,18 @@ pub fn check_database(
     }
     let _ = findings.take("db: alarms", Alarms::load(snapshot));
     let leases = check_rows(snapshot, Bucket::Lease, |key, value| {
-        let lease = leasepb::Lease::decode(value).map_err(|e| e.to_string())?;
-        if key != lease.id.to_be_bytes() { Err("it is another one".to_owned()) } else { Ok(()) }
+        let lease = leasepb::Lease::decode(value)?;
+        if key != lease.id.to_be_bytes() { Err(anyhow!("it is another one")) } else { Ok(()) }
     });
     let _ = findings.take("db: leases", leases);
     let roles = check_rows(snapshot, Bucket::AuthRoles, |key, value| {
-        let role = authpb::Role::decode(value).map_err(|e| e.to_string())?;
-        if key != &role.name[..] { Err("it is another one".to_owned()) } else { Ok(()) }
+        let role = authpb::Role::decode(value)?;
+        if key != &role.name[..] { Err(anyhow!("it is another one")) } else { Ok(()) }
     });
     let _ = findings.take("db: roles", roles);
     let users = check_rows(snapshot, Bucket::AuthUsers, |key, value| {
-        let user = authpb::User::decode(value).map_err(|e| e.to_string())?;
-        if key != &user.name[..] { Err("it is another one".to_owned()) } else { Ok(()) }
+        let user = authpb::User::decode(value)?;
+        if key != &user.name[..] { Err(anyhow!("it is another one")) } else { Ok(()) }
     });
     let _ = findings.take("db: users", users);
     let keys = check_keys(snapshot, findings);
@@ -364,11 +365,11 @@ fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
 fn check_rows(
     snapshot: &Snapshot,
     bucket: Bucket,
-    check: impl Fn(&[u8], &[u8]) -> Result<(), String>,
-) -> Result<(), String> {
-    let mut rows = snapshot.cursor(bucket).map_err(|e| e.to_string())?;
-    while let Some((key, value)) = rows.next().map_err(|e| e.to_string())? {
-        check(key, value).map_err(|why| format!("{}: {why}", go::quote(key)))?;
+    check: impl Fn(&[u8], &[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut rows = snapshot.cursor(bucket)?;
+    while let Some((key, value)) = rows.next()? {
+        check(key, value).map_err(|why| anyhow!("{}: {why}", go::quote(key)))?;
     }
     Ok(())
 }

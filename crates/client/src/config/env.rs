@@ -108,7 +108,7 @@ impl Vars<'_> {
             (None, files) => files,
             (Some(dir), (None, None, None)) => {
                 let (_, paths) = Paths::find(dir.as_ref(), &[Kind::User, Kind::Member])
-                    .map_err(Error::Invalid)?;
+                    .map_err(|why| Error::Invalid(why.to_string()))?;
                 (Some(paths.ca), Some(paths.cert), Some(paths.key))
             }
             _ => {

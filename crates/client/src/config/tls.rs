@@ -141,7 +141,7 @@ impl Tls {
                 None => Trust::System,
             },
         };
-        let mut config = client.load().map_err(Error::Invalid)?;
+        let mut config = client.load().map_err(|why| Error::Invalid(why.to_string()))?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Arc::new(config))
     }

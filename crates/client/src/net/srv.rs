@@ -24,7 +24,8 @@ async fn expand_by(dns: &Dns, endpoints: &[String]) -> Result<Vec<String>> {
 }
 
 async fn lookup(dns: &Dns, domain: &str, name: &str) -> Result<Vec<String>> {
-    let found = dns.resolver.client_services(domain, name).await.map_err(Error::NoEndpoint)?;
+    let found = dns.resolver.client_services(domain, name).await;
+    let found = found.map_err(|why| Error::NoEndpoint(why.to_string()))?;
     Ok(found
         .iter()
         .map(|(scheme, s)| format!("{scheme}://{}:{}", s.host_without_dot(), s.port))

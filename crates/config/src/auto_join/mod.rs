@@ -3,6 +3,7 @@
 
 mod place;
 
+use anyhow::{anyhow, bail};
 use etch_auto_join::{Entry, List};
 use etch_gotext::os_error_text;
 use etch_net::ListEntry;
@@ -54,23 +55,23 @@ impl AutoJoin {
 
 impl Config {
     /// Returns the list of the members that should exist. Each call reads `--auto-join-file` again.
-    pub fn member_list(&self) -> Result<List, String> {
+    pub fn member_list(&self) -> anyhow::Result<List> {
         match self.auto_join.file.as_str() {
-            "" => parse(&self.initial_cluster).map_err(|why| format!("--initial-cluster: {why}")),
+            "" => parse(&self.initial_cluster).map_err(|why| anyhow!("--initial-cluster: {why}")),
             path => read_member_list("--auto-join-file", path),
         }
     }
 
     /// Reads root's password from `--auto-join-password-file`, if that flag is set. A byte order
     /// mark and surrounding white space are stripped. Each call reads the file again.
-    pub fn join_password(&self) -> Result<Option<String>, String> {
+    pub fn join_password(&self) -> anyhow::Result<Option<String>> {
         Ok(self.join_passwords()?.into_iter().next())
     }
 
     /// Returns the candidates for root's password. The first is the trimmed content of the password
     /// file. The second, if different, lacks only the final line breaks, because root's actual
     /// password may include the white space.
-    pub fn join_passwords(&self) -> Result<Vec<String>, String> {
+    pub fn join_passwords(&self) -> anyhow::Result<Vec<String>> {
         let path = &self.auto_join.password_file;
         if path.is_empty() {
             return Ok(Vec::new());
@@ -78,7 +79,7 @@ impl Config {
         let text = read("--auto-join-password-file", path)?;
         let mut both = vec![trim(&text).to_owned(), text.trim_end_matches(['\r', '\n']).to_owned()];
         if both[0].is_empty() {
-            return Err(format!("--auto-join-password-file: {path} is empty"));
+            bail!("--auto-join-password-file: {path} is empty");
         }
         both.dedup();
         Ok(both)
@@ -86,7 +87,7 @@ impl Config {
 
     /// Warns of white space, control characters and quotes in the password file or the member list
     /// that are probably unintended.
-    fn warn_of_odd_files(&self, list: &List, notes: &mut Vec<Note>) -> Result<(), String> {
+    fn warn_of_odd_files(&self, list: &List, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         let mut warn = |message, key, value: &str| {
             notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
         };
@@ -121,7 +122,7 @@ impl Config {
     ///
     /// An error stops the server even if the setting came from the environment or the configuration
     /// file, because a member that ignored `--auto-join` could create a second cluster.
-    pub(super) fn apply_auto_join(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+    pub(super) fn apply_auto_join(&mut self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         let flags = &mut self.auto_join;
         flags.is_on |= !flags.file.is_empty() && !flags.is_observer;
         if !flags.is_active() {
@@ -138,7 +139,7 @@ impl Config {
         Ok(())
     }
 
-    fn check_combinations(&self) -> Result<(), String> {
+    fn check_combinations(&self) -> anyhow::Result<()> {
         let flags = &self.auto_join;
         let discovery = &self.discovery;
         let discovers = !discovery.endpoints.is_empty()
@@ -163,7 +164,7 @@ impl Config {
         ];
         let flag = flags.flag();
         if let Some((_, what)) = refused.iter().find(|(is_given, _)| *is_given) {
-            return Err(format!("{flag} cannot be used with {what}"));
+            bail!("{flag} cannot be used with {what}");
         }
         let has_flag = match self.initial_cluster.as_str() {
             DEFAULT_CLUSTER => self.given.contains("initial-cluster"),
@@ -171,9 +172,9 @@ impl Config {
         };
         match (has_flag, !flags.file.is_empty()) {
             (true, true) => {
-                Err("--initial-cluster and --auto-join-file are two lists: give one".to_owned())
+                Err(anyhow!("--initial-cluster and --auto-join-file are two lists: give one"))
             }
-            (false, false) => Err(format!(
+            (false, false) => Err(anyhow!(
                 "{flag} needs the list of members: give --initial-cluster or --auto-join-file"
             )),
             _ => Ok(()),
@@ -182,23 +183,23 @@ impl Config {
 
     /// Validates the password and certificate files at startup, because the first membership call
     /// that needs them may be months away.
-    fn check_credentials(&self) -> Result<(), String> {
+    fn check_credentials(&self) -> anyhow::Result<()> {
         self.join_password()?;
         let AutoJoin { cert, key, cacert, .. } = &self.auto_join;
         if cert.is_empty() != key.is_empty() {
-            return Err("--auto-join-cert and --auto-join-key must be given together".to_owned());
+            bail!("--auto-join-cert and --auto-join-key must be given together");
         }
         if !cert.is_empty() {
             let texts = (read("--auto-join-cert", cert)?, read("--auto-join-key", key)?);
             let identity = Some((named(cert, &texts.0), named(key, &texts.1)));
             let loaded = etch_tls::Client { identity, trust: Trust::Anyone }.load();
-            loaded.map_err(|why| format!("--auto-join-cert, --auto-join-key: {why}"))?;
+            loaded.map_err(|why| anyhow!("--auto-join-cert, --auto-join-key: {why}"))?;
         }
         if !cacert.is_empty() {
             let text = read("--auto-join-cacert", cacert)?;
             let trust = Trust::Only(named(cacert, &text));
             let loaded = etch_tls::Client { identity: None, trust }.load();
-            loaded.map_err(|why| format!("--auto-join-cacert: {why}"))?;
+            loaded.map_err(|why| anyhow!("--auto-join-cacert: {why}"))?;
         }
         Ok(())
     }
@@ -233,16 +234,16 @@ impl Config {
 }
 
 /// Reads a member list file. Error messages begin with `flag`.
-pub fn read_member_list(flag: &str, path: &str) -> Result<List, String> {
-    parse(&read(flag, path)?).map_err(|why| format!("{flag}: {path}: {why}"))
+pub fn read_member_list(flag: &str, path: &str) -> anyhow::Result<List> {
+    parse(&read(flag, path)?).map_err(|why| anyhow!("{flag}: {path}: {why}"))
 }
 
-fn read(flag: &str, path: &str) -> Result<String, String> {
+fn read(flag: &str, path: &str) -> anyhow::Result<String> {
     let bytes = etch_tls::read_file(path.as_ref())
-        .map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
+        .map_err(|e| anyhow!("{flag}: open {path}: {}", os_error_text(&e)))?;
     // Also reject NUL bytes, because UTF-16 without a byte order mark can pass as valid UTF-8.
     let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| format!("{flag}: {path} has another encoding; save it as UTF-8"))
+    text.ok_or_else(|| anyhow!("{flag}: {path} has another encoding; save it as UTF-8"))
 }
 
 /// Returns `true` for white space, a byte order mark or a zero-width space.
@@ -259,28 +260,28 @@ fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
 }
 
 /// Parses `name=url` pairs, separated by commas or line breaks. `#` begins a comment.
-pub fn parse(text: &str) -> Result<List, String> {
+pub fn parse(text: &str) -> anyhow::Result<List> {
     let lines = text.split(['\n', '\r']).map(|line| line.split('#').next().unwrap_or_default());
     let entries = lines.flat_map(ListEntry::split);
     let entries = entries.map(|entry| parse_entry(entry).map_err(|why| entry.error(why)));
-    List::new(entries.collect::<Result<_, _>>()?)
+    List::new(entries.collect::<Result<_, _>>()?).map_err(anyhow::Error::msg)
 }
 
-fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> Result<Entry, String> {
+fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> anyhow::Result<Entry> {
     if name.is_empty() {
-        return Err("a name is missing".to_owned());
+        bail!("a name is missing");
     }
     if name.starts_with(';') || name.starts_with("//") {
-        return Err("only # begins a comment".to_owned());
+        bail!("only # begins a comment");
     }
     let url = Url::parse(url)?;
     if let Some((host, _)) = url.split_host().filter(|_| !url.is_unix()) {
         if place::is_wildcard(host) {
-            return Err("other members cannot connect to a wildcard address".to_owned());
+            bail!("other members cannot connect to a wildcard address");
         }
         // A list file that is still being written may be cut off at the colon before the port.
         if url.port().is_none() {
-            return Err("the port must be from 1 to 65535".to_owned());
+            bail!("the port must be from 1 to 65535");
         }
     }
     crate::peer_urls::check_dialable(&url)?;

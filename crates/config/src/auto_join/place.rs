@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread;
 
+use anyhow::{anyhow, bail};
 use etch_auto_join::{Entry, List};
 use etch_net::{join_host_port, parse_ip};
 
@@ -63,7 +64,7 @@ impl Host {
 
 impl Config {
     /// Sets the name, the peer URLs and the advertised client URLs, unless they are given.
-    pub(super) fn take_place(&mut self, list: &List, host: &Host) -> Result<(), String> {
+    pub(super) fn take_place(&mut self, list: &List, host: &Host) -> anyhow::Result<()> {
         let us = match self.auto_join.is_observer {
             true => self.observer_entry(list)?,
             false => self.own_entry(list, host)?,
@@ -81,12 +82,12 @@ impl Config {
                 && self.advertise_client_urls.iter().all(is_local_only)
                 && !is_local_only(&url)
             {
-                return Err(format!(
+                bail!(
                     "--auto-join needs a client port that the other members can reach, and {} cannot \
                      reach {}: give --listen-client-urls with an address of this machine or 0.0.0.0",
                     remote.name,
                     urls::join(&self.listen_client_urls)
-                ));
+                );
             }
         }
         (self.name, self.initial_advertise_peer_urls) = (us.name, vec![url]);
@@ -97,54 +98,55 @@ impl Config {
         (self.given.contains("name") && !self.name.is_empty()).then_some(&self.name)
     }
 
-    fn given_url(&self) -> Result<Option<String>, String> {
+    fn given_url(&self) -> anyhow::Result<Option<String>> {
         match self.initial_advertise_peer_urls.as_slice() {
             _ if !self.given.contains("initial-advertise-peer-urls") => Ok(None),
             [url] => Ok(Some(url.to_string())),
-            _ => Err(format!(
+            _ => Err(anyhow!(
                 "{} needs exactly one URL in --initial-advertise-peer-urls",
                 self.auto_join.flag()
             )),
         }
     }
 
-    fn observer_entry(&self, list: &List) -> Result<Entry, String> {
-        let url = self.given_url()?.ok_or(
-            "--observer needs --initial-advertise-peer-urls: the URL at which the members reach it",
-        )?;
+    fn observer_entry(&self, list: &List) -> anyhow::Result<Entry> {
+        let url = self.given_url()?.ok_or_else(|| anyhow!("--observer needs --initial-advertise-peer-urls: the URL at which the members reach it"))?;
         let name = self.given_name().unwrap_or("observer").to_owned();
         match list.entries().iter().find(|entry| entry.name == name || entry.url == url) {
-            Some(entry) => Err(format!(
+            Some(entry) => Err(anyhow!(
                 "an observer must not be in the list of members, which has {}={}: give it a --name and \
                  --initial-advertise-peer-urls of its own",
-                entry.name, entry.url
+                entry.name,
+                entry.url
             )),
             None => Ok(Entry { name, url }),
         }
     }
 
-    fn own_entry(&self, list: &List, host: &Host) -> Result<Entry, String> {
+    fn own_entry(&self, list: &List, host: &Host) -> anyhow::Result<Entry> {
         let name = self.given_name();
         let url = self.given_url()?;
         let named = list.entries().iter().find(|entry| Some(entry.name.as_str()) == name);
         let at_url = list.entries().iter().find(|entry| Some(&entry.url) == url.as_ref());
         match (named.or(at_url), name, url) {
-            (Some(entry), _, Some(url)) if entry.url != url => Err(format!(
+            (Some(entry), _, Some(url)) if entry.url != url => Err(anyhow!(
                 "--initial-advertise-peer-urls is {url}, but the list of members has {}={}",
-                entry.name, entry.url
+                entry.name,
+                entry.url
             )),
-            (Some(entry), Some(name), _) if entry.name != name => Err(format!(
+            (Some(entry), Some(name), _) if entry.name != name => Err(anyhow!(
                 "--name is {name}, but the list of members has {}={}",
-                entry.name, entry.url
+                entry.name,
+                entry.url
             )),
             (Some(entry), ..) => Ok(entry.clone()),
             // The member is not listed: it is about to leave the cluster, or to be added to the
             // list.
             (None, Some(name), Some(url)) => Ok(Entry { name: name.to_owned(), url }),
             (None, Some(name), None) => {
-                Err(format!("--name is {name}, but the list of members has no such entry: {list}"))
+                Err(anyhow!("--name is {name}, but the list of members has no such entry: {list}"))
             }
-            (None, None, Some(url)) => Err(format!(
+            (None, None, Some(url)) => Err(anyhow!(
                 "--initial-advertise-peer-urls is {url}, but the list of members has no such entry: \
                  {list}"
             )),
@@ -152,7 +154,7 @@ impl Config {
         }
     }
 
-    fn entry_of_machine(&self, list: &List, host: &Host) -> Result<Entry, String> {
+    fn entry_of_machine(&self, list: &List, host: &Host) -> anyhow::Result<Entry> {
         let here: Vec<&Entry> = list.entries().iter().filter(|entry| host.has(entry)).collect();
         let is_listened = |entry: &&Entry| {
             let arrives = |url| self.listen_peer_urls.iter().any(|at| host.arrives(&url, at));
@@ -161,12 +163,12 @@ impl Config {
         let listened: Vec<&Entry> = here.iter().copied().filter(is_listened).collect();
         match (here.as_slice(), listened.as_slice()) {
             ([entry], _) | (_, [entry]) => Ok((*entry).clone()),
-            ([], _) => Err(format!(
+            ([], _) => Err(anyhow!(
                 "this machine is not in the list of members: no entry of {list} has its host name {:?} \
                  or one of its addresses. Add it to the list, or give --name",
                 host.name
             )),
-            _ => Err(format!(
+            _ => Err(anyhow!(
                 "several entries of the list of members are on this machine ({}): give --name",
                 here.iter().map(|entry| entry.name.as_str()).collect::<Vec<_>>().join(", ")
             )),

@@ -32,7 +32,7 @@ fn summary(config: &Config) -> String {
 
 /// Returns the name, advertised peer URLs, listen peer URLs and advertised client URLs that are
 /// derived for a simulated machine. Makes no DNS lookup.
-fn place(name: &str, own: &[(&str, &str)], list: &str, flags: &str) -> Result<String, String> {
+fn place(name: &str, own: &[(&str, &str)], list: &str, flags: &str) -> anyhow::Result<String> {
     let address = |(host, ip): &(&str, &str)| ((*host).to_owned(), vec![ip.parse().expect(ip)]);
     let host = Host { name: name.to_owned(), addresses: own.iter().map(address).collect() };
     let args: Vec<String> = words(flags).into_iter().map(str::to_owned).collect();
@@ -47,7 +47,7 @@ fn a_machine_is_found_by_its_host_name_although_no_name_resolves() {
         let found = place(name, &[], NAMED, OPEN).expect(name);
         assert_eq!(found, "b http://b.example:1 http://0.0.0.0:1 http://b.example:9");
     }
-    let why = place("d", &[], NAMED, OPEN).expect_err("not listed");
+    let why = place("d", &[], NAMED, OPEN).expect_err("not listed").to_string();
     assert!(why.starts_with("this machine is not in the list") && why.contains("\"d\""), "{why}");
 }
 
@@ -67,7 +67,7 @@ fn a_loopback_address_of_the_own_name_is_not_enough_for_other_machines() {
     let own = [("a.example", "127.0.1.1")];
     let found = place("a", &own, NAMED, OPEN).expect("listed");
     assert_eq!(found, "a http://a.example:1 http://0.0.0.0:1 http://a.example:9");
-    let why = place("a", &own, NAMED, "").expect_err("the default client port");
+    let why = place("a", &own, NAMED, "").expect_err("the default client port").to_string();
     assert!(
         why.contains("b cannot reach http://localhost:2379: give --listen-client-urls"),
         "{why}"
@@ -83,7 +83,7 @@ fn of_several_entries_on_one_machine_the_listened_one_is_taken() {
         assert!(found.expect(host).starts_with("b http://127.0.0.1:2 "));
     }
     for flags in ["", "--listen-peer-urls=http://127.0.0.2:2"] {
-        let why = place("a", &own, LOCAL, flags).expect_err("ambiguous");
+        let why = place("a", &own, LOCAL, flags).expect_err("ambiguous").to_string();
         assert!(why.ends_with("on this machine (a, b, c): give --name"), "{why}");
     }
 }
@@ -174,21 +174,25 @@ fn the_files_are_read_at_each_call() {
     let config = config(&["--name=a"], &env);
     assert!(config.auto_join.is_on);
     assert_eq!(config.initial_cluster, "a=http://127.0.0.1:1,b=http://127.0.0.1:2");
-    assert_eq!(config.join_passwords(), Ok(vec!["secret".to_owned(), " secret ".to_owned()]));
+    assert_eq!(config.join_passwords().expect("readable"), ["secret", " secret "]);
     for text in ["\u{feff}a b\r\n", "a b\n  \n", "\na b\t"] {
         write("password", text);
-        assert_eq!(config.join_password(), Ok(Some("a b".to_owned())));
+        assert_eq!(config.join_password().expect("readable").as_deref(), Some("a b"));
     }
     for (text, cause) in
         [(";a=http://a:1", "comment"), ("// a=http://a:1", "comment"), ("a\0=\0", "UTF-8")]
     {
         write("list", text);
-        assert!(config.member_list().is_err_and(|why| why.contains(cause)), "{text}");
+        assert!(config.member_list().is_err_and(|why| why.to_string().contains(cause)), "{text}");
     }
     write("list", &format!("\u{feff}{}", LOCAL.replace(',', " # old Mac\r")));
-    assert_eq!(config.member_list().map(|list| list.to_string()).as_deref(), Ok(LOCAL));
+    assert_eq!(config.member_list().expect("valid").to_string(), LOCAL);
     write("list", "\n");
-    assert!(config.member_list().is_err_and(|why| why.ends_with("the list of members is empty")));
+    assert!(
+        config
+            .member_list()
+            .is_err_and(|why| why.to_string().ends_with("the list of members is empty"))
+    );
 }
 
 #[test]

@@ -376,7 +376,7 @@ fn tls_options(matches: &Matches) -> Result<PeerClientOptions, Failure> {
     Ok(PeerClientOptions { tls, server_name: String::new(), skip_verify })
 }
 
-fn parse(text: &str, default_scheme: &str) -> Result<Address, String> {
+fn parse(text: &str, default_scheme: &str) -> Result<Address, etch_net::UrlError> {
     match text.trim() {
         text if text.contains("://") => Address::of_url(text),
         text => Address::of_url(&format!("{default_scheme}://{text}"))

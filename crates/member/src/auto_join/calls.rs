@@ -138,7 +138,7 @@ impl Calls {
     /// Tests on new connections whether each of the voters `via` would accept this process's
     /// membership RPCs. It changes nothing.
     pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
-        self.config.join_password().map_err(CallError::Denied)?;
+        self.config.join_password().map_err(|e| CallError::Denied(e.to_string()))?;
         self.cache().refused = None;
         for voter in self.in_order(via) {
             let asked = async {
@@ -237,7 +237,7 @@ impl Calls {
     }
 
     async fn connect(&self, voter: &Row) -> Result<Client, Error> {
-        let passwords = self.config.join_passwords().map_err(Error::Invalid)?;
+        let passwords = self.config.join_passwords().map_err(|e| Error::Invalid(e.to_string()))?;
         if let Some((refused, until, error)) = &self.cache().refused
             && *refused == passwords
             && Instant::now() < *until

@@ -20,7 +20,7 @@ pub(super) struct SystemNames;
 
 impl Names for SystemNames {
     async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        etch_net::lowest_address(host, port).await
+        etch_net::lowest_address(host, port).await.map_err(|e| e.to_string())
     }
 
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
@@ -42,7 +42,7 @@ struct Logged<'a, N> {
 }
 
 impl<N: Names> Lookup for Logged<'_, N> {
-    async fn address(&self, url: &Url, host: &str, port: u16) -> Result<SocketAddr, String> {
+    async fn address(&self, url: &Url, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
         let found = self.names.address(host, port).await;
         match &found {
             Ok(found) => log_info!(
@@ -61,7 +61,7 @@ impl<N: Names> Lookup for Logged<'_, N> {
                 "error" => why,
             ),
         }
-        found
+        found.map_err(anyhow::Error::msg)
     }
 }
 
@@ -141,7 +141,9 @@ pub(super) mod tests {
             ..Table::default()
         };
         let resolver = resolver(&names, &log);
-        let same = async |a: &str, b: &str| resolver.same(&list(a), &list(b)).await;
+        let same = async |a: &str, b: &str| {
+            resolver.same(&list(a), &list(b)).await.map_err(|e| e.to_string())
+        };
         assert_eq!(same("http://unknown.test:1", "http://unknown.test:1").await, Ok(()));
         assert_eq!(names.asked.get(), 0);
         assert_eq!(same("http://a.test:1", "http://10.0.0.1:1").await, Ok(()));

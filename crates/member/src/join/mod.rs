@@ -116,7 +116,10 @@ async fn find(
         return running::join(config, &initial, peers, names, log).await;
     }
     let advertised = &config.initial_advertise_peer_urls;
-    resolver(names, log).check_advertised(&initial, &config.name, advertised).await?;
+    resolver(names, log)
+        .check_advertised(&initial, &config.name, advertised)
+        .await
+        .map_err(|e| e.to_string())?;
     initial.check_urls_differ("initial")?;
     found_cluster(config, &initial, peers, log).await
 }

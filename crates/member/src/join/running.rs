@@ -180,7 +180,7 @@ async fn find_us(
     us.cloned().ok_or_else(|| refused(format!("no member is {name:?}")))
 }
 
-fn no_match(member: &Member, why: &str) -> String {
+fn no_match(member: &Member, why: &dyn std::fmt::Display) -> String {
     format!(
         "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({why})",
         member.id,

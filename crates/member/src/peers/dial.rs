@@ -30,7 +30,7 @@ pub struct MemberDialer {
 /// # Errors
 /// A file of certificates cannot be used.
 pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
-    let tls = peer_options(config)?;
+    let tls = peer_options(config).map_err(|e| e.to_string())?;
     let skip_verify = config.peer_tls.is_self_signed();
     // With SRV discovery and no trusted CA file, certificates are verified against the discovery domain.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();

@@ -132,7 +132,7 @@ impl<'a> Stopped<'a> {
     /// returned tasks, and halt the member if this fails.
     pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> Result<(Running, ClusterTasks), String> {
         let Self { member, config, node, log_writer, committer, received } = self;
-        let compaction = config.auto_compaction()?;
+        let compaction = config.auto_compaction().map_err(|e| e.to_string())?;
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let config = config.clone();

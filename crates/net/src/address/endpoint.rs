@@ -4,6 +4,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use super::url_error::UrlError;
 use super::urls::{self, Url};
 
 /// The socket to connect to.
@@ -52,12 +53,12 @@ impl Address {
     }
 
     /// Parses the URL of a member or another HTTP server. The port defaults to that of the scheme.
-    pub fn of_url(text: &str) -> Result<Self, String> {
-        let invalid = |why: &str| format!("{text:?}: {why}");
+    pub fn of_url(text: &str) -> Result<Self, UrlError> {
+        let invalid = |why| UrlError::NotConnectable(text.to_owned(), why);
         if let Some(address) = Self::unix(text, false) {
             return address.map_err(invalid);
         }
-        let url = urls::split(text).map_err(|why| invalid(&why))?;
+        let url = urls::split(text).map_err(|why| UrlError::AddressSyntax(text.to_owned(), why))?;
         if !matches!(url.scheme.as_str(), "http" | "https") {
             return Err(invalid("a peer URL is http, https, unix or unixs"));
         }

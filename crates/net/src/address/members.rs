@@ -30,17 +30,17 @@ impl<'t> ListEntry<'t> {
     }
 
     /// An error that names this entry.
-    pub fn error(self, text: String) -> ListError {
+    pub fn error(self, why: impl fmt::Display) -> ListError {
         ListError {
-            text,
+            text: why.to_string(),
             detail: format!(" (in {:?}; each member is given as name=url)", self.text),
         }
     }
 }
 
-/// Why a member list is invalid. Converting the error to a `String` gives etcd's message, followed
-/// by further details.
-#[derive(Debug, PartialEq, Eq)]
+/// Why a member list is invalid. Displays as etcd's message, followed by further details.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}{detail}")]
 pub struct ListError {
     /// The error message exactly as etcd words it.
     pub text: String,
@@ -49,7 +49,7 @@ pub struct ListError {
 
 impl From<ListError> for String {
     fn from(error: ListError) -> String {
-        error.text + &error.detail
+        error.to_string()
     }
 }
 
@@ -154,16 +154,16 @@ mod tests {
             ("a=http://x", "URL address does not have the form \"host:port\": http://x (in "),
             ("a=http://a:1,b=ftp://x:1", "URL scheme must be http, https, unix, or unixs: ftp://x"),
         ] {
-            let why = String::from(InitialCluster::parse(text).expect_err(text));
+            let why = InitialCluster::parse(text).expect_err(text).to_string();
             assert!(why.starts_with(error), "{text}: {why}");
         }
         let cluster = InitialCluster::parse("a=http://x:1,b=http://x:1").expect("a list");
         assert_eq!(
-            String::from(cluster.urls_of("c").expect_err("not there")),
+            cluster.urls_of("c").expect_err("not there").to_string(),
             "couldn't find local name \"c\" in the initial cluster configuration: it has a, b"
         );
         assert_eq!(
-            String::from(cluster.check_urls_differ("initial").expect_err("twice")),
+            cluster.check_urls_differ("initial").expect_err("twice").to_string(),
             "initial cluster a=http://x:1,b=http://x:1 has duplicate url: http://x:1"
         );
     }

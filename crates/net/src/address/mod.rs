@@ -5,6 +5,7 @@ pub(crate) mod endpoint;
 pub(crate) mod members;
 pub(crate) mod network;
 pub mod peers;
+pub(crate) mod url_error;
 pub mod urls;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};

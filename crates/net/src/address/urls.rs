@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use super::url_error::{SyntaxError, UrlError};
+
 /// A listen, advertise or peer URL in a form that etcd accepts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
@@ -18,23 +20,20 @@ pub struct Url {
 
 impl Url {
     /// Parses one URL, ignoring surrounding whitespace.
-    pub fn parse(text: &str) -> Result<Url, String> {
+    pub fn parse(text: &str) -> Result<Url, UrlError> {
         let text = text.trim();
-        let url =
-            split(text).map_err(|why| format!("parse {}: {why}", etch_gotext::quote(text)))?;
+        let url = split(text).map_err(|why| UrlError::Syntax(text.to_owned(), why))?;
         match url.scheme.as_str() {
             "http" | "https" => {
                 if url.split_host().is_none() {
-                    return Err(format!(
-                        "URL address does not have the form \"host:port\": {text}"
-                    ));
+                    return Err(UrlError::NoHostPort(text.to_owned()));
                 }
                 if url.path.starts_with('/') {
-                    return Err(format!("URL must not contain a path: {text}"));
+                    return Err(UrlError::HasPath(text.to_owned()));
                 }
             }
             "unix" | "unixs" => {}
-            _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
+            _ => return Err(UrlError::Scheme(text.to_owned())),
         }
         Ok(url)
     }
@@ -85,9 +84,9 @@ impl fmt::Display for Url {
 }
 
 /// Splits a URL into scheme, host and path like Go's `url.Parse`, with its error texts.
-pub(super) fn split(text: &str) -> Result<Url, String> {
+pub(super) fn split(text: &str) -> Result<Url, SyntaxError> {
     if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
-        return Err("net/url: invalid control character in URL".to_owned());
+        return Err(SyntaxError::ControlCharacter);
     }
     let (scheme, rest) = scheme(text)?;
     let is_socket = matches!(scheme.as_str(), "unix" | "unixs");
@@ -100,9 +99,9 @@ pub(super) fn split(text: &str) -> Result<Url, String> {
         path: path.to_owned(),
     };
     let Some(after) = rest.strip_prefix("//") else {
-        if scheme.is_empty() && rest.split(['/', '#']).next().is_some_and(|part| part.contains(':'))
-        {
-            return Err("first path segment in URL cannot contain colon".to_owned());
+        let first_segment = rest.split(['/', '#']).next().unwrap_or_default();
+        if scheme.is_empty() && first_segment.contains(':') {
+            return Err(SyntaxError::ColonInPath);
         }
         return Ok(url("", "", rest));
     };
@@ -118,12 +117,12 @@ fn split_authority(text: &str) -> (&str, &str, &str) {
     (user, host, path)
 }
 
-fn scheme(text: &str) -> Result<(String, &str), String> {
+fn scheme(text: &str) -> Result<(String, &str), SyntaxError> {
     for (at, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
             '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme".to_owned()),
+            ':' if at == 0 => return Err(SyntaxError::NoScheme),
             ':' => return Ok((text[..at].to_ascii_lowercase(), &text[at + 1..])),
             _ => break,
         }
@@ -131,7 +130,7 @@ fn scheme(text: &str) -> Result<(String, &str), String> {
     Ok((String::new(), text))
 }
 
-fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
+fn check_host(host: &str, is_socket: bool) -> Result<(), SyntaxError> {
     let port = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
             // Current Go accepts only an IPv6 address in brackets. We accept other hosts too, as
@@ -139,10 +138,10 @@ fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
             Some((ip, _))
                 if ip.is_empty() || (ip.contains(':') && super::parse_ip(ip).is_none()) =>
             {
-                return Err(format!("invalid host: {ip:?} is no IP address"));
+                return Err(SyntaxError::Ip(ip.to_owned()));
             }
             Some((_, port)) => port,
-            None => return Err("missing ']' in host".to_owned()),
+            None => return Err(SyntaxError::UnclosedBracket),
         },
         None if is_socket => host.rfind(':').map_or("", |at| &host[at..]),
         None => host.find(':').map_or("", |at| &host[at..]),
@@ -153,21 +152,17 @@ fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
         let escape = host.get(at..at + 3).unwrap_or(&host[at..]);
         let byte = escape.get(1..).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         if byte.is_none_or(|byte| byte.is_ascii()) {
-            return Err(format!("invalid URL escape {escape:?}"));
+            return Err(SyntaxError::Escape(escape.to_owned()));
         }
     }
-    if port.is_empty()
-        || port.strip_prefix(':').is_some_and(|p| p.bytes().all(|b| b.is_ascii_digit()))
-    {
-        return match host
-            .chars()
-            .find(|c| matches!(c, ' ' | '<' | '>' | '"' | '\\' | '^' | '`' | '{' | '|' | '}'))
-        {
-            Some(c) => Err(format!("invalid character {:?} in host name", c.to_string())),
-            None => Ok(()),
-        };
+    let is_numeric = |digits: &str| digits.bytes().all(|b| b.is_ascii_digit());
+    if !port.is_empty() && !port.strip_prefix(':').is_some_and(is_numeric) {
+        return Err(SyntaxError::Port(port.to_owned()));
     }
-    Err(format!("invalid port {port:?} after host"))
+    match host.chars().find(|c| " <>\"\\^`{|}".contains(*c)) {
+        Some(c) => Err(SyntaxError::HostCharacter(c.to_string())),
+        None => Ok(()),
+    }
 }
 
 /// Masks the password in an endpoint's `user:password@`, for log and error messages. This works
@@ -181,21 +176,21 @@ pub fn without_password(text: &str) -> String {
 }
 
 /// Parses a comma-separated list of URLs and sorts it.
-pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
+pub fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
     parse_all(text.split(','))
 }
 
 /// Parses and sorts a list of peer URLs. Fails if the list is empty.
-pub fn parse_peer_urls<S: AsRef<str>>(texts: &[S]) -> Result<Vec<String>, String> {
+pub fn parse_peer_urls<S: AsRef<str>>(texts: &[S]) -> Result<Vec<String>, UrlError> {
     if texts.is_empty() {
-        return Err("no valid URLs given".to_owned());
+        return Err(UrlError::EmptyList);
     }
     let urls = parse_all(texts.iter().map(AsRef::as_ref))?;
     Ok(urls.iter().map(Url::to_string).collect())
 }
 
-fn parse_all<'a>(texts: impl Iterator<Item = &'a str>) -> Result<Vec<Url>, String> {
-    let mut urls = texts.map(Url::parse).collect::<Result<Vec<Url>, String>>()?;
+fn parse_all<'a>(texts: impl Iterator<Item = &'a str>) -> Result<Vec<Url>, UrlError> {
+    let mut urls = texts.map(Url::parse).collect::<Result<Vec<Url>, UrlError>>()?;
     urls.sort_by_cached_key(Url::to_string);
     Ok(urls)
 }
@@ -211,20 +206,20 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
 }
 
 /// Checks that the URLs to listen on have an IP address or `localhost`. Unlike in etcd, the address may have a zone.
-pub fn check_bind(urls: &[Url]) -> Result<(), String> {
+pub fn check_bind(urls: &[Url]) -> Result<(), UrlError> {
     for url in urls.iter().filter(|url| !url.is_unix()) {
         let host = url.split_host().map_or("", |(host, _)| host);
         if host != "localhost" && super::parse_ip(host).is_none() {
-            return Err(format!("expected IP in URL for binding ({url})"));
+            return Err(UrlError::NotBindable(url.to_string()));
         }
     }
     Ok(())
 }
 
 /// Checks that the URLs to advertise have a host.
-pub fn check_host_given(urls: &[Url]) -> Result<(), String> {
+pub fn check_host_given(urls: &[Url]) -> Result<(), UrlError> {
     match urls.iter().find(|url| !url.is_unix() && url.host.starts_with(':')) {
-        Some(url) => Err(format!("unexpected empty host ({url})")),
+        Some(url) => Err(UrlError::EmptyHost(url.to_string())),
         None => Ok(()),
     }
 }
@@ -276,7 +271,7 @@ mod tests {
             ("234#$", "URL scheme must be http, https, unix, or unixs: 234#$"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(Url::parse(text), Err(error.to_owned()), "{text}");
+            assert_eq!(Url::parse(text).expect_err(text).to_string(), error);
         }
     }
 
@@ -292,12 +287,12 @@ mod tests {
         let list = |text| parse_list(text).expect(text);
         assert_eq!(check_bind(&list("http://localhost:1,http://[::]:2,unix://foo.bar:1")), Ok(()));
         assert_eq!(
-            check_bind(&list("http://foo.bar:1")),
-            Err("expected IP in URL for binding (http://foo.bar:1)".to_owned())
+            check_bind(&list("http://foo.bar:1")).expect_err("a name").to_string(),
+            "expected IP in URL for binding (http://foo.bar:1)"
         );
         assert_eq!(
-            check_host_given(&list("http://:1")),
-            Err("unexpected empty host (http://:1)".to_owned())
+            check_host_given(&list("http://:1")).expect_err("no host").to_string(),
+            "unexpected empty host (http://:1)"
         );
     }
 }

@@ -99,6 +99,12 @@ impl Value for std::io::Error {
     }
 }
 
+impl Value for anyhow::Error {
+    fn json(&self, out: &mut String) {
+        push_json_string(out, &self.to_string());
+    }
+}
+
 impl Value for std::fmt::Arguments<'_> {
     fn json(&self, out: &mut String) {
         push_json_string(out, &self.to_string());

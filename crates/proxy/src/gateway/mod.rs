@@ -58,12 +58,12 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     if targets.is_empty() {
         return Err(refuse("no endpoints found"));
     }
-    let listening = |why: String| {
+    let listening = |why: anyhow::Error| {
         eprintln!("{why}");
         Failure::silent(1)
     };
     let listener = sockets::listen(address).map_err(listening)?;
-    let listener = TcpListener::from_std(listener).map_err(|error| listening(error.to_string()))?;
+    let listener = TcpListener::from_std(listener).map_err(|error| listening(error.into()))?;
     let files = sockets::open_many_files();
     log_info!(log, "notifying init daemon");
     notify::ready();
@@ -76,7 +76,7 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
         Arc::new(Shared { serving: Serving::new(&remotes), remotes, retry, log }),
     )
     .await
-    .map_err(|error| listening(error.to_string()))
+    .map_err(|error| listening(error.into()))
 }
 
 /// The endpoints from DNS, or else from the flag.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_cli::{Failure, Matches};
 use etch_client::{Config as ClientConfig, Tls};
 use etch_net::{Address, Url};
@@ -142,21 +143,22 @@ impl Config {
         &self,
         endpoints: &[String],
         log: &Logger,
-    ) -> Result<Vec<Address>, String> {
+    ) -> anyhow::Result<Vec<Address>> {
         let parse = |endpoint: &String| {
             let shown = etch_net::urls::without_password(endpoint);
-            let invalid = |why| format!("error parsing endpoint {shown}: {why}");
+            let invalid = |why| anyhow!("error parsing endpoint {shown}: {why}");
             let has_tls = self.upstream_config.dialer.tls.is_some();
             let address = Address::of_endpoint(endpoint, has_tls).map_err(invalid)?;
             address.authority.parse::<Authority>().map_err(|_| invalid("invalid host"))?;
             // Two spellings of one endpoint must be equal, so that a sync of the endpoints keeps its connection.
             Ok(Address { text: address.target.to_string(), ..address })
         };
-        let parsed: Vec<Result<Address, String>> = endpoints.iter().map(parse).collect();
+        let parsed: Vec<anyhow::Result<Address>> = endpoints.iter().map(parse).collect();
         if parsed.iter().all(Result::is_err) {
             return parsed.into_iter().collect();
         }
-        let warn = |why: String| log_warn!(log, "ignored a malformed endpoint", "error" => why);
+        let warn =
+            |why: anyhow::Error| log_warn!(log, "ignored a malformed endpoint", "error" => why);
         Ok(parsed.into_iter().filter_map(|address| address.map_err(warn).ok()).collect())
     }
 
@@ -186,9 +188,9 @@ fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
 }
 
 /// The first line of a file.
-pub(super) fn password(file: &str) -> Result<String, String> {
+pub(super) fn password(file: &str) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(file)
-        .map_err(|error| etch_gotext::io_error("open", file.as_ref(), &error))?;
+        .map_err(|error| anyhow!(etch_gotext::io_error("open", file.as_ref(), &error)))?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_client::Tls;
 use etch_net::{Address, Target};
 use etch_os::log_warn;
@@ -40,24 +41,24 @@ pub(super) struct Dialer {
 
 impl Dialer {
     /// Loads the TLS files. If they are invalid, returns the last valid configuration.
-    pub(super) fn load(&self, log: &Logger) -> Result<Arc<ClientConfig>, String> {
+    pub(super) fn load(&self, log: &Logger) -> anyhow::Result<Arc<ClientConfig>> {
         self.last_good.or_last(self.read(), |why| {
             log_warn!(log, "failed to reload TLS files; those of before are kept", "error" => why);
         })
     }
 
-    fn read(&self) -> Result<Arc<ClientConfig>, String> {
+    fn read(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let read = |path: &String| {
             etch_tls::read_file(Path::new(path))
-                .map_err(|error| etch_gotext::io_error("open", Path::new(path), &error))
+                .map_err(|error| anyhow!(etch_gotext::io_error("open", Path::new(path), &error)))
         };
-        let load = |tls: &Tls| tls.load().map_err(|error| error.to_string());
+        let load = |tls: &Tls| tls.load().map_err(anyhow::Error::msg);
         let tls = self.tls.clone().unwrap_or_default();
         let Some((cert_file, key_file)) = &self.identity else { return load(&tls) };
         let cert = read(cert_file)?;
         // A member would authenticate every client of the proxy as the user in the Common Name.
         if let Some(name) = common_name(&cert) {
-            return Err(format!("cert has non empty Common Name ({name}): {cert_file}"));
+            bail!("cert has non empty Common Name ({name}): {cert_file}");
         }
         // Load from the paths first, so that errors name the files. Then load the certificate bytes
         // that were checked above, in case the file has changed.

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_os::{UnixSocket, log_warn, tcp};
 use etch_rpc::{Peer, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, SanCheck};
@@ -76,9 +77,9 @@ impl Listener {
     ///
     /// # Errors
     /// Returns the bind error, worded as in Go.
-    pub(super) fn unix(path: &str) -> Result<Self, String> {
+    pub(super) fn unix(path: &str) -> anyhow::Result<Self> {
         let failed = |error: io::Error| {
-            format!("listen unix {path}: bind: {}", etch_gotext::os_error_text(&error))
+            anyhow!("listen unix {path}: bind: {}", etch_gotext::os_error_text(&error))
         };
         let socket = UnixSocket::bind(Path::new(path)).map_err(failed)?;
         let listener = socket.listener().and_then(UnixListener::from_std).map_err(failed)?;

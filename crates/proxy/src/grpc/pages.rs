@@ -1,5 +1,6 @@
 //! Plain HTTP: health, metrics and JSON calls.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::Future;
 use std::rc::Rc;
@@ -197,8 +198,21 @@ async fn profile(uri: Uri) -> Response<Bytes> {
     response
 }
 
+/// Why a health check of the proxy has failed. The health pages show the message.
+#[derive(Debug, thiserror::Error)]
+enum Unhealthy {
+    #[error("GET ERROR:{0}")]
+    ReadFailed(Cow<'static, str>),
+    #[error("GET ERROR:context deadline exceeded")]
+    ReadTimeout,
+    #[error("WATCH ERROR:the member has no leader, or lags")]
+    WatchLags,
+    #[error("WATCH TIMEOUT")]
+    WatchTimeout,
+}
+
 /// The health page, in etcd's format.
-fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
+fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> {
     let value = |health: &str, reason: &str| {
         let health = serde_json::json!(health);
         let reason = serde_json::json!(reason);
@@ -207,7 +221,7 @@ fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
     match health {
         Ok(()) => page(StatusCode::OK, PLAIN, value("true", "")),
         Err(why) => {
-            let text = value("false", &why);
+            let text = value("false", &why.to_string());
             log_warn!(proxy.shared.log, "/health error", "output" => text, "status-code" => 503);
             error(StatusCode::SERVICE_UNAVAILABLE, &text)
         }
@@ -215,7 +229,7 @@ fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
 }
 
 /// The proxy is healthy if a read succeeds or is denied.
-async fn check_health(proxy: &Proxy) -> Result<(), String> {
+async fn check_health(proxy: &Proxy) -> Result<(), Unhealthy> {
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     let metadata = metadata::for_checks();
     let message = range.encode_to_vec().into();
@@ -224,20 +238,20 @@ async fn check_health(proxy: &Proxy) -> Result<(), String> {
     match tokio::time::timeout(HEALTH_TIMEOUT, asked).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) if is_denied(&status.message) => Ok(()),
-        Ok(Err(status)) => Err(format!("GET ERROR:{}", status.message)),
-        Err(_) => Err("GET ERROR:context deadline exceeded".to_owned()),
+        Ok(Err(status)) => Err(Unhealthy::ReadFailed(status.message)),
+        Err(_) => Err(Unhealthy::ReadTimeout),
     }
 }
 
 /// Whether the proxy can read, and its shared watches are on a member that answers and has a leader.
-async fn can_watch(proxy: &Proxy) -> Result<(), String> {
+async fn can_watch(proxy: &Proxy) -> Result<(), Unhealthy> {
     check_health(proxy).await?;
     let create = WatchCreateRequest { key: Bytes::from_static(b"a"), ..<_>::default() };
     let hub = &proxy.shared.hub;
     match tokio::time::timeout(WATCH_TIMEOUT, Watches::probe(hub, create)).await {
         Ok(Ok(())) if hub.is_current() => Ok(()),
-        Ok(Ok(())) => Err("WATCH ERROR:the member has no leader, or lags".to_owned()),
-        _ => Err("WATCH TIMEOUT".to_owned()),
+        Ok(Ok(())) => Err(Unhealthy::WatchLags),
+        _ => Err(Unhealthy::WatchTimeout),
     }
 }
 

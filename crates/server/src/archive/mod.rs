@@ -72,7 +72,7 @@ impl Archiver {
         let progress = Arc::<etch_archive::Shared>::default();
         let context = Arc::new(Context {
             server: Arc::downgrade(server),
-            access: Access::new(&config.archive.store)?,
+            access: Access::new(&config.archive.store).map_err(|e| e.to_string())?,
             settings: settings(config, server)?,
             progress: Arc::clone(&progress),
             memory_limit: config.memory_limit,
@@ -167,7 +167,7 @@ impl Context {
             }
             thread::park_timeout(MARK_INTERVAL);
         }
-        self.access.open(&self.cancel).map(Some)
+        self.access.open(&self.cancel).map(Some).map_err(|e| e.to_string())
     }
 }
 

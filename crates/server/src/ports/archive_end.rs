@@ -52,7 +52,9 @@ pub async fn look_up<T: Send + 'static>(
         let reader = Arc::clone(&join.archive_reader).lock_owned().await;
         let (sender, end) = oneshot::channel();
         let work = move || {
-            let archive = Access::new(&flags).and_then(|access| access.open(&cancel));
+            let archive = Access::new(&flags)
+                .and_then(|access| access.open(&cancel))
+                .map_err(|e| e.to_string());
             let _ = sender
                 .send(archive.and_then(|archive| query(&archive).map_err(|why| why.to_string())));
             drop(reader);

@@ -75,7 +75,7 @@ fn clients(
                 ));
             };
             if kind != PortKind::Grpc && config.tls_min_version != "TLS1.3" {
-                etch_tls::check_http2(&tls.options().cipher_suites)?;
+                etch_tls::check_http2(&tls.options().cipher_suites).map_err(|e| e.to_string())?;
             }
         }
     }

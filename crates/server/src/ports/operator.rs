@@ -130,10 +130,12 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(bad)?;
     let root_password = match query.enables_auth {
         false => None,
-        true => Some(join.config.join_password().map_err(bad)?.ok_or_else(|| {
-            bad("--enable-auth needs root's password in the members' --auto-join-password-file"
-                .into())
-        })?),
+        true => {
+            Some(join.config.join_password().map_err(|e| bad(e.to_string()))?.ok_or_else(|| {
+                bad("--enable-auth needs root's password in the members' --auto-join-password-file"
+                    .into())
+            })?)
+        }
     };
     let moment = query.moment.clone();
     #[cfg(feature = "archive")]

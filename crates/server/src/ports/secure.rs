@@ -21,7 +21,7 @@ pub struct Secure {
 impl Secure {
     /// Loads the certificate files, or generates them for auto TLS.
     pub fn new(config: &Config, log: &Logger) -> Result<Secure, String> {
-        etch_tls::check_ciphers(&config.cipher_suites)?;
+        etch_tls::check_ciphers(&config.cipher_suites).map_err(|e| e.to_string())?;
         warn_of_checks(config, log);
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
             lists.iter().flat_map(|list| list.iter()).map(|url| url.host.clone()).collect()
@@ -34,8 +34,9 @@ impl Secure {
         ]);
         // As in etcd, a start does not fail for files that no port needs.
         let is_used = config.client_side_urls().any(Url::is_tls);
-        let of_peers = Options { prefers_http1: true, ..peer_options(config)? };
-        let of_clients = options(&config.client_tls, config)?;
+        let of_peers =
+            Options { prefers_http1: true, ..peer_options(config).map_err(|e| e.to_string())? };
+        let of_clients = options(&config.client_tls, config).map_err(|e| e.to_string())?;
         Ok(Secure {
             peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,

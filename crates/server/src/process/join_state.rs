@@ -213,8 +213,11 @@ impl JoinState {
     /// Creates the state and reads the member list. Also returns the queue of operator requests.
     /// While the queue is full, further requests wait.
     pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
-        let list =
-            if config.mode().joins_by_itself() { config.member_list()? } else { List::default() };
+        let list = if config.mode().joins_by_itself() {
+            config.member_list().map_err(|e| e.to_string())?
+        } else {
+            List::default()
+        };
         let list = ListCache { list, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // Remove an uploaded snapshot that a crash may have left behind.
@@ -252,7 +255,7 @@ impl JoinState {
         let mut cache = self.list.lock().unwrap_or_else(PoisonError::into_inner);
         let path = &self.config.auto_join.file;
         if !path.is_empty() && cache.read_at.elapsed() >= LIST_POLL_INTERVAL {
-            let read = self.config.member_list();
+            let read = self.config.member_list().map_err(|e| e.to_string());
             match &read {
                 Ok(list) if *list != cache.list => {
                     log_info!(self.log, "the list of members has changed", "list" => list.to_string());

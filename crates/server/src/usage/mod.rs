@@ -149,7 +149,7 @@ impl UsageTracker {
         log: &Logger,
         threads: &ThreadGroup,
     ) -> Result<Self, String> {
-        let access_log = match config.open_access_log()? {
+        let access_log = match config.open_access_log().map_err(|e| e.to_string())? {
             None => None,
             Some(file) => {
                 let metrics = Arc::clone(metrics);

@@ -80,7 +80,7 @@ impl Log {
     ///
     /// # Errors
     /// Fails if the WAL is damaged.
-    pub fn read(wal: &Path, snap: &Path, data: &Data) -> Result<Self, String> {
+    pub fn read(wal: &Path, snap: &Path, data: &Data) -> anyhow::Result<Self> {
         let disk = files::disk();
         let start = Start::find(&disk, wal, snap)?;
         let summary = LogSummary::read(&RealDisk::new(), wal, &start)?;

@@ -55,10 +55,10 @@ impl Start {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn find(disk: &Arc<dyn Disk>, wal_dir: &Path, snap_dir: &Path) -> Result<Self, String> {
-        let notes = wal::valid_snapshots(disk.as_ref(), wal_dir).map_err(|e| e.to_string())?;
+    pub fn find(disk: &Arc<dyn Disk>, wal_dir: &Path, snap_dir: &Path) -> anyhow::Result<Self> {
+        let notes = wal::valid_snapshots(disk.as_ref(), wal_dir)?;
         let files = Snapshotter::new(Arc::clone(disk), snap_dir);
-        let found = files.find(&notes).map_err(|e| e.to_string())?.snapshot;
+        let found = files.find(&notes)?.snapshot;
         let newest = notes.into_iter().last();
         let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
         let Some(Snapshot { data, metadata: Some(metadata), .. }) = found else {
@@ -131,9 +131,9 @@ impl LogSummary {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn read(disk: &dyn Disk, wal_dir: &Path, start: &Start) -> Result<Self, String> {
+    pub fn read(disk: &dyn Disk, wal_dir: &Path, start: &Start) -> anyhow::Result<Self> {
         let mut summary = Self::default();
-        wal::replay(disk, wal_dir, &start.note, &mut summary).map_err(|e| e.to_string())?;
+        wal::replay(disk, wal_dir, &start.note, &mut summary)?;
         Ok(summary)
     }
 

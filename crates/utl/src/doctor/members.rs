@@ -57,7 +57,8 @@ pub fn look(
     }
     let urls = data.members.iter().flat_map(|m| &m.peer_urls);
     for why in urls.filter_map(|url| etch_net::peer_urls::check_for_etcd(url).err()) {
-        let finding = Finding::new("invalid-peer-url", why, "correct it with `member update`");
+        let finding =
+            Finding::new("invalid-peer-url", why.to_string(), "correct it with `member update`");
         out.push(finding.on(targets, |target| {
             (target != Target::Etch)
                 .then_some((Severity::Error, "panics when it connects to that member"))

@@ -9,6 +9,7 @@ use std::io::{self, BufRead as _};
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState, Snapshot};
 use etch_cli::{Failure, Matches};
@@ -27,7 +28,7 @@ use super::facts::{Data, Input, Log};
 use super::finding::{Finding, OLDEST};
 use super::report::Report;
 use super::swap::{self, Swap};
-use crate::{exit, files};
+use crate::{exit, failed, files};
 
 /// Fixes the repairable findings, after asking for confirmation. Returns the report for the
 /// repaired files.
@@ -38,7 +39,6 @@ pub fn run(
     matches: &Matches,
     held: Option<&dyn DiskFile>,
 ) -> Result<Report, Failure> {
-    let failed = |why: String| Failure::new(exit::ERROR, why);
     let Input::Member { snap, wal } = input else {
         let why = "--repair needs a data directory: restore the snapshot, then repair that";
         return Err(Failure::new(exit::BAD_ARGS, why));
@@ -51,7 +51,7 @@ pub fn run(
     if let Some(damaged) = report.findings.iter().find(|f| is_damage(f)) {
         return Err(failed(format!("cannot repair damaged files: {}", damaged.what)));
     }
-    let held = held.ok_or_else(|| failed("there is no database to repair".to_owned()))?;
+    let held = held.ok_or_else(|| failed("there is no database to repair"))?;
     let swaps = swap::plan(snap, wal).map_err(failed)?;
     let size: u64 = swaps.iter().map(|swap| swap.size).sum();
     if !matches.is_on("yes") {
@@ -64,7 +64,7 @@ pub fn run(
         swaps[0].copy.display()
     );
     if !matches.is_on("yes") && !agrees() {
-        return Err(failed("nothing was changed".to_owned()));
+        return Err(failed("nothing was changed"));
     }
     let outcome = repair(doctor, &swaps, held);
     if outcome.is_err() {
@@ -98,28 +98,28 @@ fn repair(
     doctor: &Doctor<'_>,
     swaps: &[Swap],
     held: &dyn DiskFile,
-) -> Result<Arc<dyn DiskFile>, String> {
-    let text = |e: io::Error| e.to_string();
+) -> anyhow::Result<Arc<dyn DiskFile>> {
     swap::copy_all(swaps)?;
     let snap = swaps[0].copy.join("snap");
     let wal = swaps.get(1).map_or_else(|| swaps[0].copy.join("wal"), |log| log.copy.clone());
     rebuild(doctor, &snap, &wal)?;
     let database = snap.join("db");
     let copied = Input::Member { snap, wal };
-    let left = doctor.examine(&copied).map_err(|failure| failure.text)?;
+    let left = doctor.examine(&copied).map_err(|failure| anyhow!(failure.text))?;
     if let Some(left) = left.findings.iter().find(|f| f.is_due() || is_damage(f)) {
-        return Err(format!(
+        bail!(
             "this cannot be repaired here: {}: {}. Start the release that wrote the data once more and stop it in order",
-            left.code, left.what
-        ));
+            left.code,
+            left.what
+        );
     }
     swaps.iter().try_for_each(swap::own)?;
-    let repaired = files::disk().open(&database, Open::Write).map_err(text)?;
+    let repaired = files::disk().open(&database, Open::Write)?;
     let original = swaps[0].original.join("snap").join("db");
     // If a server was defragmenting when `held` was locked, it now runs on a new file at the same
     // path.
-    if !repaired.try_lock().map_err(text)? || !held.is_at(&original).map_err(text)? {
-        return Err(format!("{}: the database is in use by another process", original.display()));
+    if !repaired.try_lock()? || !held.is_at(&original)? {
+        bail!("{}: the database is in use by another process", original.display());
     }
     swap::take_place(swaps, exchange)?;
     Ok(repaired)
@@ -147,20 +147,20 @@ impl Entries for Unread {
 }
 
 /// Applies the repairs to the copied database, WAL and snapshot files.
-fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), String> {
-    set_aside_damaged(snap).map_err(|e| e.to_string())?;
+fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<()> {
+    set_aside_damaged(snap)?;
     let disk = files::disk();
     let options = backend::Options { grow: 0, ..backend::Options::default() };
-    let bolt = Bolt::open(disk.clone(), &snap.join("db"), options).map_err(|e| e.to_string())?;
-    let data = Data::read(&bolt.snapshot()).map_err(|e| e.to_string())?;
+    let bolt = Bolt::open(disk.clone(), &snap.join("db"), options)?;
+    let data = Data::read(&bolt.snapshot())?;
     let log = Log::read(wal_dir, snap, &data)?;
     let begins = log.start.note.index();
     if data.applied < begins {
-        return Err(format!(
+        bail!(
             "the database ends at entry {}, and the next start replaces it by the leader's, which ends at {begins}: \
              start the release that wrote the data once more and stop it in order",
             data.applied
-        ));
+        );
     }
     let term = log.start.term(&log.summary, data.applied);
     let lower = lower(doctor, &data, &log)?;
@@ -182,7 +182,7 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     }
     let (voters, learners) = members.voters_and_learners();
     offline::note_snapshot(&mut batch, &voters, &learners, term);
-    bolt.commit(&mut batch).map_err(|e| e.to_string())?;
+    bolt.commit(&mut batch)?;
     drop(bolt);
 
     let version = members.version().map(|version| version.to_string());
@@ -191,36 +191,31 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     let tree = tree(&members, version.as_deref());
     let options = wal::Options::default();
     let opened = Wal::open_with(disk.clone(), wal_dir, &log.start.note, options, &mut Unread);
-    let (mut wal, found) = opened.map_err(|e| e.to_string())?;
+    let (mut wal, found) = opened?;
     // Raise the commit index to the snapshot's index, because startup ignores an uncommitted
     // snapshot.
     let hard = found.hard_state;
     let commit = hard.commit().max(data.applied);
     let hard_state = Some(HardState::of(hard.term().max(term), hard.vote(), commit));
-    let write = || {
-        wal.append(&wal::Batch { entries: Vec::new(), hard_state })?;
-        wal.sync()?;
-        Ok(wal)
-    };
-    let mut wal = write().map_err(|e: wal::WalError| e.to_string())?;
+    wal.append(&wal::Batch { entries: Vec::new(), hard_state })?;
+    wal.sync()?;
     let snapshot = Snapshot::of(data.applied, term, state.clone(), tree);
-    Snapshotter::new(disk, snap).save(&snapshot).map_err(|e| e.to_string())?;
-    wal.save_snapshot(data.applied, term, &state)
-        .and_then(|()| wal.close())
-        .map_err(|e| e.to_string())
+    Snapshotter::new(disk, snap).save(&snapshot)?;
+    wal.save_snapshot(data.applied, term, &state)?;
+    Ok(wal.close()?)
 }
 
 /// Returns the version to downgrade the data to, if `--target` is older than the data.
-fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> Result<Option<Version>, String> {
+fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> anyhow::Result<Option<Version>> {
     let asked = doctor.asked.map(|target| target.version());
     let Some(version) = asked.filter(|version| *version < data.version) else { return Ok(None) };
     if log.last() > data.applied {
-        return Err(format!(
+        bail!(
             "the log goes on to entry {}, and the database ends at {}: start the release that wrote the data once more \
              and stop it in order",
             log.last(),
             data.applied
-        ));
+        );
     }
     Ok(Some(version).filter(|version| version.minor >= OLDEST))
 }

@@ -4,11 +4,12 @@
 use std::fs;
 use std::path::Path;
 
+use anyhow::anyhow;
 use etch_cli::Failure;
 use etch_gotext as go;
 use etch_yaml::{Node, Value, scalar};
 
-use crate::exit;
+use crate::failed;
 
 /// Top-level YAML keys that identify a Kubernetes manifest or Compose file, as opposed to an etcd
 /// configuration file.
@@ -69,14 +70,13 @@ impl Settings {
         if path.is_empty() {
             return Ok(Self::default());
         }
-        let failed = |why: String| Failure::new(exit::ERROR, why);
         let bytes =
             fs::read(path).map_err(|e| failed(go::io_error("open", Path::new(path), &e)))?;
         Self::parse(&bytes).map_err(|why| failed(format!("{path}{why}")))
     }
 
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let place = |e: etch_yaml::Invalid| format!(":{}: {}", e.line, e.why);
+    pub fn parse(bytes: &[u8]) -> anyhow::Result<Self> {
+        let place = |e: etch_yaml::Invalid| anyhow!(":{}: {}", e.line, e.why);
         let text = etch_yaml::decode(bytes).map_err(place)?;
         let root = etch_yaml::parse(&text).map_err(place);
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
@@ -95,7 +95,7 @@ impl Settings {
             // In an empty file everything has its default.
             (false, _) | (true, Ok(true)) => Ok(Self { list }),
             (true, Err(why)) => Err(why),
-            (true, Ok(false)) => Err(": no setting of etcd is in it".to_owned()),
+            (true, Ok(false)) => Err(anyhow!(": no setting of etcd is in it")),
         }
     }
 
@@ -306,13 +306,16 @@ mod tests {
         }
         let settings = Settings::parse(b"quota-backend-bytes: 8.589934592e+09").unwrap();
         assert_eq!(settings.size("quota-backend-bytes"), Some(8 << 30));
-        assert_eq!(Settings::parse(b"# nothing\n"), Ok(Settings::default()));
+        assert_eq!(Settings::parse(b"# nothing\n").unwrap(), Settings::default());
     }
 
     #[test]
     fn a_file_without_settings_is_refused() {
-        assert_eq!(Settings::parse(b"hello\n"), Err(": no setting of etcd is in it".into()));
-        let wrong = Settings::parse(b"name: x\nlog: [\n").expect_err("no YAML");
+        assert_eq!(
+            Settings::parse(b"hello\n").unwrap_err().to_string(),
+            ": no setting of etcd is in it"
+        );
+        let wrong = Settings::parse(b"name: x\nlog: [\n").expect_err("no YAML").to_string();
         assert!(wrong.starts_with(":2: "), "{wrong}");
     }
 }

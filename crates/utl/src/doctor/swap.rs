@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use etch_disk::fs::real::free_space;
 use etch_disk::wal;
 use etch_gotext as go;
@@ -34,9 +35,10 @@ pub struct Swap {
 }
 
 /// Returns the directories to copy: `member`, and the WAL directory if it is outside `member`.
-pub fn plan(snap: &Path, wal: &Path) -> Result<Vec<Swap>, String> {
-    let real = |path: &Path| fs::canonicalize(path).map_err(|e| go::io_error("open", path, &e));
-    let member = real(snap.parent().ok_or("no directory above the database")?)?;
+pub fn plan(snap: &Path, wal: &Path) -> anyhow::Result<Vec<Swap>> {
+    let real =
+        |path: &Path| fs::canonicalize(path).map_err(|e| anyhow!(go::io_error("open", path, &e)));
+    let member = real(snap.parent().ok_or_else(|| anyhow!("no directory above the database"))?)?;
     let log = real(wal)?;
     let mut originals = vec![member.clone()];
     if !log.starts_with(&member) {
@@ -83,9 +85,10 @@ fn size_of(path: &Path) -> u64 {
 }
 
 /// Creates the working copy of each directory, and the unmodified second copy of the database.
-pub fn copy_all(swaps: &[Swap]) -> Result<(), String> {
+pub fn copy_all(swaps: &[Swap]) -> anyhow::Result<()> {
     for swap in swaps.iter().filter(|swap| swap.copy.exists()) {
-        fs::remove_dir_all(&swap.copy).map_err(|e| go::io_error("remove", &swap.copy, &e))?;
+        fs::remove_dir_all(&swap.copy)
+            .map_err(|e| anyhow!(go::io_error("remove", &swap.copy, &e)))?;
     }
     check_room(swaps)?;
     let originals: Vec<&Path> = swaps.iter().map(|swap| swap.original.as_path()).collect();
@@ -94,36 +97,36 @@ pub fn copy_all(swaps: &[Swap]) -> Result<(), String> {
     let untouched = snap.join(UNTOUCHED);
     fs::copy(snap.join("db"), &untouched)
         .and_then(|_| File::open(&untouched)?.sync_all())
-        .map_err(|e| go::io_error("copy", &untouched, &e))
+        .map_err(|e| anyhow!(go::io_error("copy", &untouched, &e)))
 }
 
 /// Checks that each file system has room for all the copies on it, and that no directory is a mount
 /// point.
-fn check_room(swaps: &[Swap]) -> Result<(), String> {
+fn check_room(swaps: &[Swap]) -> anyhow::Result<()> {
     let device = |path: &Path| {
-        fs::metadata(path).map(|found| found.dev()).map_err(|e| go::io_error("stat", path, &e))
+        fs::metadata(path)
+            .map(|found| found.dev())
+            .map_err(|e| anyhow!(go::io_error("stat", path, &e)))
     };
     let mut sizes = Vec::new();
     for swap in swaps {
         let own = device(&swap.original)?;
         if own != device(swap.parent())? {
             let dir = swap.original.display();
-            return Err(format!(
-                "{dir} is a file system of its own, and cannot be exchanged for a copy"
-            ));
+            bail!("{dir} is a file system of its own, and cannot be exchanged for a copy");
         }
         sizes.push((own, swap.size));
     }
     for (swap, (device, _)) in swaps.iter().zip(&sizes) {
-        let free = free_space(swap.parent()).map_err(|e| e.to_string())?;
+        let free = free_space(swap.parent())?;
         let needed = needed(&sizes, *device);
         if free < needed {
-            return Err(format!(
+            bail!(
                 "no room for a copy of {} beside it: {} are needed, {} are free",
                 swap.original.display(),
                 go::size(needed),
                 go::size(free)
-            ));
+            );
         }
     }
     Ok(())
@@ -137,10 +140,10 @@ pub(super) fn needed(sizes: &[(u64, u64)], device: u64) -> u64 {
 }
 
 /// Copies a directory, durably.
-fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
+fn copy(from: &Path, to: &Path, originals: &[&Path]) -> anyhow::Result<()> {
     let at = |path: &Path| {
         let path = path.to_owned();
-        move |e: io::Error| go::io_error("copy", &path, &e)
+        move |e: io::Error| anyhow!(go::io_error("copy", &path, &e))
     };
     files::disk().create_dir_all(to).map_err(at(to))?;
     for entry in fs::read_dir(from).map_err(at(from))? {
@@ -152,7 +155,7 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
             // Allow only a symlink to a directory that is copied itself, such as a separate WAL
             // directory. Through any other symlink, the repair would modify the original files.
             if !fs::canonicalize(&source).is_ok_and(|to| originals.contains(&to.as_path())) {
-                return Err(format!("cannot repair through a link: {}", source.display()));
+                bail!("cannot repair through a link: {}", source.display());
             }
             fs::read_link(&source).and_then(|to| symlink(to, &target)).map_err(at(&source))?;
         } else if kind.is_dir() {
@@ -167,14 +170,14 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
 
 /// Gives each copied file the owner, group and mode of its original, and gives new files the
 /// directory's owner. This is needed because a repair often runs as root.
-pub fn own(swap: &Swap) -> Result<(), String> {
+pub fn own(swap: &Swap) -> anyhow::Result<()> {
     let old = fs::metadata(&swap.original);
-    let old = old.map_err(|e| go::io_error("stat", &swap.original, &e))?;
+    let old = old.map_err(|e| anyhow!(go::io_error("stat", &swap.original, &e)))?;
     own_all(&swap.copy, &swap.original, (old.uid(), old.gid()))
 }
 
-fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> Result<(), String> {
-    let failed = |e: io::Error| go::io_error("chown", path, &e);
+fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> anyhow::Result<()> {
+    let failed = |e: io::Error| anyhow!(go::io_error("chown", path, &e));
     let found = fs::symlink_metadata(path).map_err(failed)?;
     if found.is_symlink() {
         return Ok(());
@@ -203,10 +206,10 @@ fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> Result<(), String
 pub fn take_place(
     swaps: &[Swap],
     exchange: impl Fn(&Path, &Path) -> io::Result<()>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let database = swaps[0].original.join("snap/db");
     let old = OpenOptions::new().read(true).write(true).open(&database);
-    let old = old.map_err(|e| go::io_error("open", &database, &e))?;
+    let old = old.map_err(|e| anyhow!(go::io_error("open", &database, &e)))?;
     let mut done: Vec<&Swap> = Vec::new();
     let mut take = || {
         for swap in swaps {
@@ -240,7 +243,7 @@ pub fn take_place(
             let _ = fs::rename(kept, &swap.copy);
         }
     }
-    Err(why)
+    Err(anyhow!(why))
 }
 
 fn sync(dir: &Path) -> io::Result<()> {

@@ -279,7 +279,7 @@ fn an_exchange_that_fails_half_way_is_taken_back() {
             exchange(one, other)
         }
     };
-    let why = swap::take_place(&swaps, fails).unwrap_err();
+    let why = swap::take_place(&swaps, fails).unwrap_err().to_string();
     assert!(why.ends_with("refused"), "{why}");
     assert_eq!(
         calls.into_inner(),
@@ -315,7 +315,9 @@ fn the_old_files_have_their_last_name_from_the_exchange_on() {
 fn without_an_exchange_in_one_step_the_user_has_the_last_word() {
     let dir = Dir::new();
     let swaps = swaps(&dir);
-    let why = swap::take_place(&swaps, |_, _| Err(io::ErrorKind::Unsupported.into())).unwrap_err();
+    let why = swap::take_place(&swaps, |_, _| Err(io::ErrorKind::Unsupported.into()))
+        .unwrap_err()
+        .to_string();
     assert_eq!(text(dir.at("member/snap/db")), "old");
     let commands: Vec<&str> = why.lines().skip(1).collect();
     assert_eq!(commands.len(), 2, "{why}");

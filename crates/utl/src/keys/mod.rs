@@ -18,7 +18,7 @@ use etch_state::mvcc::Paging;
 use etch_values::{View, export};
 use prost::Message as _;
 
-use crate::exit;
+use crate::{exit, failed};
 
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -61,10 +61,6 @@ fn source_flags() -> Vec<Flag> {
             "Ignore the checksum of the file (required if copied from data directory)",
         ),
     ]
-}
-
-fn failed(why: impl ToString) -> Failure {
-    Failure::new(exit::ERROR, why.to_string())
 }
 
 fn get(matches: &Matches) -> Result<(), Failure> {

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_cli::{Failure, Matches};
 use etch_disk::backend::{
@@ -16,8 +17,7 @@ use etch_raft_node::restore::digest;
 use etch_state::State;
 use prost::Message as _;
 
-use super::failed;
-use crate::{doctor, files, salvage};
+use crate::{doctor, failed, files, salvage};
 
 /// Loads the state at `path`. Also returns the locked database file, which keeps servers from
 /// opening it.
@@ -42,12 +42,11 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
     let wal_dir = given.map_or_else(|| files::wal_dir(path), PathBuf::from);
     let in_log =
-        |why: String| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
+        |why: anyhow::Error| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
     let disk = files::disk();
     let snap_dir = path.join("member").join("snap");
     let mut state = load(root)?;
-    let newest =
-        wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.to_string()))?;
+    let newest = wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.into()))?;
     let index = newest.map_or(0, |snapshot| snapshot.index());
     if index > state.index() && snap::was_sent(disk.as_ref(), &snap_dir, index) {
         // The member has stopped before it installed the leader's database.
@@ -57,8 +56,7 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
         )?;
     }
     let log = salvage::log_after(&wal_dir, state.index()).map_err(in_log)?;
-    let owner =
-        Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.to_string()))?.node_id();
+    let owner = Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.into()))?.node_id();
     replay(&mut state, &log)?;
     // Check that the WAL belongs to this database. Do so after the replay, because the addition of
     // a new member may be only in the WAL.
@@ -66,7 +64,7 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
         && state.members().get(owner).is_none()
         && !state.members().is_removed(owner)
     {
-        return Err(in_log(format!(
+        return Err(in_log(anyhow!(
             "it is that of member {owner:x}, which the database does not know: files of two members, or of one that has not caught up"
         )));
     }

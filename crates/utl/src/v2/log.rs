@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use crc32c::crc32c_append;
 use etch_api::pb::raftpb::Entry;
 use etch_api::pb::walpb;
@@ -45,20 +46,20 @@ enum Step {
 ///
 /// # Errors
 /// Fails if the WAL is damaged or has no record of the snapshot.
-pub fn entries(dir: &Path, from: (u64, u64)) -> Result<Vec<Entry>, String> {
+pub fn entries(dir: &Path, from: (u64, u64)) -> anyhow::Result<Vec<Entry>> {
     let mut found = Found { from, knows: false, entries: Vec::new() };
     let segments = segments(dir, from.0)?;
     let mut crc = None;
     for (at, path) in segments.iter().enumerate() {
-        let bytes = fs::read(path).map_err(|e| go::io_error("open", path, &e))?;
+        let bytes = fs::read(path).map_err(|e| anyhow!(go::io_error("open", path, &e)))?;
         read(&bytes, &mut crc, at + 1 == segments.len(), &mut |record| found.see(record))
-            .map_err(|why| format!("{}: {why}", path.display()))?;
+            .map_err(|why| anyhow!("{}: {why}", path.display()))?;
     }
-    if found.knows { Ok(found.entries) } else { Err("wal: snapshot not found".to_owned()) }
+    if found.knows { Ok(found.entries) } else { Err(anyhow!("wal: snapshot not found")) }
 }
 
 /// Reads the entries of a log that consists of one segment in memory, for the fuzz target.
-pub fn entries_in(segment: &[u8]) -> Result<Vec<Entry>, String> {
+pub fn entries_in(segment: &[u8]) -> anyhow::Result<Vec<Entry>> {
     let mut found = Found { from: (0, 0), knows: false, entries: Vec::new() };
     read(segment, &mut None, true, &mut |record| found.see(record))?;
     Ok(found.entries)
@@ -73,24 +74,24 @@ struct Found {
 }
 
 impl Found {
-    fn see(&mut self, record: Record) -> Result<(), String> {
+    fn see(&mut self, record: Record) -> anyhow::Result<()> {
         match record.kind {
             ENTRY => {
-                let entry = Entry::decode(&record.data[..]).map_err(|e| e.to_string())?;
+                let entry = Entry::decode(&record.data[..])?;
                 let Some(at) = entry.index().checked_sub(self.from.0 + 1) else { return Ok(()) };
                 // An entry replaces any earlier entry with the same index, and all entries after
                 // that.
                 match usize::try_from(at) {
                     Ok(at) if at <= self.entries.len() => self.entries.truncate(at),
-                    _ => return Err(format!("wal: entry {} comes too early", entry.index())),
+                    _ => bail!("wal: entry {} comes too early", entry.index()),
                 }
                 self.entries.push(entry);
             }
             SNAPSHOT => {
-                let note = walpb::Snapshot::decode(&record.data[..]).map_err(|e| e.to_string())?;
+                let note = walpb::Snapshot::decode(&record.data[..])?;
                 if note.index() == self.from.0 {
                     if note.term() != self.from.1 {
-                        return Err("wal: snapshot mismatch".to_owned());
+                        bail!("wal: snapshot mismatch");
                     }
                     self.knows = true;
                 }
@@ -102,8 +103,8 @@ impl Found {
 }
 
 /// The segments in order, from the last one that begins at or before an index.
-fn segments(dir: &Path, index: u64) -> Result<Vec<PathBuf>, String> {
-    let names = fs::read_dir(dir).map_err(|e| go::io_error("open", dir, &e))?;
+fn segments(dir: &Path, index: u64) -> anyhow::Result<Vec<PathBuf>> {
+    let names = fs::read_dir(dir).map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
     let mut found: Vec<(u64, u64, PathBuf)> = names
         .flatten()
         .filter_map(|name| {
@@ -115,10 +116,10 @@ fn segments(dir: &Path, index: u64) -> Result<Vec<PathBuf>, String> {
         .collect();
     found.sort();
     let first = found.iter().rposition(|(_, begins, _)| *begins <= index);
-    let first = first.ok_or("wal: file not found")?;
+    let first = first.ok_or_else(|| anyhow!("wal: file not found"))?;
     let found = found.split_off(first);
     if found.windows(2).any(|pair| pair[0].0 + 1 != pair[1].0) {
-        return Err("wal: file sequence numbers do not increase continuously".to_owned());
+        bail!("wal: file sequence numbers do not increase continuously");
     }
     Ok(found.into_iter().map(|(_, _, path)| path).collect())
 }
@@ -129,8 +130,8 @@ fn read(
     bytes: &[u8],
     crc: &mut Option<u32>,
     is_last: bool,
-    see: &mut dyn FnMut(Record) -> Result<(), String>,
-) -> Result<(), String> {
+    see: &mut dyn FnMut(Record) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut at = 0;
     loop {
         match step(bytes, at, crc) {
@@ -141,8 +142,8 @@ fn read(
             Step::End => return Ok(()),
             // The machine stopped during this write, so it was never acknowledged.
             Step::Torn if is_last => return Ok(()),
-            Step::Torn => return Err(format!("byte {at}: a record is cut off")),
-            Step::Damaged(why) => return Err(format!("byte {at}: {why}")),
+            Step::Torn => bail!("byte {at}: a record is cut off"),
+            Step::Damaged(why) => bail!("byte {at}: {why}"),
         }
     }
 }
@@ -218,7 +219,7 @@ mod tests {
         bytes
     }
 
-    fn read_all(bytes: &[u8], is_last: bool) -> Result<Vec<String>, String> {
+    fn read_all(bytes: &[u8], is_last: bool) -> anyhow::Result<Vec<String>> {
         let mut found = Found { from: (0, 0), knows: true, entries: Vec::new() };
         read(bytes, &mut None, is_last, &mut |record| found.see(record))?;
         let text = |e: Entry| String::from_utf8(e.data.unwrap_or_default().to_vec());
@@ -229,9 +230,9 @@ mod tests {
     fn both_forms_are_read_up_to_zeros_or_the_end() {
         for is_filled in [true, false] {
             let mut bytes = log(is_filled, &["a", "bcd"]);
-            assert_eq!(read_all(&bytes, false), Ok(vec!["a".into(), "bcd".into()]));
+            assert_eq!(read_all(&bytes, false).unwrap(), ["a", "bcd"]);
             bytes.extend_from_slice(&[0; 100]);
-            assert_eq!(read_all(&bytes, false).map(|e| e.len()), Ok(2));
+            assert_eq!(read_all(&bytes, false).unwrap().len(), 2);
         }
     }
 
@@ -239,12 +240,12 @@ mod tests {
     fn a_torn_end_is_left_out_and_damage_is_an_error() {
         let bytes = log(false, &["first", "second"]);
         let cut = &bytes[..bytes.len() - 3];
-        assert_eq!(read_all(cut, true), Ok(vec!["first".into()]));
+        assert_eq!(read_all(cut, true).unwrap(), ["first"]);
         assert!(read_all(cut, false).is_err());
         let mut flipped = bytes.clone();
         let at = flipped.len() - 2;
         flipped[at] ^= 1;
-        let why = read_all(&flipped, true).expect_err("damaged");
+        let why = read_all(&flipped, true).expect_err("damaged").to_string();
         assert!(why.ends_with(": wal: crc mismatch"), "{why}");
     }
 }

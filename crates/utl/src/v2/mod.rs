@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::anyhow;
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::pb::raftpb::{Entry, EntryType};
@@ -27,7 +28,7 @@ use etch_disk::snap;
 use etch_gotext as go;
 use etch_state::offline;
 
-use crate::{exit, files, time};
+use crate::{failed, files, time};
 use store::{Node, Store};
 
 /// The v2 directory that holds the clients' keys.
@@ -44,7 +45,6 @@ pub fn command() -> Command {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let failed = |why: String| Failure::new(exit::ERROR, why);
     let transformer = matches.text("transformer");
     if transformer.is_empty() {
         print_line("using default transformer")?;
@@ -85,7 +85,7 @@ struct Old {
 }
 
 /// Rebuilds the v2 store from the newest snapshot and the WAL entries after it.
-fn read(dir: &Path, wal_dir: &Path) -> Result<Old, String> {
+fn read(dir: &Path, wal_dir: &Path) -> anyhow::Result<Old> {
     let mut old = Old { store: Store::default(), index: 0, last_v3: 0 };
     let mut from = (0, 0);
     if let Some(found) = newest_snapshot(&dir.join("member").join("snap"))? {
@@ -105,8 +105,8 @@ fn read(dir: &Path, wal_dir: &Path) -> Result<Old, String> {
 }
 
 /// Returns the newest intact snapshot file.
-fn newest_snapshot(dir: &Path) -> Result<Option<etch_api::pb::raftpb::Snapshot>, String> {
-    let names = fs::read_dir(dir).map_err(|e| go::io_error("open", dir, &e))?;
+fn newest_snapshot(dir: &Path) -> anyhow::Result<Option<etch_api::pb::raftpb::Snapshot>> {
+    let names = fs::read_dir(dir).map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
     let mut paths: Vec<PathBuf> = names
         .flatten()
         .map(|name| name.path())
@@ -118,7 +118,7 @@ fn newest_snapshot(dir: &Path) -> Result<Option<etch_api::pb::raftpb::Snapshot>,
     for path in paths.iter().rev() {
         match snap::read(disk.as_ref(), path) {
             Ok(found) => return Ok(Some(found)),
-            Err(e) => broken = broken.or(Some(e.to_string())),
+            Err(e) => broken = broken.or(Some(anyhow!(e))),
         }
     }
     // Without snapshot files, the WAL is complete. If there are only corrupt files, it may not be,
@@ -171,15 +171,14 @@ fn seconds_up(ns: i128) -> i64 {
 /// Writes the keys into the database, which is made if there is none.
 fn write(dir: &Path, rows: &[KeyValue], old: &Old, matches: &Matches) -> Result<(), Failure> {
     let path = files::db_path(dir);
-    let failed = |why: String| Failure::new(exit::ERROR, why);
     let bolt: Arc<Bolt> = if path.exists() {
         files::open_to_write(&path, matches)?
     } else {
         let made = Bolt::open(files::disk(), &path, backend::Options::default());
-        made.map_err(|e| failed(e.to_string()))?
+        made.map_err(failed)?
     };
     let snapshot = bolt.snapshot();
-    let held = offline::consistent_index(&snapshot).map_err(|e| failed(e.to_string()))?;
+    let held = offline::consistent_index(&snapshot).map_err(failed)?;
     if old.last_v3 > held {
         return Err(failed(format!(
             "the log holds writes of v3 keys up to entry {}, and the database only those up to entry {held}: \
@@ -187,9 +186,8 @@ fn write(dir: &Path, rows: &[KeyValue], old: &Old, matches: &Matches) -> Result<
             old.last_v3
         )));
     }
-    let mut batch =
-        offline::import(&snapshot, rows, old.index).map_err(|e| failed(e.to_string()))?;
-    bolt.commit(&mut batch).map_err(|e| failed(e.to_string()))?;
+    let mut batch = offline::import(&snapshot, rows, old.index).map_err(failed)?;
+    bolt.commit(&mut batch).map_err(failed)?;
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Applies WAL entries to the v2 store. Membership changes are applied as well as client requests,
 //! because they also advance the store's index.
 
+use anyhow::{anyhow, bail};
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 use etch_gotext as go;
 use prost::Message;
@@ -74,9 +75,9 @@ struct Told {
 ///
 /// # Errors
 /// The entry cannot be read.
-pub fn apply(store: &mut Store, entry: &Entry) -> Result<(), String> {
+pub fn apply(store: &mut Store, entry: &Entry) -> anyhow::Result<()> {
     let data = entry.data.clone().unwrap_or_default();
-    let wrong = |why: &dyn std::fmt::Display| format!("entry {} of the log: {why}", entry.index());
+    let wrong = |why: &dyn std::fmt::Display| anyhow!("entry {} of the log: {why}", entry.index());
     match entry.r#type() {
         EntryType::EntryConfChange => {
             let change = ConfChange::decode(data).map_err(|e| wrong(&e))?;
@@ -165,7 +166,7 @@ pub fn old(data: &[u8]) -> Option<Old> {
     Some(id.zip(attributes).map_or(Old::Client, |(id, attributes)| Old::Member(id, attributes)))
 }
 
-fn ask(store: &mut Store, request: &Request) -> Result<(), String> {
+fn ask(store: &mut Store, request: &Request) -> anyhow::Result<()> {
     let path = String::from_utf8_lossy(&request.path);
     let previous = Previous { index: request.prev_index, value: &request.prev_value };
     let expiry = request.expiry();
@@ -179,7 +180,7 @@ fn ask(store: &mut Store, request: &Request) -> Result<(), String> {
             Ok(())
         }
         b"QGET" => Ok(()),
-        other => return Err(format!("no such method: {}", String::from_utf8_lossy(other))),
+        other => bail!("no such method: {}", String::from_utf8_lossy(other)),
     };
     // A refused request is not a replay error. The client received that error at the time.
     let _ = outcome;
@@ -224,16 +225,16 @@ impl Request {
 }
 
 /// Applies a membership change, or refuses it as the server did.
-fn reconfigure(store: &mut Store, change: &ConfChange) -> Result<Result<(), Refused>, String> {
+fn reconfigure(store: &mut Store, change: &ConfChange) -> anyhow::Result<Result<(), Refused>> {
     let id = format!("{:x}", change.node_id());
     let member = format!("{MEMBERS}/{id}");
     let removed = format!("{REMOVED}/{id}");
     if store.get(&removed).is_some() {
         return Ok(Err(Refused));
     }
-    let told = || -> Result<Told, String> {
+    let told = || -> anyhow::Result<Told> {
         let context = change.context.clone().unwrap_or_default();
-        serde_json::from_slice(&context).map_err(|e| e.to_string())
+        Ok(serde_json::from_slice(&context)?)
     };
     let is_member = store.get(&member).is_some();
     let raft = format!("{member}/raftAttributes");
@@ -326,9 +327,9 @@ mod tests {
     fn what_is_no_request_is_an_error() {
         let mut store = Store::default();
         let why = apply(&mut store, &entry(request("PATCH", "/1/a", "").encode_to_vec()));
-        assert_eq!(why, Err("entry 7 of the log: no such method: PATCH".into()));
+        assert_eq!(why.unwrap_err().to_string(), "entry 7 of the log: no such method: PATCH");
         assert!(apply(&mut store, &entry(vec![0xff])).is_err());
-        assert_eq!(apply(&mut store, &entry(Vec::new())), Ok(()));
+        apply(&mut store, &entry(Vec::new())).unwrap();
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{anyhow, bail};
 use serde::Deserialize;
 
 use crate::time;
@@ -86,11 +87,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if `json` is not a valid v2 store.
-    pub fn from_snapshot(json: &[u8]) -> Result<Self, String> {
+    pub fn from_snapshot(json: &[u8]) -> anyhow::Result<Self> {
         let saved: Saved =
-            serde_json::from_slice(json).map_err(|e| format!("the v2 store's snapshot: {e}"))?;
+            serde_json::from_slice(json).map_err(|e| anyhow!("the v2 store's snapshot: {e}"))?;
         if i64::try_from(saved.index).is_err() {
-            return Err(format!("the v2 store's snapshot: index {} is too large", saved.index));
+            bail!("the v2 store's snapshot: index {} is too large", saved.index);
         }
         let mut store =
             Self { root: saved.root.node()?, index: saved.index, expiring: BTreeSet::new() };
@@ -361,13 +362,13 @@ struct SavedNode {
 }
 
 impl SavedNode {
-    fn node(self) -> Result<Node, String> {
+    fn node(self) -> anyhow::Result<Node> {
         let expires = time::parse(&self.expire_time)
-            .ok_or_else(|| format!("the v2 store's snapshot: no time: {}", self.expire_time))?;
+            .ok_or_else(|| anyhow!("the v2 store's snapshot: no time: {}", self.expire_time))?;
         let nodes = |children: BTreeMap<String, Self>| {
             children.into_iter().map(|(name, child)| Ok((name, child.node()?))).collect()
         };
-        let children: Option<Result<_, String>> = self.children.map(nodes);
+        let children: Option<anyhow::Result<_>> = self.children.map(nodes);
         Ok(Node {
             created: self.created_index,
             modified: self.modified_index,

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 
+use anyhow::{anyhow, bail};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_gotext as go;
 use prost::Message as _;
@@ -37,10 +38,10 @@ pub fn by_default(nodes: &[Listed<'_>]) -> Vec<KeyValue> {
 ///
 /// # Errors
 /// Fails if the program cannot be started, writes invalid output or exits with an error.
-pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> Result<Vec<KeyValue>, String> {
+pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> anyhow::Result<Vec<KeyValue>> {
     let mut command = Command::new(program);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().map_err(|e| go::io_error("fork/exec", program, &e))?;
+    let mut child = command.spawn().map_err(|e| anyhow!(go::io_error("fork/exec", program, &e)))?;
     let input: Vec<u8> = nodes.iter().flat_map(|listed| json(listed).into_bytes()).collect();
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
@@ -51,11 +52,11 @@ pub fn by_program(program: &Path, nodes: &[Listed<'_>]) -> Result<Vec<KeyValue>,
     });
     let rows = stdout.map_or(Ok(Vec::new()), read_keys);
     let _ = writer.join();
-    let status = child.wait().map_err(|e| e.to_string())?;
+    let status = child.wait()?;
     if !status.success() {
-        return Err(status.to_string().replace("exit status: ", "exit status "));
+        bail!(status.to_string().replace("exit status: ", "exit status "));
     }
-    rows.map_err(|e| format!("the transformer's output: {e}"))
+    rows.map_err(|e| anyhow!("the transformer's output: {e}"))
 }
 
 /// Reads the output of a transformer: `KeyValue` messages, each after its length in 8 bytes.

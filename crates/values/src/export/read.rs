@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{BufReader, Read};
 
+use anyhow::{anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_gotext::quote;
@@ -23,17 +24,17 @@ type Fields = Map<String, Value>;
 /// Returns the first error in the file or from `each`, with its line number.
 pub fn read(
     file: impl Read,
-    each: &mut dyn FnMut(Record) -> Result<(), String>,
-) -> Result<(), String> {
-    let text = unicode::as_utf8(file).map_err(|error| error.to_string())?;
+    each: &mut dyn FnMut(Record) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let text = unicode::as_utf8(file)?;
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
     let mut reader = Reader { each, place: Place::Start, count: 0, has_values: false };
     while reader.place != Place::End {
-        (&mut reader).deserialize(&mut json).map_err(|error| describe(&error))?;
+        (&mut reader).deserialize(&mut json).map_err(|error| anyhow!(describe(&error)))?;
     }
     json.end().map_err(|error| match error.is_io() {
-        true => describe(&error),
-        false => format!("line {}: text follows the end; import one file at a time", error.line()),
+        true => anyhow!(describe(&error)),
+        false => anyhow!("line {}: text follows the end; import one file at a time", error.line()),
     })
 }
 
@@ -70,20 +71,20 @@ enum Place {
 }
 
 struct Reader<'e> {
-    each: &'e mut dyn FnMut(Record) -> Result<(), String>,
+    each: &'e mut dyn FnMut(Record) -> anyhow::Result<()>,
     place: Place,
     count: u64,
     has_values: bool,
 }
 
 impl Reader<'_> {
-    fn object(&mut self, fields: &Fields) -> Result<(), String> {
+    fn object(&mut self, fields: &Fields) -> anyhow::Result<()> {
         self.place = match self.place {
             Place::Start if fields.get("format").is_some_and(|format| format == FORMAT) => {
                 check_version(fields).map(|()| Place::Export)
             }
             Place::Start if !fields.contains_key("header") => {
-                Err(format!("expected {EXPECTED}, with its first line"))
+                Err(anyhow!("expected {EXPECTED}, with its first line"))
             }
             Place::Export if fields.contains_key("count") => {
                 self.check_trailer(fields).map(|()| Place::End)
@@ -95,70 +96,70 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn add(&mut self, record: Record) -> Result<(), String> {
+    fn add(&mut self, record: Record) -> anyhow::Result<()> {
         if record.key.is_empty() {
-            return Err("the key is empty".into());
+            bail!("the key is empty");
         }
         self.count += 1;
         self.has_values |= !record.value.is_empty();
         (self.each)(record)
     }
 
-    fn check_trailer(&self, fields: &Fields) -> Result<(), String> {
+    fn check_trailer(&self, fields: &Fields) -> anyhow::Result<()> {
         check_names(fields, &["count"])?;
-        match fields["count"].as_u64().ok_or("\"count\" must be an integer")? {
+        match fields["count"].as_u64().ok_or_else(|| anyhow!("\"count\" must be an integer"))? {
             count if count == self.count => Ok(()),
-            count => Err(format!(
+            count => Err(anyhow!(
                 "\"count\" is {count}, but the file has {}; correct it if you have added or removed keys",
                 self.count
             )),
         }
     }
 
-    fn check_response(&self, fields: &Fields) -> Result<(), String> {
+    fn check_response(&self, fields: &Fields) -> anyhow::Result<()> {
         check_names(fields, &["header", "more", "count"])?;
         let is_count_only = self.place == Place::Start && fields.contains_key("count");
         if is_count_only || fields.get("more").is_some_and(|more| more != false) {
-            return Err(
-                "the response lacks keys; repeat `get` without --limit and --count-only".into()
-            );
+            bail!("the response lacks keys; repeat `get` without --limit and --count-only");
         }
         if self.count > 0 && !self.has_values {
-            return Err(
-                "no key has a value, as after `get --keys-only`; use `etchctl export`".into()
-            );
+            bail!("no key has a value, as after `get --keys-only`; use `etchctl export`");
         }
         Ok(())
     }
 }
 
-fn check_version(header: &Fields) -> Result<(), String> {
-    match header.get("version").and_then(Value::as_u64).ok_or("\"version\" must be an integer")? {
+fn check_version(header: &Fields) -> anyhow::Result<()> {
+    match header
+        .get("version")
+        .and_then(Value::as_u64)
+        .ok_or_else(|| anyhow!("\"version\" must be an integer"))?
+    {
         VERSION => Ok(()),
-        other => Err(format!(
+        other => Err(anyhow!(
             "the file has version {other}, and this etchctl reads only version {VERSION}"
         )),
     }
 }
 
-fn check_names(fields: &Fields, known: &[&str]) -> Result<(), String> {
+fn check_names(fields: &Fields, known: &[&str]) -> anyhow::Result<()> {
     let unknown = fields.keys().find(|name| !known.contains(&name.as_str()));
-    unknown.map_or(Ok(()), |name| Err(format!("unknown field {}", quote(name))))
+    unknown.map_or(Ok(()), |name| Err(anyhow!("unknown field {}", quote(name))))
 }
 
-fn exported_key(fields: &Fields) -> Result<Record, String> {
+fn exported_key(fields: &Fields) -> anyhow::Result<Record> {
     check_names(fields, &["key", "key_base64", "value", "value_base64", "lease"])?;
     let bytes = |name, encoded| match (string(fields, name)?, base64(fields, encoded)?) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(bytes)) => Ok(bytes),
-        _ => Err(format!("expected either \"{name}\" or \"{encoded}\"")),
+        _ => Err(anyhow!("expected either \"{name}\" or \"{encoded}\"")),
     };
     let key = bytes("key", "key_base64")?;
     let value = bytes("value", "value_base64")?;
     Ok(Record { key, value, has_lease: has_lease(fields) })
 }
 
-fn response_key(fields: &Fields) -> Result<Record, String> {
+fn response_key(fields: &Fields) -> anyhow::Result<Record> {
     check_names(fields, &["key", "value", "lease", "create_revision", "mod_revision", "version"])?;
     let bytes = |name| base64(fields, name).map(Option::unwrap_or_default);
     Ok(Record { key: bytes("key")?, value: bytes("value")?, has_lease: has_lease(fields) })
@@ -168,16 +169,16 @@ fn has_lease(fields: &Fields) -> bool {
     fields.get("lease").is_some_and(|id| !id.is_null() && id != 0 && id != "0")
 }
 
-fn string<'f>(fields: &'f Fields, name: &str) -> Result<Option<&'f str>, String> {
+fn string<'f>(fields: &'f Fields, name: &str) -> anyhow::Result<Option<&'f str>> {
     let text = fields
         .get(name)
-        .map(|value| value.as_str().ok_or_else(|| format!("\"{name}\" must be a string")));
+        .map(|value| value.as_str().ok_or_else(|| anyhow!("\"{name}\" must be a string")));
     text.transpose()
 }
 
-fn base64(fields: &Fields, name: &str) -> Result<Option<Vec<u8>>, String> {
+fn base64(fields: &Fields, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let bytes = string(fields, name)?.map(|text| STANDARD.decode(text));
-    bytes.transpose().map_err(|_| format!("\"{name}\" is not valid base64"))
+    bytes.transpose().map_err(|_| anyhow!("\"{name}\" is not valid base64"))
 }
 
 impl<'de> DeserializeSeed<'de> for &mut Reader<'_> {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn records(file: impl AsRef<[u8]>) -> Result<Vec<Record>, String> {
+fn records(file: impl AsRef<[u8]>) -> anyhow::Result<Vec<Record>> {
     let mut all = Vec::new();
     read(file.as_ref(), &mut |record| {
         all.push(record);
@@ -25,10 +25,10 @@ fn encodings_and_line_ends_do_not_change_the_keys() {
     assert!(sample().is_ascii());
     let typed = sample().replace("\\ud83d\\ude00", "😀").replace('\n', " \r\n\r\n");
     for text in [sample(), format!("\u{feff}{typed}"), typed] {
-        assert_eq!(records(&text).as_ref(), Ok(&wanted));
+        assert_eq!(records(&text).expect("valid"), wanted);
         for order in [u16::to_le_bytes, u16::to_be_bytes] {
             let file: Vec<u8> = text.encode_utf16().flat_map(order).collect();
-            assert_eq!(records(file).as_ref(), Ok(&wanted));
+            assert_eq!(records(file).expect("valid"), wanted);
         }
     }
 }
@@ -40,7 +40,7 @@ fn a_file_that_is_cut_anywhere_is_truncated() {
     {
         assert!(records(file).is_ok());
         for end in 1..file.len() {
-            let why = records(&file[..end]).expect_err("cut");
+            let why = records(&file[..end]).expect_err("cut").to_string();
             assert!(why.ends_with("the file is truncated"), "{end}: {why}");
         }
     }
@@ -61,7 +61,7 @@ fn an_error_names_its_line() {
         (":2}", ":3}", 4, "the file has 2"),
         (":2}", ":2}\n{}", 5, "follows the end"),
     ] {
-        let why = records(sample().replace(old, new)).expect_err(new);
+        let why = records(sample().replace(old, new)).expect_err(new).to_string();
         assert!(why.starts_with(&format!("line {line}")) && why.contains(what), "{new}: {why}");
     }
 }

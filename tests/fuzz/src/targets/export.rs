@@ -21,7 +21,7 @@ fn run(input: &[u8]) {
         assert_eq!(record, wanted);
         Ok(())
     });
-    assert_eq!(read, Ok(()));
+    read.expect("our own file");
 }
 
 fn seeds() -> Vec<Vec<u8>> {

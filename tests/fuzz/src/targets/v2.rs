@@ -89,7 +89,7 @@ fn seeds() -> Vec<Vec<u8>> {
     }
     let snapshot = snapshot().into_bytes();
     let segment = segment(&entries);
-    assert_eq!(fuzzing::replay_v2(&snapshot, &segment), Ok(log.len()));
+    assert_eq!(fuzzing::replay_v2(&snapshot, &segment).expect("a valid log"), log.len());
     let key = b"\n\x03\0\0\0\0\0\0\0\x0a\x01k".to_vec();
     vec![[snapshot.clone(), entries].concat(), [snapshot, segment].concat(), key]
 }

@@ -253,7 +253,9 @@ mod tests {
             for (depth, der) in [root].into_iter().chain(issued).enumerate() {
                 assert_eq!(&sign(signed_part(der), depth), der);
             }
-            let check = |role| verify(root, &leaf_first(issued.clone()), role, NOW);
+            let check = |role| {
+                verify(root, &leaf_first(issued.clone()), role, NOW).map_err(|e| e.to_string())
+            };
             let with_first = revoking(1);
             let with_none = revoking(9);
             for role in [Role::Server(HOST), Role::Client(&[]), Role::Client(&with_none)] {

@@ -31,8 +31,8 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
         match &data {
             Data::Archive(moment, timeline, file) => {
                 let reporter = Arc::clone(&join);
-                let access = Access::new(&join.config.archive.store)?;
-                let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
+                let access = Access::new(&join.config.archive.store).map_err(|e| e.to_string())?;
+                let archive = access.open_retrying(&cancel, move |line| report(&reporter, line)).map_err(|e| e.to_string())?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
                 join.set_report(Report::default());
                 restored.map_err(refusal)?;
@@ -91,7 +91,8 @@ fn refusal(error: Error) -> CommandError {
 }
 
 fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError> {
-    let timelines = Access::new(&join.config.archive.store)?.open(cancel)?.timelines();
+    let archive = Access::new(&join.config.archive.store).and_then(|access| access.open(cancel));
+    let timelines = archive.map_err(|e| e.to_string())?.timelines();
     Ok(!timelines.map_err(refusal)?.is_empty())
 }
 

@@ -300,7 +300,7 @@ impl Machine for Process {
             &peer_urls,
             member.members().iter().flat_map(|row| &row.peer_urls),
         )
-        .map_err(CallError::Other)?;
+        .map_err(|e| CallError::Other(e.to_string()))?;
         let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
         let kind = ConfChangeType::ConfChangeUpdateNode;
         let updated = member.ask(|caller| inbox::Command::ProposeChange(kind, id, context, caller));

@@ -66,7 +66,7 @@ impl Role for Replica {
     fn new(host: Host, _: Requests) -> Result<Self, String> {
         let config = &host.join.config;
         let log = &host.join.log;
-        let urls = config.replica_sources()?;
+        let urls = config.replica_sources().map_err(|e| e.to_string())?;
         let id = host.join.current().instance;
         Ok(Self {
             id,

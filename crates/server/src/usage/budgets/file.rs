@@ -31,13 +31,14 @@ impl LimitsFile {
 
     /// Reads the file. If it has changed and is valid, passes its rules to `apply` and returns true.
     pub fn reload(&self, apply: impl FnOnce(Vec<Rule>)) -> bool {
-        let read = limits::read(&self.path);
+        let read = limits::read(&self.path).map_err(|e| e.to_string());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.as_ref() == Some(&read) {
             return false;
         }
         let is_first = last.replace(read.clone()).is_none();
-        let parsed = read.and_then(|bytes| limits::parse(&self.path, &bytes));
+        let parsed =
+            read.and_then(|bytes| limits::parse(&self.path, &bytes).map_err(|e| e.to_string()));
         self.is_invalid.store(parsed.is_err(), Ordering::Relaxed);
         let Limits { rules, warnings } = match parsed {
             Ok(limits) => limits,
