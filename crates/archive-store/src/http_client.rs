@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etch_net::{DialOptions, Target};
+use etch_net::Route;
 use etch_raft_transport::{
-    Address, BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Plain, Stream,
+    Address, BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Stream,
 };
 use http::{Method, Uri};
 use http_body_util::BodyExt as _;
@@ -47,13 +47,10 @@ impl Dialer for Connector {
         url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let (Target::Tcp(host, port), true) = (&url.target, url.tls) else {
-                return Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await;
-            };
-            let stream = etch_net::dial_as_client(host, *port).await?;
-            Ok(Box::new(etch_tls::handshake(Arc::clone(&self.0), &url.host, stream).await?) as _)
-        })
+        // `HTTPS_PROXY` applies only to connections with TLS.
+        let route = if url.tls { Route::Environment } else { Route::direct(timeout) };
+        let handshake = move |socket| etch_tls::handshake(Arc::clone(&self.0), &url.host, socket);
+        Box::pin(etch_net::connect(url, route, handshake))
     }
 }
 

@@ -1,14 +1,16 @@
 //! How every part of etch reaches a host: the syntax of addresses ([`Url`], [`Address`],
-//! [`InitialCluster`]), name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]),
-//! and `HTTPS_PROXY` for clients ([`dial_as_client`]). Behaviour and error texts follow Go's
+//! [`InitialCluster`]), name resolution ([`resolve`], [`Resolver`]), and connections ([`connect()`],
+//! [`dial()`]), which for clients can go through `HTTPS_PROXY`. Behaviour and error texts follow Go's
 //! library, so that a network that works with etcd works with etch.
 //!
-//! Public futures are boxed, so that they are not compiled again in each crate that awaits them.
+//! The futures of lookups and dials are boxed, so that they are not compiled again in each crate
+//! that awaits them.
 
 #![forbid(unsafe_code)]
 
 mod address;
 mod compare;
+mod connect;
 mod dial;
 mod error;
 #[doc(hidden)]
@@ -31,9 +33,9 @@ pub use compare::{
     LOOKUP_RETRY_INTERVAL, Lookup, UrlResolver, check_advertised_blocking, lowest_address,
     same_texts,
 };
+pub use connect::{Route, Stream, connect, connect_tuned, open_socket};
 pub use dial::{DialOptions, dial};
 pub use error::{Error, with_context};
 pub use nss::disable_nss;
 pub use resolver::{Resolver, resolve, resolve_blocking};
 pub use srv::{Service, service_names};
-pub use tunnel::dial_as_client;

@@ -21,7 +21,7 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Connects to an endpoint as gRPC clients do: through `HTTPS_PROXY` if that applies to the host,
 /// and otherwise directly. The proxy is used whether or not the endpoint uses TLS. The caller must
 /// apply a timeout.
-pub fn dial_as_client(host: &str, port: u16) -> BoxFuture<'_, Result<TcpStream, Error>> {
+pub(crate) fn dial_as_client(host: &str, port: u16) -> BoxFuture<'_, Result<TcpStream, Error>> {
     Box::pin(async move {
         match Proxy::choose(host, port, |name| std::env::var(name).ok())? {
             Some(proxy) => {

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_net::Address;
+use etch_net::{Address, Stream};
 use http::header::{HOST, HeaderValue};
 use http::{Request, Response};
 use http_body::Body;
@@ -20,7 +20,7 @@ use hyper_util::rt::TokioIo;
 
 use crate::body::Content;
 use crate::deadline::Deadline;
-use crate::dial::{Dialer, Stream};
+use crate::dial::Dialer;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {

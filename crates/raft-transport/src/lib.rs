@@ -40,8 +40,8 @@ mod transport;
 
 pub use client::{CallError, CallLimits, Client};
 pub use deadline::Deadline;
-pub use dial::{BoxFuture, Dialer, Plain, Stream};
-pub use etch_net::Address;
+pub use dial::{BoxFuture, Dialer, Plain};
+pub use etch_net::{Address, Stream};
 pub use event::{Event, Level, Line, Value};
 pub use owner::{InstallError, Job, LocalBoxFuture, Owner};
 pub use settings::Settings;

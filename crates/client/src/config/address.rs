@@ -1,8 +1,8 @@
 //! Parses the client's endpoints: the address forms of `etch_net`, and `srv:` names for DNS
 //! discovery.
 
+pub(crate) use etch_net::Address;
 pub(crate) use etch_net::urls::without_password;
-pub(crate) use etch_net::{Address, Target};
 
 use crate::error::{Error, Result};
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use etch_net::{DialOptions, Stream};
 use etch_tls::{DialFault, LastGood};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -17,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tonic::body::Body;
 
-use crate::config::address::{Address, Target};
+use crate::config::address::Address;
 use crate::config::{Config, Tls};
 use crate::error::Error;
 
@@ -143,34 +144,32 @@ impl Dialer {
         address: &Address,
         protocol: &[u8],
     ) -> io::Result<Box<dyn Stream>> {
-        let plain: Box<dyn Stream> = match &address.target {
-            Target::Tcp(host, port) => Box::new(match self.route {
-                Route::Environment => etch_net::dial_as_client(host, *port).await?,
-                Route::Direct => etch_net::dial(host, *port, Default::default()).await?,
-            }),
-            #[cfg(unix)]
-            Target::Unix(path) => Box::new(tokio::net::UnixStream::connect(path).await?),
-            #[cfg(not(unix))]
-            Target::Unix(path) => {
-                let why = format!("{}: this system has no Unix sockets", path.display());
-                return Err(io::Error::new(io::ErrorKind::Unsupported, why));
-            }
+        let route = match self.route {
+            Route::Environment => etch_net::Route::Environment,
+            Route::Direct => etch_net::Route::Direct(DialOptions::default()),
         };
-        if !address.tls {
-            return Ok(plain);
-        }
-        let told = |why: &str| {
+        etch_net::connect(address, route, |socket| self.handshake(address, protocol, socket)).await
+    }
+
+    /// Performs the TLS handshake with the current certificates.
+    async fn handshake(
+        &self,
+        address: &Address,
+        protocol: &[u8],
+        socket: Box<dyn Stream>,
+    ) -> io::Result<impl Stream + use<>> {
+        let warn = |why: &str| {
             tracing::warn!(why, "failed to reload TLS files; those of before are kept");
         };
-        let config = self.last_good.or_last(self.tls.load(), told).map_err(io::Error::other)?;
+        let config = self.last_good.or_last(self.tls.load(), warn).map_err(io::Error::other)?;
         let mut config = ClientConfig::clone(&config);
         config.alpn_protocols = vec![protocol.to_vec()];
         let host = self.tls.server_name.as_ref().unwrap_or(&address.host);
-        let stream = etch_tls::handshake(Arc::new(config), host, plain).await?;
+        let stream = etch_tls::handshake(Arc::new(config), host, socket).await?;
         if protocol == HTTP_2 && stream.get_ref().1.alpn_protocol() != Some(HTTP_2) {
             return Err(io::Error::other("the server does not offer HTTP/2"));
         }
-        Ok(Box::new(stream))
+        Ok(stream)
     }
 }
 
@@ -206,10 +205,6 @@ pub(crate) fn text_of(error: impl std::error::Error) -> String {
     }
     text
 }
-
-/// Any byte stream.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A stream wrapper that checks that the server's first bytes begin an HTTP/2 SETTINGS frame.
 pub(crate) struct Sniff {

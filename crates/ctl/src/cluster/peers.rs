@@ -12,10 +12,8 @@ use etch_auto_join::{
 };
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches};
-use etch_net::{DialOptions, Target};
-use etch_raft_transport::{
-    Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream,
-};
+use etch_net::{Route, Target};
+use etch_raft_transport::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Stream};
 use etch_tls::AlertDescription::{BadCertificate, CertificateUnknown};
 use etch_tls::{Connector, DialFault, Options, PeerClientOptions};
 use futures_util::future::join_all;
@@ -144,9 +142,7 @@ impl Peers {
                 return answer.status().is_some_and(|status| status.member.is_some());
             }
             let Ok(address) = Address::of_url(url) else { return false };
-            Plain::open(&address, DialOptions { local: None, timeout: Some(self.parts.limit) })
-                .await
-                .is_ok()
+            etch_net::open_socket(&address, Route::direct(self.parts.limit)).await.is_ok()
         };
         self.parts.runtime.block_on(join_all(self.seeds.iter().map(may_run))).contains(&true)
     }
@@ -418,14 +414,8 @@ impl Dialer for TlsDialer {
         url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let stream =
-                Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await?;
-            if !url.tls {
-                return Ok(stream);
-            }
-            Ok(Box::new(self.0.connect(&url.host, stream).await?) as _)
-        })
+        let handshake = move |socket| self.0.connect(&url.host, socket);
+        Box::pin(etch_net::connect(url, Route::direct(timeout), handshake))
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use etch_config::tls::{event_logger, peer_options};
 use etch_config::{Config, urls};
-use etch_net::DialOptions;
+use etch_net::{DialOptions, Route};
 use etch_os::log_info;
 use etch_os::logging::Logger;
-use etch_raft_transport::{Address, BoxFuture, Dialer, Plain, Stream};
+use etch_raft_transport::{Address, BoxFuture, Dialer, Stream};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 
 use crate::files;
@@ -53,20 +53,13 @@ impl Dialer for MemberDialer {
         url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move {
-            let stream =
-                Plain::open(url, DialOptions { local: self.local, timeout: Some(timeout) }).await?;
-            if !url.tls {
-                return Ok(stream);
-            }
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.connect(&url.host, stream)).await
-            {
-                Ok(secured) => Ok(Box::new(secured?) as _),
-                Err(_) => {
-                    Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake: i/o timeout"))
-                }
-            }
-        })
+        let route = Route::Direct(DialOptions { local: self.local, timeout: Some(timeout) });
+        Box::pin(etch_net::connect(url, route, move |socket| async move {
+            let handshake = self.tls.connect(&url.host, socket);
+            let timed_out =
+                |_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake: i/o timeout");
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timed_out)?
+        }))
     }
 
     fn max_connections(&self) -> usize {

@@ -7,21 +7,16 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use etch_client::Tls;
-use etch_net::{Address, Target};
+use etch_net::{Address, Route, Stream, Target};
 use etch_os::log_warn;
 use etch_os::logging::Logger;
 use etch_tls::LastGood;
 use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
+use tokio::net::TcpStream;
 
 use crate::sockets;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
 
 /// The path of a listen address that is a Unix socket, and whether it has TLS. `unix:2379` is a host of that name.
 pub(super) fn unix_socket(text: &str) -> Option<(String, bool)> {
@@ -72,25 +67,18 @@ impl Dialer {
         address: &Address,
         protocol: &[u8],
         log: &Logger,
-    ) -> io::Result<Box<dyn Socket>> {
-        let dialing = async {
-            let socket: Box<dyn Socket> = match &address.target {
-                Target::Tcp(host, port) => {
-                    let stream = etch_net::dial_as_client(host, *port).await?;
-                    sockets::tune(&stream);
-                    // Renewals and health checks must not wait behind megabytes in the send buffer.
-                    etch_os::system::limit_unsent(&stream);
-                    Box::new(stream)
-                }
-                Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
-            };
-            if !address.tls {
-                return Ok(socket);
-            }
+    ) -> io::Result<Box<dyn Stream>> {
+        let tune = |socket: &TcpStream| {
+            sockets::tune(socket);
+            // Renewals and health checks must not wait behind megabytes in the send buffer.
+            etch_os::system::limit_unsent(socket);
+        };
+        let handshake = |socket| async move {
             let mut config = Arc::unwrap_or_clone(self.load(log).map_err(io::Error::other)?);
             config.alpn_protocols = vec![protocol.to_vec()];
-            Ok(Box::new(etch_tls::handshake(Arc::new(config), &address.host, socket).await?) as _)
+            etch_tls::handshake(Arc::new(config), &address.host, socket).await
         };
+        let dialing = etch_net::connect_tuned(address, Route::Environment, tune, handshake);
         let dialed = tokio::time::timeout(DIAL_TIMEOUT, dialing).await;
         dialed.map_err(|_| io::Error::other("i/o timeout"))?
     }
