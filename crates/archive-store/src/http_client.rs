@@ -1,4 +1,4 @@
-//! Adapts the peer HTTP client for `object_store`, so that name resolution, proxies and
+//! Adapts our HTTP client for `object_store`, so that name resolution, proxies and
 //! certificates work as in the rest of etch.
 
 use std::io;
@@ -6,10 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etch_net::Route;
-use etch_raft_transport::{
-    Address, BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Stream,
-};
+use etch_http_client::{BoxError, BoxFuture, CallError, CallLimits, Client, Dialer};
+use etch_net::{Address, Route, Stream};
 use http::{Method, Uri};
 use http_body_util::BodyExt as _;
 use object_store::client::{

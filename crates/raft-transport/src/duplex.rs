@@ -6,17 +6,39 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_http_client::{Client, Connection, Content, Timeouts, explain};
+use etch_net::Address;
+use http::Request;
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
 use crate::codec::MessageDecoder;
-use crate::connection::explain;
 use crate::{BoxError, PlainBody, body};
 
 /// The sending half of a duplex connection. Sending waits while the channel is full. Dropping the
 /// sender ends the HTTP body.
 pub type Sender = mpsc::Sender<Bytes>;
+
+/// Opens a duplex connection to `path` at `url`. `timeout` covers only the TCP connect.
+pub async fn connect(
+    client: &Client,
+    url: &str,
+    path: &'static str,
+    timeout: Duration,
+) -> Result<(Sender, Receiver), BoxError> {
+    let url = Address::of_url(url)?;
+    let (sender, body) = outgoing();
+    let timeouts = Timeouts { connect: timeout, read: None, write: None };
+    let mut connection = Connection::open(client.dialer(), &url, timeouts).await?;
+    let request = Request::post(path).body(Content::Streamed(Box::pin(body)))?;
+    let response = connection.send(&url, request).await.map_err(|error| explain(&error))?;
+    if !response.status().is_success() {
+        return Err(response.status().to_string().into());
+    }
+    let body = Driven(response.into_body(), connection.spawn());
+    Ok((sender, Receiver::new(Box::pin(body))))
+}
 
 /// The body that a [`Sender`] fills.
 #[derive(Debug)]
@@ -42,7 +64,7 @@ impl Body for Outgoing {
 
 /// A response body with the task that drives its connection. Dropping the body aborts the task,
 /// which closes the connection.
-pub(crate) struct Driven(pub Incoming, pub tokio::task::AbortHandle);
+struct Driven(Incoming, tokio::task::AbortHandle);
 
 impl Drop for Driven {
     fn drop(&mut self) {

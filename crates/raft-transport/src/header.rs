@@ -1,11 +1,11 @@
 //! The headers that identify a member, their checks, and error responses.
 
 use bytes::Bytes;
+use etch_http_client::Content;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 
 use crate::PlainBody;
-use crate::body::Content;
 use crate::settings::Settings;
 
 pub(crate) const FROM: HeaderName = HeaderName::from_static("x-server-from");

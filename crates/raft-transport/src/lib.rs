@@ -1,8 +1,8 @@
 //! The raft transport: the server and client sides of etcd's peer protocol.
 //!
-//! This crate carries raft messages and snapshots, tracks which peers are reachable, and has a
-//! small HTTP/1.1 client. The caller supplies the listeners and TLS ([`Dialer`]), and writes the
-//! logs and metrics ([`Event`], [`Stats`]).
+//! This crate carries raft messages and snapshots, and tracks which peers are reachable. The caller
+//! supplies the listeners and TLS ([`Dialer`]), and writes the logs and metrics ([`Event`],
+//! [`Stats`]). The HTTP [`Client`] is re-exported for the caller's other requests to peers.
 //!
 //! Data on a stream flows towards the member that dialed: a member receives on the streams that it
 //! opens, and sends on the streams that its peers open. If a peer has not opened a stream, each
@@ -15,18 +15,13 @@
 
 mod attached;
 mod body;
-mod client;
 pub mod codec;
-mod connection;
 mod date;
-mod deadline;
-mod dial;
 pub mod duplex;
 mod event;
 mod header;
 mod owner;
 mod peer;
-mod pool;
 mod post;
 mod probe;
 mod queue;
@@ -38,9 +33,9 @@ mod stats;
 mod stream;
 mod transport;
 
-pub use client::{CallError, CallLimits, Client};
-pub use deadline::Deadline;
-pub use dial::{BoxFuture, Dialer, Plain};
+pub use etch_http_client::{
+    BoxError, BoxFuture, CallError, CallLimits, Client, Deadline, Dialer, Plain,
+};
 pub use etch_net::{Address, Stream};
 pub use event::{Event, Level, Line, Value};
 pub use owner::{InstallError, Job, LocalBoxFuture, Owner};
@@ -48,9 +43,6 @@ pub use settings::Settings;
 pub use snapshot::{SnapshotBody, SnapshotSource};
 pub use stats::{Histogram, PeerStats, Stats, Transfers};
 pub use transport::Transport;
-
-/// A boxed error from an HTTP body or connection.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body of a request or of a response on the server's side.
 pub type PlainBody = std::pin::Pin<Box<dyn http_body::Body<Data = bytes::Bytes, Error = BoxError>>>;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_http_client::CallLimits;
 use etch_net::Address;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
 use prost::Message as _;
 
-use crate::client::CallLimits;
 use crate::header::{self, Refused};
 use crate::peer::{POST, Peer};
 use crate::transport::Transport;

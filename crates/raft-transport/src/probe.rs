@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{anyhow, bail};
+use etch_http_client::CallLimits;
 use http::{Method, StatusCode};
 
-use crate::client::CallLimits;
 use crate::date;
 use crate::event::Event;
 use crate::peer::Peer;

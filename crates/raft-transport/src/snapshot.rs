@@ -9,22 +9,20 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
+use etch_http_client::{Connection, Content, Timeouts, explain};
 use http::{Method, StatusCode};
 use http_body::{Body, Frame};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::body::{self, Content};
-use crate::client::whole;
 use crate::codec::MessageDecoder;
-use crate::connection::{Connection, Timeouts, explain};
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::owner::Owner;
 use crate::peer::Peer;
 use crate::stats::Direction;
 use crate::transport::Transport;
-use crate::{BoxError, PlainBody};
+use crate::{BoxError, PlainBody, body};
 
 /// etcd's limit for a snapshot's message, without the database.
 const MESSAGE_MAX: u64 = 64 << 20;
@@ -190,7 +188,7 @@ impl Transport {
         if head.status == StatusCode::NO_CONTENT {
             return Ok(());
         }
-        let text = whole(&mut connection, &mut body, RESPONSE_BYTES_MAX);
+        let text = connection.read_to_end(&mut body, RESPONSE_BYTES_MAX);
         let text = tokio::time::timeout(self.settings().read_timeout, text).await;
         let text = text.map_err(|_| Refused::Other(format!("{url}: i/o timeout")))?;
         let text = text.map_err(broken)?.unwrap_or_default();

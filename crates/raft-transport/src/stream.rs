@@ -7,16 +7,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use etch_http_client::{Connection, Content, Timeouts, explain};
 use etch_net::Address;
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until};
 
-use crate::body::Content;
-use crate::client::whole;
 use crate::codec::{AppendDecoder, Decoder, MessageDecoder, is_link_heartbeat};
-use crate::connection::{Connection, Timeouts, explain};
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::peer::{Peer, StreamKind};
@@ -99,7 +97,7 @@ impl Transport {
             }
             return Ok((connection, body));
         }
-        let text = whole(&mut connection, &mut body, REFUSAL_MAX).await.map_err(broken)?;
+        let text = connection.read_to_end(&mut body, REFUSAL_MAX).await.map_err(broken)?;
         let text = text.unwrap_or_default();
         if head.status == StatusCode::GONE {
             // The body need not be checked, because peers send 410 only to a removed member.

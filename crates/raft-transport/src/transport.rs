@@ -7,13 +7,12 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_http_client::{Client, Dialer};
 use etch_net::Address;
 use http::HeaderMap;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 
-use crate::client::Client;
-use crate::dial::Dialer;
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::owner::Owner;

@@ -9,7 +9,7 @@ use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, SEARCHER, UPSTREAM,
 use etch_os::log_warn;
 use etch_raft_node::replica::End;
 use etch_raft_transport::CallLimits;
-use etch_raft_transport::duplex::{Receiver, Sender};
+use etch_raft_transport::duplex::{self, Receiver, Sender};
 use etch_tls::DialFault;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -164,8 +164,9 @@ impl Replica {
     ) -> Result<Connection, NoSource> {
         let url = &self.urls[source];
         let opening = async {
-            let (to, mut from) =
-                self.client.duplex(url, PATH, PROBE_TIMEOUT).await.map_err(NoSource::of)?;
+            let (to, mut from) = duplex::connect(&self.client, url, PATH, PROBE_TIMEOUT)
+                .await
+                .map_err(NoSource::of)?;
             let hello = Frame::Hello { name: self.host.join.config.name.clone(), password };
             frames::send(&to, [hello]).await.map_err(NoSource::of)?;
             match frames::receive_first(&mut from).await.map_err(NoSource::of)? {

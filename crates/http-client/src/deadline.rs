@@ -18,20 +18,20 @@ use tokio::time::{Instant, Sleep};
 #[derive(Debug)]
 pub struct Deadline<S> {
     stream: S,
-    read: Wait,
-    write: Wait,
+    read: Timeout,
+    write: Timeout,
 }
 
 impl<S> Deadline<S> {
     /// Wraps a stream; `None` means no timeout.
     pub fn new(stream: S, read: Option<Duration>, write: Option<Duration>) -> Deadline<S> {
-        Deadline { stream, read: Wait::new(read), write: Wait::new(write) }
+        Deadline { stream, read: Timeout::new(read), write: Timeout::new(write) }
     }
 }
 
 /// The timeout state for either reads or writes.
 #[derive(Debug)]
-struct Wait {
+struct Timeout {
     limit: Option<Duration>,
     /// When the pending operation began.
     since: Option<Instant>,
@@ -40,9 +40,9 @@ struct Wait {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Wait {
-    fn new(limit: Option<Duration>) -> Wait {
-        Wait { limit, since: None, timer: None }
+impl Timeout {
+    fn new(limit: Option<Duration>) -> Timeout {
+        Timeout { limit, since: None, timer: None }
     }
 
     /// Returns `result` unchanged, unless the operation has been pending for longer than the limit.

@@ -18,21 +18,25 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
-use crate::body::Content;
+use crate::body::{Collector, Content};
 use crate::deadline::Deadline;
 use crate::dial::Dialer;
 
+/// The timeouts of a [`Connection`]. `None` means no timeout.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timeouts {
+pub struct Timeouts {
+    /// How long the TCP connect may take.
     pub connect: Duration,
     /// How long a read may wait for data. Writes do not restart this timeout.
     pub read: Option<Duration>,
+    /// How long a write may wait for room in the send buffer.
     pub write: Option<Duration>,
 }
 
 type Driver = http1::Connection<TokioIo<Deadline<Box<dyn Stream>>>, Content>;
 
-pub(crate) struct Connection {
+/// An outgoing HTTP/1.1 connection, which makes progress only while one of its methods is awaited.
+pub struct Connection {
     sender: http1::SendRequest<Content>,
     /// hyper's future that performs the socket I/O, or `None` once the connection has ended.
     driver: Option<Pin<Box<Driver>>>,
@@ -45,7 +49,8 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(
+    /// Connects to `url`. The error message names the URL.
+    pub async fn open(
         dialer: &dyn Dialer,
         url: &Address,
         timeouts: Timeouts,
@@ -60,7 +65,7 @@ impl Connection {
     }
 
     /// Sends a request and waits for the head of its response. The URI is the path alone.
-    pub(crate) async fn send(
+    pub async fn send(
         &mut self,
         url: &Address,
         mut request: Request<Content>,
@@ -73,10 +78,7 @@ impl Connection {
     }
 
     /// The next bytes of a response's body.
-    pub(crate) async fn read(
-        &mut self,
-        body: &mut Incoming,
-    ) -> Option<Result<Bytes, hyper::Error>> {
+    pub async fn read(&mut self, body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
         loop {
             let next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
             match drive(&mut self.driver, next).await? {
@@ -88,6 +90,21 @@ impl Connection {
                 Err(error) => return Some(Err(error)),
             }
         }
+    }
+
+    /// Reads the rest of a response's body. Returns `None` if the body exceeds `max` bytes.
+    pub async fn read_to_end(
+        &mut self,
+        body: &mut Incoming,
+        max: usize,
+    ) -> Result<Option<Bytes>, hyper::Error> {
+        let mut all = Collector::new(max);
+        while let Some(bytes) = self.read(body).await {
+            if !all.push(bytes?) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(all.finish()))
     }
 
     /// Whether another request can be sent. Notices if the peer has closed the connection meanwhile.
@@ -102,7 +119,7 @@ impl Connection {
 
     /// Drives the connection in a background task, so that the request body is written even while
     /// nobody polls the response body.
-    pub(crate) fn spawn(self) -> tokio::task::AbortHandle {
+    pub fn spawn(self) -> tokio::task::AbortHandle {
         tokio::spawn(async { self.driver?.await.ok() }).abort_handle()
     }
 }
@@ -132,7 +149,7 @@ fn advance(driver: &mut Option<Pin<Box<Driver>>>, cx: &mut Context<'_>) {
 
 /// Formats a hyper error together with its more specific source, such as
 /// `connection error: i/o timeout`.
-pub(crate) fn explain(error: &hyper::Error) -> String {
+pub fn explain(error: &hyper::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
         // The message of an `UnexpectedEof` error is aimed at programmers, so report just "EOF".

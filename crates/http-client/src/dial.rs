@@ -1,5 +1,4 @@
-//! Connections to other members over TCP and Unix sockets. For TLS, the server supplies its own
-//! [`Dialer`].
+//! The [`Dialer`] trait, through which the caller decides on routes and TLS.
 
 use std::future::Future;
 use std::io;
@@ -11,8 +10,7 @@ use etch_net::{Address, Route, Stream};
 /// A boxed future that is `Send`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Opens connections to peers. An implementation must not negotiate HTTP/2, because peer ports use
-/// only HTTP/1.1.
+/// Opens the connections of an HTTP/1.1 client. An implementation must not negotiate HTTP/2.
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to `url`. `timeout` covers only the TCP connect; the DNS lookup and the TLS
     /// handshake have their own timeouts.

@@ -1,5 +1,4 @@
-//! An HTTP client with buffered responses, for all requests between members except raft's streams
-//! and snapshots.
+//! An HTTP client with a connection pool for each URL, and buffered responses.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,16 +9,14 @@ use bytes::Bytes;
 use etch_net::Address;
 use http::{Request, Response};
 use http_body::Body;
-use hyper::body::Incoming;
 
-use crate::body::{Collector, Content};
+use crate::body::Content;
 use crate::connection::{Connection, Timeouts, explain};
 use crate::dial::Dialer;
-use crate::duplex;
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
 
-/// The time and size limits of one HTTP request to a peer.
+/// The time and size limits of one HTTP request.
 #[derive(Clone, Copy, Debug)]
 pub struct CallLimits {
     /// The timeout for each URL that is tried. It covers everything from waiting for a connection
@@ -35,7 +32,7 @@ impl Default for CallLimits {
     }
 }
 
-/// Why a request to a peer got no response. The error messages include the URL.
+/// Why a request got no response. The error messages include the URL.
 #[derive(Debug)]
 pub enum CallError {
     /// The URL is missing or invalid.
@@ -72,11 +69,11 @@ impl std::error::Error for CallError {
     }
 }
 
-/// A client for the requests between members. Follows no redirects.
+/// An HTTP/1.1 client that reuses connections. It follows no redirects.
 pub struct Client {
     dialer: Arc<dyn Dialer>,
-    /// One connection pool per URL, so that an unresponsive member does not delay requests to other
-    /// members.
+    /// One connection pool per URL, so that an unresponsive server does not delay requests to other
+    /// servers.
     pools: Mutex<HashMap<String, Arc<Pool>>>,
 }
 
@@ -115,7 +112,7 @@ impl Client {
     }
 
     /// Sends a request with a buffered body to one URL.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &self,
         url: &Address,
         request: &Request<Bytes>,
@@ -135,25 +132,9 @@ impl Client {
         self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
     }
 
-    /// Opens a duplex connection. The timeout is for connecting.
-    pub async fn duplex(
-        &self,
-        url: &str,
-        path: &'static str,
-        connect: Duration,
-    ) -> Result<(duplex::Sender, duplex::Receiver), BoxError> {
-        let url = Address::of_url(url)?;
-        let (sender, body) = duplex::outgoing();
-        let mut connection =
-            Connection::open(&*self.dialer, &url, Timeouts { connect, read: None, write: None })
-                .await?;
-        let request = Request::post(path).body(Content::Streamed(Box::pin(body)))?;
-        let response = connection.send(&url, request).await.map_err(|error| explain(&error))?;
-        if !response.status().is_success() {
-            return Err(response.status().to_string().into());
-        }
-        let body = duplex::Driven(response.into_body(), connection.spawn());
-        Ok((sender, duplex::Receiver::new(Box::pin(body))))
+    /// Returns the dialer, for a [`Connection`] outside of the pools.
+    pub fn dialer(&self) -> &dyn Dialer {
+        &*self.dialer
     }
 
     async fn send(
@@ -185,7 +166,7 @@ impl Client {
         let connection = &mut pooled.connection;
         let broken = |error| CallError::Broken(url.to_string(), error);
         let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
-        let body = whole(connection, &mut body, limits.body).await.map_err(broken)?;
+        let body = connection.read_to_end(&mut body, limits.body).await.map_err(broken)?;
         let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;
         pool.put(pooled);
         Ok(Response::from_parts(head, body))
@@ -198,19 +179,4 @@ impl Client {
         let create = || Arc::new(Pool::new(self.dialer.max_connections()));
         Arc::clone(pools.entry(url.to_string()).or_insert_with(create))
     }
-}
-
-/// Reads a whole body; `None` if it exceeds `max`.
-pub(crate) async fn whole(
-    connection: &mut Connection,
-    body: &mut Incoming,
-    max: usize,
-) -> Result<Option<Bytes>, hyper::Error> {
-    let mut all = Collector::new(max);
-    while let Some(bytes) = connection.read(body).await {
-        if !all.push(bytes?) {
-            return Ok(None);
-        }
-    }
-    Ok(Some(all.finish()))
 }

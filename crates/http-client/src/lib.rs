@@ -1,0 +1,27 @@
+//! An HTTP/1.1 client, for the requests between members and to S3.
+//!
+//! [`Client`] keeps a pool of connections for each URL, and buffers each response. [`Connection`] is
+//! a single connection, for bodies that are streamed. The caller supplies TLS through a [`Dialer`].
+
+#![forbid(unsafe_code)]
+
+mod body;
+mod client;
+mod connection;
+mod deadline;
+mod dial;
+mod pool;
+
+pub use body::{Collector, Content};
+pub use client::{CallError, CallLimits, Client};
+pub use connection::{Connection, Timeouts, explain};
+pub use deadline::Deadline;
+pub use dial::{BoxFuture, Dialer, Plain};
+
+/// A boxed error from an HTTP body or connection.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Locks a mutex and ignores poisoning, because the data behind these locks is always consistent.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
