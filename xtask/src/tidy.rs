@@ -15,7 +15,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("disk", &["api"]),
     ("state", &["api", "disk"]),
     ("raft-node", &["api", "disk", "state"]),
-    ("auto-join", &["disk", "state"]),
+    ("auto-join-types", &[]),
+    ("auto-join", &["auto-join-types", "disk", "state"]),
     ("archive", &["api", "disk", "state", "raft-node", "gotext"]),
     ("archive-store", &["archive", "config", "disk", "http-client", "net", "tls", "gotext"]),
     (
@@ -31,7 +32,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),
-    ("config", &["api", "os", "net", "tls", "yaml", "gotext", "auto-join"]),
+    ("config", &["api", "os", "net", "tls", "yaml", "gotext", "auto-join-types"]),
     // `member` serves no clients, so it must not use `rpc`, `json` or `transcode`.
     (
         "member",

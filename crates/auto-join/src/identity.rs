@@ -44,7 +44,8 @@ impl MemberStatus {
 /// has the old name or URL.
 pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: &List) -> Claim {
     let Some(row) = row.filter(|row| !row.peer_urls.contains(&own.url)) else { return Claim::Own };
-    let is_listed = list.has_row(row) || list.entries().iter().any(|entry| entry.name == row.name);
+    let is_listed = list.has_any_url(&row.peer_urls)
+        || list.entries().iter().any(|entry| entry.name == row.name);
     let mut is_foreign = match own.is_observer {
         true => row.name != own.name || !row.is_learner,
         false => row.name != own.name && is_listed,

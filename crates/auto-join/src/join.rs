@@ -236,7 +236,9 @@ impl<M: Machine> Agent<'_, M> {
             is_expected = true;
         }
         let mut voters = roster.members.iter().filter(|row| !row.is_learner);
-        match voters.find(|row| !survey.list.has_row(row) && !self.is_ours(survey, row)) {
+        match voters
+            .find(|row| !survey.list.has_any_url(&row.peer_urls) && !self.is_ours(survey, row))
+        {
             Some(stranger) if !is_expected => Err(format!(
                 "cluster {:x} may be a foreign one: the list lacks its voter {}",
                 roster.cluster,

@@ -48,7 +48,7 @@ impl<M: Machine> Agent<'_, M> {
         let leaving = if let Some(row) = silent.iter().find(|row| Some(row.id) == due) {
             row
         } else if let Some(row) = running.iter().find(agrees) {
-            let has_no_vote = survey.list.without_vote(&us.members).next();
+            let has_no_vote = crate::without_vote(&survey.list, &us.members).next();
             if let Some(entry) = has_no_vote {
                 return Err(format!(
                     "{} is not listed, and leaves once {} votes",
@@ -108,7 +108,7 @@ fn is_listed(survey: &Survey, list: &List, row: &Row) -> bool {
         })
     };
     let has_moved_in = || survey.running().any(|(url, _, m)| m.id == row.id && list.has_url(url));
-    list.has_row(row)
+    list.has_any_url(&row.peer_urls)
         || has_moved_in()
         || list.entries().iter().any(|e| e.name == row.name && !has_successor(&e.url))
 }

@@ -24,7 +24,6 @@ pub mod health;
 mod identity;
 mod join;
 mod leave;
-mod list;
 mod machine;
 mod recover;
 mod recoveries;
@@ -37,20 +36,26 @@ mod tests;
 
 pub use agent::run;
 pub use damage::substitute;
+pub use etch_auto_join_types::{Entry, List, Mode};
 pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};
 pub use health::{Evidence, Judgment, judge};
-pub use list::{Entry, List};
 pub use machine::{
     Added, CallError, Command, CommandError, Ended, Machine, Report, Roster, Settings, Start,
     Stored,
 };
 pub use recover::{Plan, plan_recovery};
 pub use status::{
-    ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus, Mode,
+    ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
     RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
 pub use survey::{Answer, Survey};
+
+/// Returns the entries of `list` that are not voters among `rows`.
+fn without_vote<'a>(list: &'a List, rows: &'a [Row]) -> impl Iterator<Item = &'a Entry> {
+    let votes = |url| rows.iter().any(|row| !row.is_learner && row.peer_urls.contains(url));
+    list.entries().iter().filter(move |entry| !votes(&entry.url))
+}
 
 /// The quorum of this number of voters.
 fn majority(voters: usize) -> usize {

@@ -62,7 +62,7 @@ impl<M: Machine> Agent<'_, M> {
         let before = self.machine.member()?;
         let list = self.machine.list();
         let is_led_voter = before.is_voter() && before.leader != 0 && self.repair.is_none();
-        if !is_led_voter && before.voters().any(|row| !list.has_row(row)) {
+        if !is_led_voter && before.voters().any(|row| !list.has_any_url(&row.peer_urls)) {
             self.find_moved(&self.survey().await, &before);
         }
         let is_refuted = before.integrity.as_ref().is_some_and(|integrity| integrity.is_refuted);
@@ -176,11 +176,12 @@ impl<M: Machine> Agent<'_, M> {
     /// the voters match the auto-join list.
     async fn tend(&mut self, us: &MemberStatus) -> Result<(), Ended> {
         let list = self.machine.list();
-        let missing: Vec<&str> = list.without_vote(&us.members).map(|e| e.name.as_str()).collect();
+        let missing: Vec<&str> =
+            crate::without_vote(&list, &us.members).map(|e| e.name.as_str()).collect();
         let listed = list.entries().len();
         self.is_founding &= listed - missing.len() < majority(listed);
         self.is_recovering &= !missing.is_empty();
-        if missing.is_empty() && us.voters().all(|row| list.has_row(row)) {
+        if missing.is_empty() && us.voters().all(|row| list.has_any_url(&row.peer_urls)) {
             self.longest_silent(&[]);
             self.unlisted.set(&[], 0);
             self.report(State::Voter, self.changed_entry(), true);

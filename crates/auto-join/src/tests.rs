@@ -11,7 +11,7 @@ fn url(name: &str) -> String {
     format!("http://{name}:2380")
 }
 
-fn list(names: &[&str]) -> Result<List, String> {
+fn list(names: &[&str]) -> Result<List, etch_auto_join_types::InvalidList> {
     List::new(names.iter().map(|name| Entry { name: (*name).into(), url: url(name) }).collect())
 }
 
@@ -71,9 +71,17 @@ fn survey(answers: [Answer; 3]) -> Survey {
 #[test]
 fn a_list_has_no_order_and_no_duplicates() {
     assert_eq!(list(&["b", "a"]), list(&["a", "b"]));
-    assert_eq!(list(&["a", "b", "a"]).unwrap_err(), "the list of members has the name \"a\" twice");
+    assert_eq!(
+        list(&["a", "b", "a"]).unwrap_err().to_string(),
+        "the list of members has the name \"a\" twice"
+    );
     let same_url = ["a", "b"].map(|name| Entry { name: name.into(), url: url("a") });
-    assert!(List::new(same_url.into()).unwrap_err().ends_with("the URL http://a:2380 twice"));
+    assert!(
+        List::new(same_url.into())
+            .unwrap_err()
+            .to_string()
+            .ends_with("the URL http://a:2380 twice")
+    );
     assert!(list(&[]).is_err());
 }
 

@@ -34,7 +34,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 
 pub use etch_api::ETCD_VERSION;
-pub use etch_auto_join::Mode;
+pub use etch_auto_join_types::Mode;
 
 pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::{AutoJoin, parse as parse_member_list, read_member_list};

@@ -102,7 +102,7 @@ fn table(view: &View<'_>, out: &mut Judgment) {
 
 fn list(view: &View<'_>, out: &mut Judgment) {
     let Some((_, list)) = view.lists().next() else { return };
-    for entry in list.without_vote(view.table) {
+    for entry in crate::without_vote(list, view.table) {
         // Match by name too: a member without `--auto-join` does not update its peer URL to the
         // spelling in the list.
         let votes = view.table.iter().any(|row| row.name == entry.name && !row.is_learner)
@@ -111,7 +111,7 @@ fn list(view: &View<'_>, out: &mut Judgment) {
             out.problem("is listed, but has no vote").about(&entry.name);
         }
     }
-    for row in view.table.iter().filter(|row| !list.has_row(row)) {
+    for row in view.table.iter().filter(|row| !list.has_any_url(&row.peer_urls)) {
         let text = format!("{} is not in the list.", label(row));
         let url = view.url_of(row);
         match url.and_then(|url| view.survey.status(url)).map(|status| status.mode) {

@@ -4,7 +4,7 @@
 mod place;
 
 use anyhow::{anyhow, bail};
-use etch_auto_join::{Entry, List};
+use etch_auto_join_types::{Entry, List};
 use etch_gotext::os_error_text;
 use etch_net::ListEntry;
 use etch_os::logging::Level;
@@ -264,7 +264,7 @@ pub fn parse(text: &str) -> anyhow::Result<List> {
     let lines = text.split(['\n', '\r']).map(|line| line.split('#').next().unwrap_or_default());
     let entries = lines.flat_map(ListEntry::split);
     let entries = entries.map(|entry| parse_entry(entry).map_err(|why| entry.error(why)));
-    List::new(entries.collect::<Result<_, _>>()?).map_err(anyhow::Error::msg)
+    Ok(List::new(entries.collect::<Result<_, _>>()?)?)
 }
 
 fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> anyhow::Result<Entry> {

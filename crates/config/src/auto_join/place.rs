@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread;
 
 use anyhow::{anyhow, bail};
-use etch_auto_join::{Entry, List};
+use etch_auto_join_types::{Entry, List};
 use etch_net::{join_host_port, parse_ip};
 
 use crate::{Config, Url, urls};

@@ -40,8 +40,9 @@ fn next<'s>(survey: &'s Survey, kept: &[String]) -> Result<Option<&'s Row>, Stri
     survey.conflict().map_or(Ok(()), Err)?;
     let members = || survey.running().map(|(.., member)| member);
     let newest = members().max_by_key(|member| member.applied).ok_or("no member runs")?;
-    let leaves =
-        |row: &&Row| !kept.contains(&row.name) && (!row.is_learner || survey.list.has_row(row));
+    let leaves = |row: &&Row| {
+        !kept.contains(&row.name) && (!row.is_learner || survey.list.has_any_url(&row.peer_urls))
+    };
     let order = |row: &&Row| (members().any(|m| m.id == row.id), row.id == newest.leader);
     let Some(row) = newest.members.iter().filter(leaves).min_by_key(order) else { return Ok(None) };
     let votes = |name: &String| {

@@ -4,7 +4,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Row;
+/// Why entries do not form a [`List`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidList {
+    /// There is no entry.
+    #[error("the list of members is empty")]
+    Empty,
+    /// Two entries have this name.
+    #[error("the list of members has the name {0:?} twice")]
+    DuplicateName(String),
+    /// Two entries have this URL.
+    #[error("the list of members has the URL {0} twice")]
+    DuplicateUrl(String),
+}
 
 /// A member that should exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -24,17 +36,17 @@ impl List {
     ///
     /// # Errors
     /// There is no entry, or a name or a URL occurs twice.
-    pub fn new(mut entries: Vec<Entry>) -> Result<Self, String> {
+    pub fn new(mut entries: Vec<Entry>) -> Result<Self, InvalidList> {
         if entries.is_empty() {
-            return Err("the list of members is empty".into());
+            return Err(InvalidList::Empty);
         }
         entries.sort();
         for (at, Entry { name, url }) in entries.iter().enumerate() {
             if entries[..at].iter().any(|earlier| earlier.name == *name) {
-                return Err(format!("the list of members has the name {name:?} twice"));
+                return Err(InvalidList::DuplicateName(name.clone()));
             }
             if entries[..at].iter().any(|earlier| earlier.url == *url) {
-                return Err(format!("the list of members has the URL {url} twice"));
+                return Err(InvalidList::DuplicateUrl(url.clone()));
             }
         }
         Ok(Self(entries))
@@ -50,15 +62,9 @@ impl List {
         self.0.iter().any(|entry| entry.url == url)
     }
 
-    /// Whether an entry has one of this member's URLs.
-    pub fn has_row(&self, row: &Row) -> bool {
-        row.peer_urls.iter().any(|url| self.has_url(url))
-    }
-
-    /// The entries that are not voters among `rows`.
-    pub fn without_vote<'a>(&'a self, rows: &'a [Row]) -> impl Iterator<Item = &'a Entry> {
-        let votes = |url| rows.iter().any(|row| !row.is_learner && row.peer_urls.contains(url));
-        self.0.iter().filter(move |entry| !votes(&entry.url))
+    /// Whether an entry has one of these URLs.
+    pub fn has_any_url(&self, urls: &[String]) -> bool {
+        urls.iter().any(|url| self.has_url(url))
     }
 }
 
