@@ -4,7 +4,7 @@
 use crate::command::{Args, Command, Program};
 use crate::flag::Flag;
 use crate::help;
-use crate::parse::{self, Found, find};
+use crate::parse::{self, Selection, find};
 use crate::run::{Streams, say};
 
 /// The completion directive that lets the shell fall back to file names.
@@ -13,23 +13,27 @@ const DEFAULT: u8 = 0;
 const NO_FILES: u8 = 4;
 
 /// A completion request from a shell script.
-pub(crate) struct Asked<'w> {
+pub(crate) struct CompletionRequest<'w> {
     words: &'w [String],
     described: bool,
 }
 
 /// Returns the completion request if the first word is `__complete` or `__completeNoDesc`.
-pub(crate) fn asked(words: &[String]) -> Option<Asked<'_>> {
+pub(crate) fn asked(words: &[String]) -> Option<CompletionRequest<'_>> {
     let (first, words) = words.split_first()?;
     match first.as_str() {
-        "__complete" => Some(Asked { words, described: true }),
-        "__completeNoDesc" => Some(Asked { words, described: false }),
+        "__complete" => Some(CompletionRequest { words, described: true }),
+        "__completeNoDesc" => Some(CompletionRequest { words, described: false }),
         _ => None,
     }
 }
 
 /// Prints one line for each completion candidate, and then the directive for the shell.
-pub(crate) fn answer(program: &Program, asked: Asked<'_>, streams: &mut Streams<'_>) -> u8 {
+pub(crate) fn answer(
+    program: &Program,
+    asked: CompletionRequest<'_>,
+    streams: &mut Streams<'_>,
+) -> u8 {
     let Some((last, before)) = asked.words.split_last() else {
         return no_words(program, streams);
     };
@@ -63,7 +67,7 @@ fn no_words(program: &Program, streams: &mut Streams<'_>) -> u8 {
     let why = "Error: requires at least 1 arg(s), only received 0\n";
     let mut command = Command::new("__complete [command-line]", "", |_| Ok(()));
     command.aliases = &["__completeNoDesc"];
-    let found = Found { path: vec![&program.root, &command], rest: Vec::new() };
+    let found = Selection { path: vec![&program.root, &command], rest: Vec::new() };
     let again = if program.repeats_errors { why } else { "" };
     // The usage line of `__complete` has no `[flags]` suffix.
     let usage = help::usage(program, &found, true).replacen("] [flags]", "]", 1);
@@ -72,7 +76,7 @@ fn no_words(program: &Program, streams: &mut Streams<'_>) -> u8 {
 }
 
 /// Returns the first positional argument if it names no subcommand of the root command.
-fn unknown<'f>(found: &'f Found<'_>) -> Option<&'f String> {
+fn unknown<'f>(found: &'f Selection<'_>) -> Option<&'f String> {
     if found.path.len() > 1 {
         return None;
     }
@@ -81,7 +85,7 @@ fn unknown<'f>(found: &'f Found<'_>) -> Option<&'f String> {
 
 type Offers = Vec<(String, String)>;
 
-fn offers(program: &Program, found: &Found<'_>, last: &str) -> (Offers, u8) {
+fn offers(program: &Program, found: &Selection<'_>, last: &str) -> (Offers, u8) {
     let mut flags = found.flags();
     let is_root = found.path.len() == 1;
     flags.iter_mut().filter(|f| f.name == "help").for_each(|f| {
@@ -114,7 +118,7 @@ fn offers(program: &Program, found: &Found<'_>, last: &str) -> (Offers, u8) {
 }
 
 /// Returns the flag whose value is being completed, if any.
-fn flag_before<'f>(found: &Found<'_>, last: &str, flags: &'f [Flag]) -> Option<&'f Flag> {
+fn flag_before<'f>(found: &Selection<'_>, last: &str, flags: &'f [Flag]) -> Option<&'f Flag> {
     if let Some((name, _)) = last.strip_prefix("--").and_then(|rest| rest.split_once('=')) {
         return flags.iter().find(|f| f.name == name);
     }

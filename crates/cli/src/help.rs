@@ -1,13 +1,13 @@
 //! Formats the help and usage texts of a command.
 
 use crate::command::{Command, Group, Program};
-use crate::parse::Found;
+use crate::parse::Selection;
 
 /// The minimum width of the name column in a list of commands.
 const NAME_WIDTH: usize = 11;
 
 /// Returns the text that `--help` prints.
-pub(crate) fn help(program: &Program, found: &Found<'_>) -> String {
+pub(crate) fn help(program: &Program, found: &Selection<'_>) -> String {
     let command = found.command();
     let mut out = String::new();
     let about = if command.long.is_empty() { command.short } else { &command.long };
@@ -24,7 +24,7 @@ pub(crate) fn help(program: &Program, found: &Found<'_>) -> String {
 }
 
 /// Returns a command's usage text: its usage line, aliases, examples, subcommands and flags.
-pub(crate) fn usage(program: &Program, found: &Found<'_>, with_help: bool) -> String {
+pub(crate) fn usage(program: &Program, found: &Selection<'_>, with_help: bool) -> String {
     let command = found.command();
     let path = path(program, found);
     let is_root = found.path.len() == 1;
@@ -62,17 +62,17 @@ pub(crate) fn usage(program: &Program, found: &Found<'_>, with_help: bool) -> St
 }
 
 /// The full command path, such as `etcdctl lease grant`.
-pub(crate) fn path(program: &Program, found: &Found<'_>) -> String {
+pub(crate) fn path(program: &Program, found: &Selection<'_>) -> String {
     let names = found.path[1..].iter().map(|c| c.name());
     [program.name].into_iter().chain(names).collect::<Vec<_>>().join(" ")
 }
 
-fn use_line(program: &Program, found: &Found<'_>, own: &str, above: &str) -> String {
+fn use_line(program: &Program, found: &Selection<'_>, own: &str, above: &str) -> String {
     let command = found.command();
     let mut line = match found.path.split_last() {
         Some((_, [])) | None => program.name.to_owned(),
         Some((_, upper)) => {
-            let upper = Found { path: upper.to_vec(), rest: Vec::new() };
+            let upper = Selection { path: upper.to_vec(), rest: Vec::new() };
             format!("{} {}", path(program, &upper), command.usage)
         }
     };

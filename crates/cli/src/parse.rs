@@ -5,7 +5,7 @@ use crate::flag::{Flag, usages};
 use crate::suggest;
 
 /// The command that a command line selects, with its parent commands and the remaining words.
-pub(crate) struct Found<'p> {
+pub(crate) struct Selection<'p> {
     /// The commands from the root down to the selected command.
     pub path: Vec<&'p Command>,
     /// The words other than command names: the flags and positional arguments.
@@ -23,19 +23,19 @@ pub(crate) struct Parsed {
 
 /// A usage error in a command line.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Wrong {
+pub(crate) struct UsageError {
     pub why: String,
     /// The known flag to suggest in place of an unknown flag.
     pub meant: Option<&'static str>,
 }
 
-impl Wrong {
+impl UsageError {
     pub fn new(why: String) -> Self {
         Self { why, meant: None }
     }
 }
 
-impl<'p> Found<'p> {
+impl<'p> Selection<'p> {
     pub fn command(&self) -> &'p Command {
         self.path.last().expect("the root at the least")
     }
@@ -90,8 +90,8 @@ fn has(flags: &[Flag], name: &str) -> bool {
 }
 
 /// Finds the command that `words` select. A command's name may be abbreviated to a unique prefix.
-pub(crate) fn find<'p>(root: &'p Command, words: &[String]) -> Found<'p> {
-    let mut found = Found { path: vec![root], rest: words.to_vec() };
+pub(crate) fn find<'p>(root: &'p Command, words: &[String]) -> Selection<'p> {
+    let mut found = Selection { path: vec![root], rest: words.to_vec() };
     loop {
         let flags = found.flags();
         let plain = without_flags(&found.rest, &flags);
@@ -171,7 +171,7 @@ pub(crate) fn child<'p>(command: &'p Command, word: &str) -> Option<&'p Command>
 }
 
 /// Builds the error for an unknown command, with suggestions of similar commands.
-pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wrong {
+pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> UsageError {
     let mut text =
         format!("unknown command {} for {}", etch_gotext::quote(word), etch_gotext::quote(path));
     let near: Vec<&str> = command
@@ -184,11 +184,11 @@ pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wron
         text.push_str("\n\nDid you mean this?\n");
         near.iter().for_each(|name| text.push_str(&format!("\t{name}\n")));
     }
-    Wrong::new(text)
+    UsageError::new(text)
 }
 
 /// Parses `words` into flag values and positional arguments.
-pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, Wrong> {
+pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, UsageError> {
     let mut args = Vec::new();
     let mut dash = None;
     let mut warnings = Vec::new();
@@ -215,9 +215,9 @@ fn long_flag(
     flags: &mut [Flag],
     rest: &mut Words<'_>,
     warnings: &mut Vec<String>,
-) -> Result<(), Wrong> {
+) -> Result<(), UsageError> {
     if word.starts_with(['-', '=']) {
-        return Err(Wrong::new(format!("bad flag syntax: --{word}")));
+        return Err(UsageError::new(format!("bad flag syntax: --{word}")));
     }
     let (name, value) = match word.split_once('=') {
         Some((name, value)) => (name, Some(value)),
@@ -225,14 +225,14 @@ fn long_flag(
     };
     let Some(flag) = flags.iter_mut().find(|f| f.name == name) else {
         let meant = suggest::nearest(name, flags.iter().map(|flag| flag.name));
-        return Err(Wrong { why: format!("unknown flag: --{name}"), meant });
+        return Err(UsageError { why: format!("unknown flag: --{name}"), meant });
     };
     let value = match value {
         Some(value) => value,
         None if flag.is_switch() => flag.bare,
         None => match rest.next() {
             Some(next) => next,
-            None => return Err(Wrong::new(format!("flag needs an argument: --{name}"))),
+            None => return Err(UsageError::new(format!("flag needs an argument: --{name}"))),
         },
     };
     set(flag, value, warnings)
@@ -245,7 +245,7 @@ fn short_flags(
     flags: &mut [Flag],
     rest: &mut Words<'_>,
     warnings: &mut Vec<String>,
-) -> Result<(), Wrong> {
+) -> Result<(), UsageError> {
     if single_dash(word, flags).is_some() {
         return long_flag(word, flags, rest, warnings);
     }
@@ -253,7 +253,9 @@ fn short_flags(
     while let Some(letter) = letters.chars().next() {
         let behind = &letters[letter.len_utf8()..];
         let Some(flag) = flags.iter_mut().find(|f| f.short == Some(letter)) else {
-            return Err(Wrong::new(format!("unknown shorthand flag: '{letter}' in -{letters}")));
+            return Err(UsageError::new(format!(
+                "unknown shorthand flag: '{letter}' in -{letters}"
+            )));
         };
         if let Some(value) = behind.strip_prefix('=').filter(|value| !value.is_empty()) {
             return set(flag, value, warnings);
@@ -265,20 +267,22 @@ fn short_flags(
         }
         let value = if behind.is_empty() { rest.next().map(String::as_str) } else { Some(behind) };
         let Some(value) = value else {
-            return Err(Wrong::new(format!("flag needs an argument: '{letter}' in -{letters}")));
+            return Err(UsageError::new(format!(
+                "flag needs an argument: '{letter}' in -{letters}"
+            )));
         };
         return set(flag, value, warnings);
     }
     Ok(())
 }
 
-fn set(flag: &mut Flag, value: &str, warnings: &mut Vec<String>) -> Result<(), Wrong> {
+fn set(flag: &mut Flag, value: &str, warnings: &mut Vec<String>) -> Result<(), UsageError> {
     flag.set(value).map_err(|why| {
         let name = match flag.short {
             Some(letter) => format!("-{letter}, --{}", flag.name),
             None => format!("--{}", flag.name),
         };
-        Wrong::new(format!(
+        UsageError::new(format!(
             "invalid argument {} for \"{name}\" flag: {why}",
             etch_gotext::quote(value)
         ))

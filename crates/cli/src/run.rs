@@ -5,7 +5,7 @@ use std::io::Write;
 use std::rc::Rc;
 
 use crate::command::{Args, Command, Failure, Matches, Program};
-use crate::parse::{self, Found, Wrong, find};
+use crate::parse::{self, Selection, UsageError, find};
 use crate::{complete, help, man};
 use etch_gotext::quote;
 
@@ -31,7 +31,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
     let found = find(&program.root, words);
     let path = help::path(&program, &found);
-    if let Err(Wrong { why, .. }) = check_name(&found, &path) {
+    if let Err(UsageError { why, .. }) = check_name(&found, &path) {
         say(streams.err, &format!("Error: {why}\nRun '{path} --help' for usage.\n"));
         if program.repeats_errors {
             say(streams.err, &format!("Error: {why}\n"));
@@ -40,7 +40,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
     match call(&program, &found, &path, streams) {
         Ok(code) => code,
-        Err(Wrong { why, meant }) => {
+        Err(UsageError { why, meant }) => {
             let usage = help::usage(&program, &found, true);
             say(streams.err, &format!("Error: {why}\n{usage}\n"));
             if program.repeats_errors {
@@ -77,7 +77,7 @@ fn with_help_command(mut program: Program) -> Program {
 
 /// Refuses an unknown subcommand of the root command, or of a command group that exists only in
 /// etch. The groups that etcd has print their help and succeed instead, as in etcd.
-fn check_name(found: &Found<'_>, path: &str) -> Result<(), Wrong> {
+fn check_name(found: &Selection<'_>, path: &str) -> Result<(), UsageError> {
     let command = found.command();
     let is_strict = found.path.len() == 1 || command.own && command.run.is_none();
     if !is_strict || command.children.is_empty() {
@@ -92,10 +92,10 @@ fn check_name(found: &Found<'_>, path: &str) -> Result<(), Wrong> {
 
 fn call(
     program: &Rc<Program>,
-    found: &Found<'_>,
+    found: &Selection<'_>,
     path: &str,
     streams: &mut Streams<'_>,
-) -> Result<u8, Wrong> {
+) -> Result<u8, UsageError> {
     let command = found.command();
     if !command.deprecated.is_empty() {
         let text =
@@ -145,17 +145,17 @@ fn help_about(program: &Program, topic: &[String], streams: &mut Streams<'_>) ->
         return 0;
     }
     let topic: Vec<String> = topic.iter().map(|word| format!("`{word}`")).collect();
-    let root = Found { path: vec![&program.root], rest: Vec::new() };
+    let root = Selection { path: vec![&program.root], rest: Vec::new() };
     let usage = help::usage(program, &root, false);
     say(streams.err, &format!("Unknown help topic [{}]\n{usage}", topic.join(" ")));
     0
 }
 
-fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), Wrong> {
+fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), UsageError> {
     let count = |want: usize| {
         let got = args.len();
         let text = || format!("accepts {want} arg(s), received {got}");
-        if got == want { Ok(()) } else { Err(Wrong::new(text())) }
+        if got == want { Ok(()) } else { Err(UsageError::new(text())) }
     };
     match command.args {
         Args::Any => Ok(()),
@@ -167,21 +167,23 @@ fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), Wron
         Args::ExactlyValid(want) => {
             count(want)?;
             match args.iter().find(|arg| !command.valid_args.contains(&arg.as_str())) {
-                Some(arg) => {
-                    Err(Wrong::new(format!("invalid argument {} for {}", quote(arg), quote(path))))
-                }
+                Some(arg) => Err(UsageError::new(format!(
+                    "invalid argument {} for {}",
+                    quote(arg),
+                    quote(path)
+                ))),
                 None => Ok(()),
             }
         }
     }
 }
 
-fn check_required(matches: &Matches) -> Result<(), Wrong> {
+fn check_required(matches: &Matches) -> Result<(), UsageError> {
     let missing = matches.flags.iter().filter(|f| f.required && !f.given);
     let mut names: Vec<String> = missing.map(|f| quote(f.name)).collect();
     names.sort();
     if names.is_empty() {
         return Ok(());
     }
-    Err(Wrong::new(format!("required flag(s) {} not set", names.join(", "))))
+    Err(UsageError::new(format!("required flag(s) {} not set", names.join(", "))))
 }

@@ -14,7 +14,7 @@ use crate::extension::IGNORED;
 use crate::parse::{Note, NoteKind, variable, without_line_break};
 
 /// An archive setting that was given but not applied.
-struct Unread {
+struct IgnoredSetting {
     /// The flag, variable or key as the operator wrote it.
     name: String,
     /// The flag that `name` stands for, or `None` if the name is unknown.
@@ -42,7 +42,7 @@ pub(super) fn check(
     if !config.config_file.is_empty() {
         unread.extend(hidden(config, command_line, env));
     }
-    for Unread { name, flag } in unread {
+    for IgnoredSetting { name, flag } in unread {
         let cause =
             if flag.is_some() { "is ignored beside a configuration file" } else { "is unknown" };
         let words = name.to_lowercase().replace('_', "-");
@@ -76,7 +76,7 @@ fn is_of_archive(name: &str) -> bool {
     ["ETCD_ARCHIV", "ETCH_ARCHIV", "archiv"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<Unread> {
+fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<IgnoredSetting> {
     let variables = env.iter().filter(|(name, value)| {
         // Kubernetes sets `*_SERVICE_*` and `*_PORT*` variables for a Service with a name such as
         // `etcd-archive`.
@@ -91,13 +91,17 @@ fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<Unread> {
     let names = variables.map(|(name, _)| name.as_str()).chain(keys);
     names
         .filter(|name| is_of_archive(name))
-        .map(|name| Unread { name: name.into(), flag: None })
+        .map(|name| IgnoredSetting { name: name.into(), flag: None })
         .collect()
 }
 
 /// Returns the archive flags and environment variables that the configuration file overrides with a
 /// different value.
-fn hidden(config: &mut Config, mut outside: Config, env: &[(String, String)]) -> Vec<Unread> {
+fn hidden(
+    config: &mut Config,
+    mut outside: Config,
+    env: &[(String, String)],
+) -> Vec<IgnoredSetting> {
     let differing = ARCHIVE.iter().filter_map(|flag| {
         let (name, is_valid) = if outside.given.contains(flag.name) {
             (format!("--{}", flag.name), true)
@@ -107,7 +111,7 @@ fn hidden(config: &mut Config, mut outside: Config, env: &[(String, String)]) ->
             (name, flag.set(&mut outside, without_line_break(value)).is_ok())
         };
         let differs = !is_valid || flag.show(&mut outside) != flag.show(config);
-        differs.then_some(Unread { name, flag: Some(flag.name) })
+        differs.then_some(IgnoredSetting { name, flag: Some(flag.name) })
     });
     differing.collect()
 }

@@ -109,7 +109,7 @@ enum Step {
 /// The scanner's position in an enclosing container: an object key, an object value or an array
 /// element.
 #[derive(Clone, Copy)]
-enum Within {
+enum Container {
     Key,
     Value,
     Array,
@@ -141,7 +141,7 @@ enum State {
 
 struct Scanner {
     state: State,
-    within: Vec<Within>,
+    within: Vec<Container>,
 }
 
 impl Default for Scanner {
@@ -196,8 +196,8 @@ impl Scanner {
     fn begin(&mut self, c: u8) -> Result<Step, SyntaxError> {
         match c {
             c if is_space(c) => Ok(Step::Goes),
-            b'{' => self.open(Within::Key, State::KeyOrEmpty),
-            b'[' => self.open(Within::Array, State::BeginOrEmpty),
+            b'{' => self.open(Container::Key, State::KeyOrEmpty),
+            b'[' => self.open(Container::Array, State::BeginOrEmpty),
             b'"' => self.go(State::Text),
             b'-' => self.go(State::Minus),
             b'0' => self.go(State::Zero),
@@ -209,7 +209,7 @@ impl Scanner {
         }
     }
 
-    fn open(&mut self, within: Within, state: State) -> Result<Step, SyntaxError> {
+    fn open(&mut self, within: Container, state: State) -> Result<Step, SyntaxError> {
         self.within.push(within);
         if self.within.len() > MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
@@ -237,19 +237,19 @@ impl Scanner {
             return self.go(State::AfterValue);
         }
         match (*within, c) {
-            (Within::Key, b':') => {
-                *within = Within::Value;
+            (Container::Key, b':') => {
+                *within = Container::Value;
                 self.go(State::Begin)
             }
-            (Within::Value, b',') => {
-                *within = Within::Key;
+            (Container::Value, b',') => {
+                *within = Container::Key;
                 self.go(State::Key)
             }
-            (Within::Array, b',') => self.go(State::Begin),
-            (Within::Value, b'}') | (Within::Array, b']') => self.close(),
-            (Within::Key, c) => wrong(c, "after object key"),
-            (Within::Value, c) => wrong(c, "after object key:value pair"),
-            (Within::Array, c) => wrong(c, "after array element"),
+            (Container::Array, b',') => self.go(State::Begin),
+            (Container::Value, b'}') | (Container::Array, b']') => self.close(),
+            (Container::Key, c) => wrong(c, "after object key"),
+            (Container::Value, c) => wrong(c, "after object key:value pair"),
+            (Container::Array, c) => wrong(c, "after array element"),
         }
     }
 

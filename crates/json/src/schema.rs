@@ -121,7 +121,7 @@ impl Schema {
     }
 
     fn new(set: &FileDescriptorSet) -> Schema {
-        let mut found = Found::default();
+        let mut found = Descriptors::default();
         for file in &set.file {
             for message in &file.message_type {
                 found.message(file.package(), message);
@@ -150,12 +150,13 @@ impl Schema {
 }
 
 #[derive(Default)]
-struct Found<'a> {
+/// All message and enum descriptors of the API, each with its full name.
+struct Descriptors<'a> {
     messages: Vec<(String, &'a DescriptorProto)>,
     enums: Vec<(String, &'a EnumDescriptorProto)>,
 }
 
-impl<'a> Found<'a> {
+impl<'a> Descriptors<'a> {
     fn message(&mut self, within: &str, message: &'a DescriptorProto) {
         let name = format!("{within}.{}", message.name());
         for nested in &message.nested_type {

@@ -26,7 +26,7 @@ const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n\
 
 /// The HTTP response to a request under `/debug/pprof/`.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ProfileResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The `Content-Type` of the body.
@@ -35,7 +35,7 @@ pub struct Answer {
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl ProfileResponse {
     fn text(status: u16, text: impl Into<Vec<u8>>) -> Self {
         Self { status, kind: "text/plain; charset=utf-8", body: text.into() }
     }
@@ -45,18 +45,22 @@ impl Answer {
 ///
 /// A profile request blocks for the requested duration, so call this function on a thread that may
 /// block.
-pub fn answer(path: &str, query: Option<&str>) -> Answer {
+pub fn answer(path: &str, query: Option<&str>) -> ProfileResponse {
     match path.strip_prefix("/debug/pprof/") {
-        Some("") => Answer { status: 200, kind: "text/html; charset=utf-8", body: INDEX.into() },
+        Some("") => {
+            ProfileResponse { status: 200, kind: "text/html; charset=utf-8", body: INDEX.into() }
+        }
         Some("cmdline") => {
             let words: Vec<_> = env::args_os().map(|w| w.to_string_lossy().into_owned()).collect();
-            Answer::text(200, words.join("\0"))
+            ProfileResponse::text(200, words.join("\0"))
         }
         Some("profile") => match cpu(time(query)) {
-            Ok(body) => Answer { status: 200, kind: "application/octet-stream", body },
-            Err(why) => Answer::text(500, format!("Could not enable CPU profiling: {why}\n")),
+            Ok(body) => ProfileResponse { status: 200, kind: "application/octet-stream", body },
+            Err(why) => {
+                ProfileResponse::text(500, format!("Could not enable CPU profiling: {why}\n"))
+            }
         },
-        _ => Answer::text(404, "Unknown profile\n"),
+        _ => ProfileResponse::text(404, "Unknown profile\n"),
     }
 }
 

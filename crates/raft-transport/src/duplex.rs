@@ -36,7 +36,7 @@ pub async fn connect(
     if !response.status().is_success() {
         return Err(response.status().to_string().into());
     }
-    let body = Driven(response.into_body(), connection.spawn());
+    let body = ResponseBody(response.into_body(), connection.spawn());
     Ok((sender, Receiver::new(Box::pin(body))))
 }
 
@@ -64,15 +64,15 @@ impl Body for Outgoing {
 
 /// A response body with the task that drives its connection. Dropping the body aborts the task,
 /// which closes the connection.
-struct Driven(Incoming, tokio::task::AbortHandle);
+struct ResponseBody(Incoming, tokio::task::AbortHandle);
 
-impl Drop for Driven {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         self.1.abort();
     }
 }
 
-impl Body for Driven {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -22,7 +22,7 @@ use crate::stats::Direction;
 use crate::transport::Transport;
 use crate::{PlainBody, body, date};
 
-type Answer = Response<PlainBody>;
+type HttpResponse = Response<PlainBody>;
 
 /// The response to a removed member's messages.
 const FROM_REMOVED: &str = r#"{"message":"cannot process message from removed member"}"#;
@@ -37,7 +37,7 @@ impl Transport {
         self: &Arc<Self>,
         head: Parts,
         body: PlainBody,
-    ) -> Result<Answer, (Parts, PlainBody)> {
+    ) -> Result<HttpResponse, (Parts, PlainBody)> {
         let path = head.uri.path();
         let mut answer = match path {
             "/raft" => self.take_message(&head, body).await,
@@ -71,7 +71,7 @@ impl Transport {
 
     /// Checks the version and cluster ID headers, and that the transport has not stopped. Returns
     /// the error response if a check fails.
-    fn check_headers(&self, headers: &HeaderMap) -> Option<Answer> {
+    fn check_headers(&self, headers: &HeaderMap) -> Option<HttpResponse> {
         if self.is_stopped() {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return Some(header::refusal(status, "etcdserver: server stopped"));
@@ -106,7 +106,7 @@ impl Transport {
         }
     }
 
-    fn open_stream(self: &Arc<Self>, head: &Parts, path: &str) -> Answer {
+    fn open_stream(self: &Arc<Self>, head: &Parts, path: &str) -> HttpResponse {
         if head.method != Method::GET {
             return header::wrong_method("GET");
         }
@@ -152,7 +152,7 @@ impl Transport {
         Response::new(Box::pin(stream) as PlainBody)
     }
 
-    async fn take_message(&self, head: &Parts, body: PlainBody) -> Answer {
+    async fn take_message(&self, head: &Parts, body: PlainBody) -> HttpResponse {
         if head.method != Method::POST {
             return header::wrong_method("POST");
         }
@@ -191,7 +191,7 @@ impl Transport {
 
     /// Returns an error response if the message is from a removed member or addressed to another
     /// member.
-    fn check_ends(&self, message: &Message) -> Option<Answer> {
+    fn check_ends(&self, message: &Message) -> Option<HttpResponse> {
         if self.owner().is_removed(message.from()) {
             return Some(header::json(StatusCode::FORBIDDEN, FROM_REMOVED.to_owned()));
         }
@@ -203,7 +203,7 @@ impl Transport {
         None
     }
 
-    async fn take_snapshot(&self, head: &Parts, body: PlainBody) -> Answer {
+    async fn take_snapshot(&self, head: &Parts, body: PlainBody) -> HttpResponse {
         if head.method != Method::POST {
             return header::wrong_method("POST");
         }
@@ -236,7 +236,7 @@ impl Transport {
         self.install(message, size, &mut body).await
     }
 
-    async fn install(&self, message: Message, size: u64, body: &mut SnapshotBody) -> Answer {
+    async fn install(&self, message: Message, size: u64, body: &mut SnapshotBody) -> HttpResponse {
         let member = message.from();
         let began = Instant::now();
         let index = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
@@ -273,6 +273,6 @@ impl Transport {
     }
 }
 
-fn precondition(text: &str) -> Answer {
+fn precondition(text: &str) -> HttpResponse {
     header::refusal(StatusCode::PRECONDITION_FAILED, text)
 }

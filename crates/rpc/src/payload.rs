@@ -44,7 +44,7 @@ pub trait PayloadSource {
 }
 
 /// A response message that has been collected into one contiguous buffer.
-pub struct Made {
+pub struct CollectedResponse {
     /// The encoded message, without the gRPC prefix.
     pub message: Bytes,
     /// The source of a lazy message. It may hold resources until the message has been sent.
@@ -202,10 +202,14 @@ impl Payload {
 
     /// Collects the message into one buffer, and returns it with its source if it is lazy. Yields
     /// to other tasks between the pieces of a lazy message.
-    pub(crate) async fn made(self) -> Result<Made, Status> {
+    pub(crate) async fn made(self) -> Result<CollectedResponse, Status> {
         let mut source = match self.0 {
             Kind::Lazy(source) => source,
-            _ => return self.into_bytes().map(|message| Made { message, source: None }),
+            _ => {
+                return self
+                    .into_bytes()
+                    .map(|message| CollectedResponse { message, source: None });
+            }
         };
         let mut whole = BytesMut::with_capacity(source.total_len());
         loop {
@@ -214,7 +218,7 @@ impl Payload {
             whole.extend_from_slice(&piece?);
             tokio::task::yield_now().await;
         }
-        Ok(Made { message: whole.freeze(), source: Some(source) })
+        Ok(CollectedResponse { message: whole.freeze(), source: Some(source) })
     }
 
     /// The message compressed with gzip, unless it is empty, or so large that this would block the thread.
@@ -440,8 +444,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_message_is_made_in_turns_with_other_tasks() {
-        struct Source(usize);
-        impl PayloadSource for Source {
+        struct TestSource(usize);
+        impl PayloadSource for TestSource {
             fn total_len(&self) -> usize {
                 3 * TURN_BYTES
             }
@@ -452,7 +456,7 @@ mod tests {
                 (len > 0).then(|| Ok(vec![1u8; len].into()))
             }
         }
-        let mut made = std::pin::pin!(Payload::lazy(Box::new(Source(3 * TURN_BYTES))).made());
+        let mut made = std::pin::pin!(Payload::lazy(Box::new(TestSource(3 * TURN_BYTES))).made());
         let mut turns = 0;
         let made = std::future::poll_fn(|cx| {
             turns += 1;

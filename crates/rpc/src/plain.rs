@@ -91,13 +91,13 @@ impl Plain {
     ) {
         let (body, ticket) = match self.read_whole(head.length).await {
             Ok(read) => read,
-            Err(Unread::Refused(status)) => {
+            Err(BodyError::Refused(status)) => {
                 let mut response = Response::new(());
                 *response.status_mut() = status;
                 let (head, ()) = response.into_parts();
                 return self.shared.mux(|mux| mux.put_plain(self.key, &head, true));
             }
-            Err(Unread::Gone) => return,
+            Err(BodyError::Gone) => return,
         };
         let wants_body = head.method != Method::HEAD;
         let mut request = request(&head, body);
@@ -130,7 +130,7 @@ impl Plain {
     /// Reads the whole request body. Without a `content-length`, the request is first admitted as a
     /// small request. If the body outgrows that size, the request acquires permits for the maximum
     /// body size.
-    async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), Unread> {
+    async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), BodyError> {
         let most = self.shared.limits.max_recv_message.saturating_mul(INFLATION);
         let mut whole = BytesMut::new();
         let mut held = Held::new(self.shared.clone());
@@ -141,11 +141,11 @@ impl Plain {
         loop {
             match poll_fn(|cx| self.shared.mux(|mux| mux.poll_read(self.key, cx))).await {
                 Read::Data(data) if whole.len() + data.len() > most => {
-                    return Err(Unread::Refused(StatusCode::PAYLOAD_TOO_LARGE));
+                    return Err(BodyError::Refused(StatusCode::PAYLOAD_TOO_LARGE));
                 }
                 Read::Data(data) => {
                     whole.extend_from_slice(&data);
-                    let too_many = |_| Unread::Refused(StatusCode::SERVICE_UNAVAILABLE);
+                    let too_many = |_| BodyError::Refused(StatusCode::SERVICE_UNAVAILABLE);
                     held.set(whole.len()).map_err(too_many)?;
                     if whole.len() >= admitted {
                         admitted = most.saturating_add(1);
@@ -153,7 +153,7 @@ impl Plain {
                     }
                 }
                 Read::End => return Ok((whole.freeze(), ticket)),
-                Read::Gone => return Err(Unread::Gone),
+                Read::Gone => return Err(BodyError::Gone),
             }
         }
     }
@@ -191,7 +191,7 @@ impl Plain {
 }
 
 /// Why the body was not read.
-enum Unread {
+enum BodyError {
     /// The client has canceled the request.
     Gone,
     /// The request is refused with this HTTP status.

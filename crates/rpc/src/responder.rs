@@ -19,7 +19,7 @@ use crate::codec::head::Head;
 use crate::codec::item::Item;
 use crate::codec::streams::Key;
 use crate::http2::ContentType;
-use crate::payload::{Chunk, Kind, Made, Payload};
+use crate::payload::{Chunk, CollectedResponse, Kind, Payload};
 use crate::shared::Shared;
 use crate::status::{Code, Status};
 
@@ -210,7 +210,7 @@ pub struct LocalReply(oneshot::Receiver<Result<Payload, Status>>);
 
 impl LocalReply {
     /// Waits for the response, and collects its message into one buffer.
-    pub async fn answer(self) -> Result<Made, Status> {
+    pub async fn answer(self) -> Result<CollectedResponse, Status> {
         let gone = || Err(Status::internal("the call was dropped without an answer"));
         self.0.await.unwrap_or_else(|_| gone())?.made().await
     }

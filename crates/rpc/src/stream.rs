@@ -25,9 +25,10 @@ use crate::status::{Code, Status};
 
 /// The request messages of one streaming call. There is no read-ahead beyond the next message, so a
 /// slow consumer slows the client down through flow control.
-pub struct MessageStream(Source);
+pub struct MessageStream(RequestReader);
 
-enum Source {
+/// Where the requests of a call come from: an HTTP/2 stream, or a caller in this process.
+enum RequestReader {
     Connection(Received),
     Local(mpsc::Receiver<Bytes>),
 }
@@ -44,7 +45,13 @@ struct Received {
 impl MessageStream {
     pub(crate) fn new(key: Key, deframer: Deframer, shared: Rc<Shared>) -> MessageStream {
         let held = Held::new(shared.clone());
-        MessageStream(Source::Connection(Received { key, deframer, shared, held, ended: false }))
+        MessageStream(RequestReader::Connection(Received {
+            key,
+            deframer,
+            shared,
+            held,
+            ended: false,
+        }))
     }
 
     /// The next message; `None` when the client has ended its side.
@@ -72,8 +79,8 @@ impl MessageStream {
     /// As [`MessageStream::next`], for futures written by hand.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         match &mut self.0 {
-            Source::Connection(received) => received.poll_next(cx),
-            Source::Local(receiver) => receiver.poll_recv(cx).map(Ok),
+            RequestReader::Connection(received) => received.poll_next(cx),
+            RequestReader::Local(receiver) => receiver.poll_recv(cx).map(Ok),
         }
     }
 }
@@ -85,8 +92,8 @@ pub fn local_stream(
     handler: impl FnOnce(MessageStream, StreamSender) -> LocalFuture<Status>,
 ) -> LocalStream {
     let outlet = Rc::new(Outlet::default());
-    let sender = StreamSender { to: To::Local(outlet.clone()) };
-    LocalStream::new(outlet, handler(MessageStream(Source::Local(messages)), sender))
+    let sender = StreamSender { to: Destination::Local(outlet.clone()) };
+    LocalStream::new(outlet, handler(MessageStream(RequestReader::Local(messages)), sender))
 }
 
 impl Received {
@@ -126,11 +133,12 @@ fn cancelled() -> Status {
 /// Sends the messages of one streaming call. Clones send on the same stream.
 #[derive(Clone)]
 pub struct StreamSender {
-    to: To,
+    to: Destination,
 }
 
 #[derive(Clone)]
-enum To {
+/// Where the responses of a call go: to an HTTP/2 stream, or to a caller in this process.
+enum Destination {
     Connection(Rc<Link>),
     Local(Rc<Outlet>),
 }
@@ -193,14 +201,14 @@ impl StreamSender {
     /// Sends the response headers now, before any message.
     pub fn send_headers(&self) -> Result<(), Status> {
         match &self.to {
-            To::Connection(link) => link.open(),
-            To::Local(_) => Ok(()),
+            Destination::Connection(link) => link.open(),
+            Destination::Local(_) => Ok(()),
         }
     }
 
     /// Marks the response as large, so that small ones have priority.
     pub fn send_large(&self) {
-        if let To::Connection(link) = &self.to {
+        if let Destination::Connection(link) = &self.to {
             link.call.shared.mux(|mux| mux.send_large(link.call.key));
         }
     }
@@ -208,8 +216,8 @@ impl StreamSender {
     /// Whether nothing can be sent any more.
     pub fn is_closed(&self) -> bool {
         match &self.to {
-            To::Connection(link) => link.is_closed(),
-            To::Local(outlet) => outlet.is_closed(),
+            Destination::Connection(link) => link.is_closed(),
+            Destination::Local(outlet) => outlet.is_closed(),
         }
     }
 
@@ -220,8 +228,8 @@ impl StreamSender {
                 return Poll::Ready(());
             }
             match &self.to {
-                To::Connection(link) => link.poll_gone(cx),
-                To::Local(outlet) => {
+                Destination::Connection(link) => link.poll_gone(cx),
+                Destination::Local(outlet) => {
                     outlet.wait(cx.waker());
                     Poll::Pending
                 }
@@ -232,29 +240,29 @@ impl StreamSender {
 
     fn room(&self) -> usize {
         match &self.to {
-            To::Connection(link) => {
+            Destination::Connection(link) => {
                 let most = link.call.shared.limits.stream_send_buffer;
                 most.saturating_sub(link.queued())
             }
-            To::Local(outlet) => outlet.room(),
+            Destination::Local(outlet) => outlet.room(),
         }
     }
 
     fn wait(&self, cx: &Context<'_>) {
         match &self.to {
-            To::Connection(link) => {
+            Destination::Connection(link) => {
                 let call = &link.call;
                 call.shared.mux(|mux| mux.wait_for_room(call.key, cx.waker()));
             }
-            To::Local(outlet) => outlet.wait(cx.waker()),
+            Destination::Local(outlet) => outlet.wait(cx.waker()),
         }
     }
 
     fn queue(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Status> {
         match &self.to {
-            To::Connection(link) => link.queue(payloads),
-            To::Local(outlet) if outlet.is_closed() => Err(cancelled()),
-            To::Local(outlet) => {
+            Destination::Connection(link) => link.queue(payloads),
+            Destination::Local(outlet) if outlet.is_closed() => Err(cancelled()),
+            Destination::Local(outlet) => {
                 payloads.into_iter().flat_map(Payload::split).for_each(|one| outlet.push(one));
                 Ok(())
             }
@@ -316,7 +324,7 @@ impl StreamTask {
     pub(crate) fn new(call: Inner, deadline: Option<Instant>) -> (StreamTask, StreamSender) {
         let link = Rc::new(Link { call, closed: Cell::new(false) });
         let deadline = deadline.map(|at| Box::pin(tokio::time::sleep_until(at.into())));
-        let sender = StreamSender { to: To::Connection(link.clone()) };
+        let sender = StreamSender { to: Destination::Connection(link.clone()) };
         (StreamTask { link, handler: None, deadline }, sender)
     }
 

@@ -17,12 +17,12 @@ use crate::files;
 use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
 use crate::verifier::{Allowed, Clients};
-use crate::watched::{Event, Tell, Texts, Watched};
+use crate::watched::{Event, EventCallback, Texts, Watched};
 
 /// The server side of TLS for one or more ports. Shared by all threads.
 pub struct Acceptor {
     options: Options,
-    tell: Tell,
+    tell: EventCallback,
     files: Watched<Loaded>,
     pub(crate) connections: Arc<Connections>,
 }
@@ -45,7 +45,7 @@ impl fmt::Debug for Acceptor {
 
 impl Acceptor {
     /// Loads and validates the files. The error names the file and the problem.
-    pub fn new(options: Options, tell: Tell) -> anyhow::Result<Acceptor> {
+    pub fn new(options: Options, tell: EventCallback) -> anyhow::Result<Acceptor> {
         options.check()?;
         ciphers::check(&options.cipher_suites)?;
         let unspoken = ciphers::unspoken(&options.cipher_suites);
@@ -108,7 +108,7 @@ impl Acceptor {
 }
 
 /// Builds a configuration from the files' contents.
-fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> anyhow::Result<Loaded> {
+fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::Result<Loaded> {
     let provider = provider(&options.cipher_suites);
     let cert = texts.of(&options.cert_file);
     let key = texts.of(&options.key_file);

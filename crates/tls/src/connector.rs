@@ -16,7 +16,7 @@ use crate::ciphers;
 use crate::client::{Client, Trust};
 use crate::handshake::handshake;
 use crate::options::Options;
-use crate::watched::{Tell, Texts, Watched};
+use crate::watched::{EventCallback, Texts, Watched};
 
 /// The TLS options for a member's outgoing connections to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct PeerClientOptions {
 /// Performs the TLS handshakes of outgoing peer connections. Shared by all threads.
 pub struct Connector {
     options: PeerClientOptions,
-    tell: Tell,
+    tell: EventCallback,
     files: Watched<Loaded>,
     connections: Arc<Connections>,
 }
@@ -55,7 +55,7 @@ impl fmt::Debug for Connector {
 
 impl Connector {
     /// Loads and validates the files. The error names the file and the problem.
-    pub fn new(options: PeerClientOptions, tell: Tell) -> anyhow::Result<Connector> {
+    pub fn new(options: PeerClientOptions, tell: EventCallback) -> anyhow::Result<Connector> {
         if !options.tls.is_empty() {
             options.tls.check()?;
         }
@@ -108,7 +108,11 @@ fn shown(options: &Options) -> (&String, &String) {
 }
 
 /// Builds a configuration from the files' contents.
-fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> anyhow::Result<Loaded> {
+fn load(
+    options: &PeerClientOptions,
+    texts: &Texts<'_>,
+    tell: &EventCallback,
+) -> anyhow::Result<Loaded> {
     let tls = &options.tls;
     let (cert, key) = shown(tls);
     let client = Client {

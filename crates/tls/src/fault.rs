@@ -33,7 +33,7 @@ pub enum DialFault {
 impl DialFault {
     /// Classifies an error by inspecting it and its chain of sources.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
-        if let Some(Described(fault, _)) = error.downcast_ref() {
+        if let Some(DialError(fault, _)) = error.downcast_ref() {
             return *fault;
         }
         match (error.downcast_ref(), error.downcast_ref::<io::Error>()) {
@@ -56,17 +56,17 @@ impl DialFault {
     /// Creates an I/O error with the message `text`, from which [`DialFault::of`] recovers this
     /// fault.
     pub fn error(self, kind: io::ErrorKind, text: String) -> io::Error {
-        io::Error::new(kind, Described(self, text))
+        io::Error::new(kind, DialError(self, text))
     }
 }
 
 #[derive(Debug)]
-struct Described(DialFault, String);
+struct DialError(DialFault, String);
 
-impl fmt::Display for Described {
+impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.1)
     }
 }
 
-impl Error for Described {}
+impl Error for DialError {}

@@ -141,7 +141,7 @@ impl Servers {
     }
 
     /// Verifies the chain that the server at `host` has sent.
-    fn check(&self, sent: Sent<'_>, host: &str, now: UnixTime) -> Result<(), Error> {
+    fn check(&self, sent: PresentedChain<'_>, host: &str, now: UnixTime) -> Result<(), Error> {
         let Some(trusted) = &self.trusted else {
             // As in etcd, an allow list of names can be satisfied only by a verified certificate
             // chain.
@@ -196,12 +196,12 @@ impl ServerCertVerifier for Servers {
 }
 
 /// The remote side's leaf certificate and intermediates.
-type Sent<'s> = (&'s CertificateDer<'s>, &'s [CertificateDer<'s>]);
+type PresentedChain<'s> = (&'s CertificateDer<'s>, &'s [CertificateDer<'s>]);
 
 /// Validates the chain that the remote side has sent.
 fn verify(
     trusted: &Trusted,
-    (end_entity, intermediates): Sent<'_>,
+    (end_entity, intermediates): PresentedChain<'_>,
     purpose: Purpose,
     now: UnixTime,
     provider: &CryptoProvider,

@@ -16,7 +16,7 @@ pub enum Event {
 }
 
 /// The event callback. It runs on the thread of the connection that triggered the event.
-pub(crate) type Tell = Box<dyn Fn(Event) + Send + Sync>;
+pub(crate) type EventCallback = Box<dyn Fn(Event) + Send + Sync>;
 
 /// The contents of all files, by path.
 pub(crate) struct Texts<'t> {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_json::{Endpoint, Spaces, Values, to_json, to_wire};
 use etch_rpc::{
-    CallInfo, Code, Handler, LocalStream, Made, PayloadSource, PlainBody, Responder, Route, Status,
-    local_stream,
+    CallInfo, Code, CollectedResponse, Handler, LocalStream, PayloadSource, PlainBody, Responder,
+    Route, Status, local_stream,
 };
 use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -128,7 +128,12 @@ impl<H: Handler> JsonHandler<H> {
         }
     }
 
-    async fn unary(&self, number: u16, info: CallInfo, message: Bytes) -> Result<Made, Status> {
+    async fn unary(
+        &self,
+        number: u16,
+        info: CallInfo,
+        message: Bytes,
+    ) -> Result<CollectedResponse, Status> {
         let (reply, answer) = Responder::local();
         let deadline = info.deadline();
         let cut = self.cut(number);
@@ -147,8 +152,8 @@ impl<H: Handler> JsonHandler<H> {
         }
     }
 
-    async fn written(&self, endpoint: &Endpoint, answer: Made) -> Response<PlainBody> {
-        let Made { message, mut source } = answer;
+    async fn written(&self, endpoint: &Endpoint, answer: CollectedResponse) -> Response<PlainBody> {
+        let CollectedResponse { message, mut source } = answer;
         let text = if message.len() <= LARGE {
             converted(&self.common, endpoint.output, &message)
         } else {
@@ -331,9 +336,9 @@ mod tests {
     use crate::body::Channel;
 
     /// Answers each unary call with this message.
-    struct Says(Bytes, Stats);
+    struct FixedHandler(Bytes, Stats);
 
-    impl Handler for Says {
+    impl Handler for FixedHandler {
         fn route(&self, path: &str) -> Route {
             Route::in_api(path)
         }
@@ -358,7 +363,7 @@ mod tests {
     }
 
     /// A gateway that answers a range with `kvs` keys, and the sender that stops it.
-    fn gateway(kvs: usize) -> (JsonHandler<Says>, watch::Sender<bool>) {
+    fn gateway(kvs: usize) -> (JsonHandler<FixedHandler>, watch::Sender<bool>) {
         // `kvs` of a `RangeResponse`, each an empty message.
         let message = [0x12u8, 0].repeat(kvs);
         let common = Common {
@@ -368,7 +373,7 @@ mod tests {
             grace: Duration::ZERO,
         };
         let (stop, stopped) = watch::channel(false);
-        let says = Rc::new(Says(message.into(), Stats::default()));
+        let says = Rc::new(FixedHandler(message.into(), Stats::default()));
         (JsonHandler::new(Arc::new(common), says, Rc::default(), stopped), stop)
     }
 
@@ -432,9 +437,9 @@ mod tests {
     }
 
     /// An exhausted `PayloadSource` that counts how often it is polled.
-    struct Asked(Rc<Cell<u32>>);
+    struct PollCounter(Rc<Cell<u32>>);
 
-    impl PayloadSource for Asked {
+    impl PayloadSource for PollCounter {
         fn total_len(&self) -> usize {
             0
         }
@@ -448,7 +453,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_source_is_asked_for_more_while_its_message_is_converted() {
         let asked = Rc::new(Cell::new(0));
-        let mut source: Option<Box<dyn PayloadSource>> = Some(Box::new(Asked(Rc::clone(&asked))));
+        let mut source: Option<Box<dyn PayloadSource>> =
+            Some(Box::new(PollCounter(Rc::clone(&asked))));
         while_asking(&mut source, tokio::time::sleep(7 * SOURCE_POLL_INTERVAL / 2)).await;
         assert_eq!(asked.get(), 3);
     }

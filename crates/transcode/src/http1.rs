@@ -19,14 +19,14 @@ const LINGER: Duration = Duration::from_millis(500);
 
 /// Wraps a connection, and returns a timer for hyper's header timeout that starts only when the
 /// first byte of a request arrives.
-pub fn timed<IO>(io: IO) -> (Heard<IO>, HeadTimer) {
+pub fn timed<IO>(io: IO) -> (TimedConnection<IO>, HeadTimer) {
     let heard = Arc::new(AtomicBool::new(false));
-    (Heard { io, heard: Arc::clone(&heard), lingers: None }, HeadTimer { heard })
+    (TimedConnection { io, heard: Arc::clone(&heard), lingers: None }, HeadTimer { heard })
 }
 
 /// A connection wrapper that records whether bytes of a request have arrived. On shutdown during a
 /// request, it waits briefly for the client to close the connection.
-pub struct Heard<IO> {
+pub struct TimedConnection<IO> {
     io: IO,
     heard: Arc<AtomicBool>,
     /// The `LINGER` timer, which starts when the server closes its side of the connection.
@@ -74,7 +74,7 @@ impl Future for HeadSleep {
     }
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Heard<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for TimedConnection<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -89,7 +89,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Heard<IO> {
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> Heard<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> TimedConnection<IO> {
     /// Discards incoming bytes until the client closes its side or `LINGER` has elapsed. Closing a
     /// socket with unread data resets the connection, and the client could then lose the response
     /// to a request that was refused early.
@@ -109,7 +109,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Heard<IO> {
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Heard<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimedConnection<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

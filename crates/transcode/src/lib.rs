@@ -31,7 +31,7 @@ use tokio::sync::watch;
 
 use body::RequestBody;
 
-pub use http1::{HeadTimer, Heard, timed};
+pub use http1::{HeadTimer, TimedConnection, timed};
 
 /// The path prefix of all gateway routes.
 pub const PREFIX: &str = "/v3/";

@@ -122,7 +122,7 @@ impl<H: Handler> JsonHandler<H> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let serving = self.call(&head, RequestBody::from_channel(receiver));
         let mut serving = Box::pin(serving);
-        let mut talk = Talk::new(TokioIo::new(upgraded), sender);
+        let mut talk = WebSocketSession::new(TokioIo::new(upgraded), sender);
         let mut answer: Option<PlainBody> = None;
         loop {
             tokio::select! {
@@ -153,7 +153,7 @@ async fn next_frame(answer: &mut Option<PlainBody>) -> Option<Bytes> {
 }
 
 /// The state of one WebSocket connection.
-struct Talk<IO> {
+struct WebSocketSession<IO> {
     read: ReadHalf<IO>,
     write: WriteHalf<IO>,
     frames: Reader,
@@ -170,7 +170,7 @@ struct Talk<IO> {
     ended: bool,
 }
 
-impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
+impl<IO: AsyncRead + AsyncWrite> WebSocketSession<IO> {
     fn new(io: IO, sender: mpsc::Sender<Bytes>) -> Self {
         let (read, write) = tokio::io::split(io);
         Self {
@@ -283,7 +283,7 @@ mod tests {
     async fn a_client_that_goes_is_noticed_when_the_call_takes_no_more() {
         let (mut client, io) = tokio::io::duplex(1024);
         let (sender, receiver) = mpsc::channel(1);
-        let mut talk = Talk::new(io, sender);
+        let mut talk = WebSocketSession::new(io, sender);
         drop(receiver);
         // A text frame with the payload `{}` and a mask of zeros.
         client.write_all(&[0x81, 0x82, 0, 0, 0, 0, b'{', b'}']).await.expect("room");

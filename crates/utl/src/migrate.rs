@@ -144,14 +144,14 @@ fn check(current: Version, target: Version, from_log: Option<Version>) -> anyhow
 
 /// Computes the minimum etcd version that can read the replayed WAL entries.
 #[derive(Default)]
-struct Needs {
+struct RequiredVersions {
     /// Each increase of the required version, with the position of the entry that caused it.
     versions: Vec<(u64, Version)>,
     count: u64,
     broken: Option<anyhow::Error>,
 }
 
-impl Needs {
+impl RequiredVersions {
     /// Records the version that `entry` requires. Only a `DowngradeVersionTest` request needs a
     /// release after 3.5, and it names that release itself. The bodies of other requests are not
     /// decoded.
@@ -171,7 +171,7 @@ impl Needs {
     }
 }
 
-impl Entries for Needs {
+impl Entries for RequiredVersions {
     fn truncate(&mut self, count: u64) {
         self.count = count;
         self.versions.retain(|(before, _)| *before < count);
@@ -193,7 +193,7 @@ fn version_of_log(dir: &Path) -> anyhow::Result<Option<Version>> {
     let newest = wal::newest_snapshot(disk.as_ref(), dir)
         .map_err(|e| anyhow!("failed to get the lastest snapshot: {e}"))?;
     let at = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
-    let mut needs = Needs::default();
+    let mut needs = RequiredVersions::default();
     wal::replay(disk.as_ref(), dir, &at, &mut needs)
         .map_err(|e| anyhow!("failed to read wal: {e}"))?;
     match needs.broken {

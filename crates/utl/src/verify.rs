@@ -165,7 +165,7 @@ fn check_files(dir: &Path, matches: &Matches, findings: &mut Findings<'_>) -> Op
 }
 
 /// Checks WAL entries as they are replayed.
-struct Entered<'f, 's> {
+struct EntryChecker<'f, 's> {
     findings: &'f mut Findings<'s>,
     /// The `(first index, term)` of each term, starting with the term of the last committed entry.
     terms: Vec<(u64, u64)>,
@@ -177,7 +177,7 @@ struct Entered<'f, 's> {
     added: Vec<(u64, u64)>,
 }
 
-impl Entries for Entered<'_, '_> {
+impl Entries for EntryChecker<'_, '_> {
     fn truncate(&mut self, count: u64) {
         self.last = self.start + count;
         if self.last < self.commit {
@@ -231,11 +231,11 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
     let start = at.index();
     let terms = vec![(at.index(), at.term())];
     let added = Vec::new();
-    let mut entered =
-        Entered { findings: &mut *findings, terms, commit: 0, start, last: start, added };
-    let found = wal::replay(disk.as_ref(), dir, &at, &mut entered);
-    let last = entered.last;
-    let added = entered.added;
+    let mut checker =
+        EntryChecker { findings: &mut *findings, terms, commit: 0, start, last: start, added };
+    let found = wal::replay(disk.as_ref(), dir, &at, &mut checker);
+    let last = checker.last;
+    let added = checker.added;
     let found = findings.take("log", found)?;
     let commit = found.hard_state.commit();
     if commit > last {
@@ -451,9 +451,10 @@ mod tests {
         let start = 10;
         let last = 10;
         let added = Vec::new();
-        let mut log = Entered { findings: &mut findings, terms, commit: 0, start, last, added };
+        let mut log =
+            EntryChecker { findings: &mut findings, terms, commit: 0, start, last, added };
         let data = encode_entry(1, RequestKind::Put, &[]);
-        let entries = |log: &mut Entered<'_, '_>, list: &[(u64, u64)]| {
+        let entries = |log: &mut EntryChecker<'_, '_>, list: &[(u64, u64)]| {
             for (index, term) in list {
                 log.push(Entry::normal(*term, *index, data.clone()));
             }

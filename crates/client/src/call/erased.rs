@@ -11,9 +11,9 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use crate::header::HasHeader;
 
 /// A decoded response.
-pub(super) trait Answer: Any + HasHeader + Send + Sync {}
+pub(super) trait ErasedResponse: Any + HasHeader + Send + Sync {}
 
-impl<A: Any + HasHeader + Send + Sync> Answer for A {}
+impl<A: Any + HasHeader + Send + Sync> ErasedResponse for A {}
 
 /// An encoded request, and the codec for its response.
 pub(super) struct Erased {
@@ -22,7 +22,7 @@ pub(super) struct Erased {
 }
 
 impl Erased {
-    pub fn new<A: Message + Default + Answer>(request: impl Message) -> Self {
+    pub fn new<A: Message + Default + ErasedResponse>(request: impl Message) -> Self {
         let codec = ErasedCodec(|bytes| Ok(Box::new(A::decode(bytes)?)));
         Self { message: request.encode_to_vec().into(), codec }
     }
@@ -36,11 +36,11 @@ pub(super) fn typed<A: Any>(answer: Box<dyn Any>) -> A {
 #[derive(Clone, Copy)]
 pub(super) struct ErasedCodec(Decode);
 
-type Decode = fn(&mut DecodeBuf<'_>) -> Result<Box<dyn Answer>, DecodeError>;
+type Decode = fn(&mut DecodeBuf<'_>) -> Result<Box<dyn ErasedResponse>, DecodeError>;
 
 impl Codec for ErasedCodec {
     type Encode = Bytes;
-    type Decode = Box<dyn Answer>;
+    type Decode = Box<dyn ErasedResponse>;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -64,7 +64,7 @@ impl Encoder for ErasedCodec {
 }
 
 impl Decoder for ErasedCodec {
-    type Item = Box<dyn Answer>;
+    type Item = Box<dyn ErasedResponse>;
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {

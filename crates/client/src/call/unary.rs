@@ -16,7 +16,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::erased::{Answer, Erased, typed};
+use super::erased::{Erased, ErasedResponse, typed};
 use super::method::Call;
 use super::token::RENEWALS;
 use super::{CallOptions, Core, Token, broken};
@@ -100,7 +100,7 @@ impl Core {
         options: &'a CallOptions,
         call: Call,
         request: Erased,
-    ) -> BoxFuture<'a, Result<Box<dyn Answer>>> {
+    ) -> BoxFuture<'a, Result<Box<dyn ErasedResponse>>> {
         let empty = tracing::field::Empty;
         let span = tracing::debug_span!(
             "etch_client.call",
@@ -126,7 +126,7 @@ impl Core {
         call: Call,
         request: &Erased,
         span: &tracing::Span,
-    ) -> Result<Box<dyn Answer>> {
+    ) -> Result<Box<dyn ErasedResponse>> {
         self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
         let sent = AtomicBool::new(false);
@@ -224,7 +224,7 @@ impl Core {
         request: &Erased,
         limit: Option<Instant>,
         mut retry: RetryState<'_>,
-    ) -> Result<Box<dyn Answer>> {
+    ) -> Result<Box<dyn ErasedResponse>> {
         loop {
             let picked = match via {
                 Via::Any => self.balancer.pick(retry.avoid.as_ref()).await?,
@@ -255,7 +255,11 @@ impl Core {
     }
 
     /// Returns the response, or an error if it has the ID of a different cluster.
-    fn accept(&self, answer: Box<dyn Answer>, picked: &Picked) -> Result<Box<dyn Answer>> {
+    fn accept(
+        &self,
+        answer: Box<dyn ErasedResponse>,
+        picked: &Picked,
+    ) -> Result<Box<dyn ErasedResponse>> {
         self.check_cluster(answer.header()).inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }
@@ -320,7 +324,7 @@ impl Core {
         method: Method,
         request: &Erased,
         limit: Option<Instant>,
-    ) -> Result<Box<dyn Answer>, Attempt> {
+    ) -> Result<Box<dyn ErasedResponse>, Attempt> {
         let codec = request.codec;
         let mut request = self.request(request.message.clone(), options, token);
         if let Some(limit) = limit {

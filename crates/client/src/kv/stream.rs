@@ -76,8 +76,8 @@ impl RangeStream {
         }
         RangeStream::new(move |page| {
             let source =
-                Source { core, options, request, page, state: SourceState::Closed, given: 0 };
-            Box::pin(futures_util::stream::unfold(source, Source::step))
+                RangeCall { core, options, request, page, state: RangeCallState::Closed, given: 0 };
+            Box::pin(futures_util::stream::unfold(source, RangeCall::step))
         })
     }
 
@@ -114,45 +114,45 @@ impl Stream for RangeStream {
 }
 
 /// The state of a `RangeStream` call to the server, including the request in case of a retry.
-struct Source {
+struct RangeCall {
     core: Arc<Core>,
     options: CallOptions,
     request: pb::RangeRequest,
     page: i64,
-    state: SourceState,
+    state: RangeCallState,
     /// The number of delivered chunks.
     given: u64,
 }
 
-enum SourceState {
+enum RangeCallState {
     Closed,
     Open(Box<tonic::Streaming<pb::RangeStreamResponse>>, Arc<Endpoint>),
     Pages(BoxStream<Result<pb::RangeResponse>>),
     Done,
 }
 
-impl Source {
+impl RangeCall {
     /// Returns the next chunk. Failures are retried only until the first chunk has been delivered.
-    async fn step(mut self) -> Option<(Result<pb::RangeResponse>, Source)> {
+    async fn step(mut self) -> Option<(Result<pb::RangeResponse>, RangeCall)> {
         let mut attempts = 0;
         let mut avoid = None;
         let mut renewed = false;
         loop {
             match self.state {
-                SourceState::Done => return None,
-                SourceState::Pages(ref mut pages) => {
+                RangeCallState::Done => return None,
+                RangeCallState::Pages(ref mut pages) => {
                     let piece = std::future::poll_fn(|cx| pages.as_mut().poll_next(cx)).await?;
                     return Some((piece, self));
                 }
-                SourceState::Closed | SourceState::Open(..) => {}
+                RangeCallState::Closed | RangeCallState::Open(..) => {}
             }
             let generation = self.core.tokens.generation();
             let picked = match self.state {
-                SourceState::Closed => match self.core.balancer.pick(avoid.as_ref()).await {
+                RangeCallState::Closed => match self.core.balancer.pick(avoid.as_ref()).await {
                     Ok(picked) => Some(picked),
                     // The wait for an endpoint has timed out already, so there is no retry.
                     Err(error) => {
-                        self.state = SourceState::Done;
+                        self.state = RangeCallState::Done;
                         return Some((Err(error), self));
                     }
                 },
@@ -166,21 +166,21 @@ impl Source {
                 Ok(None) => return None,
                 Err(error) => error,
             };
-            let open = std::mem::replace(&mut self.state, SourceState::Done);
+            let open = std::mem::replace(&mut self.state, RangeCallState::Done);
             if self.given > 0 {
                 return Some((Err(error), self));
             }
             if error.code() == Code::Unimplemented {
                 let kv: Arc<dyn Kv> = Arc::new(CoreKv(self.core.clone()));
                 let pages = pages(kv, self.options.clone(), self.request.clone(), self.page);
-                self.state = SourceState::Pages(pages);
+                self.state = RangeCallState::Pages(pages);
                 continue;
             }
             if error.wants_token() && !renewed {
                 match self.core.renew_token(&self.options, generation).await {
                     Ok(true) => {
                         renewed = true;
-                        self.state = SourceState::Closed;
+                        self.state = RangeCallState::Closed;
                         continue;
                     }
                     Ok(false) => return Some((Err(error), self)),
@@ -193,10 +193,10 @@ impl Source {
             if !again || attempts >= self.core.config.max_unary_retries {
                 return Some((Err(error), self));
             }
-            if let SourceState::Open(_, endpoint) = open {
+            if let RangeCallState::Open(_, endpoint) = open {
                 avoid = Some(endpoint);
             }
-            self.state = SourceState::Closed;
+            self.state = RangeCallState::Closed;
             self.core.back_off(attempts).await;
         }
     }
@@ -212,9 +212,9 @@ impl Source {
                     picked.endpoint.suspect();
                 }
             })?;
-            self.state = SourceState::Open(Box::new(stream), picked.endpoint);
+            self.state = RangeCallState::Open(Box::new(stream), picked.endpoint);
         }
-        let SourceState::Open(stream, _) = &mut self.state else { return Ok(None) };
+        let RangeCallState::Open(stream, _) = &mut self.state else { return Ok(None) };
         let message = tokio::select! {
             () = core.until_closed() => return Err(Error::Closed),
             message = stream.message() => message.map_err(|status| broken(&status))?,

@@ -35,7 +35,7 @@ pub(super) struct Keeper {
 
 /// The actions that the renewal task must take now.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Due {
+pub(super) struct DueActions {
     /// The leases to renew.
     pub ask: Vec<i64>,
     /// Whether a renewal has timed out, so that the stream should be reopened on another endpoint.
@@ -94,8 +94,8 @@ impl Keeper {
     ///
     /// Renewals that are almost due are included, since a batch costs about as much as a single
     /// renewal.
-    pub fn due(&mut self, now: Instant) -> Due {
-        let mut out = Due::default();
+    pub fn due(&mut self, now: Instant) -> DueActions {
+        let mut out = DueActions::default();
         if self.next().is_none_or(|at| at > now) {
             return out;
         }
@@ -211,8 +211,8 @@ mod tests {
         pb::LeaseKeepAliveResponse { header: None, id, ttl }
     }
 
-    fn ask(ids: &[i64]) -> Due {
-        Due { ask: ids.to_vec(), stuck: false }
+    fn ask(ids: &[i64]) -> DueActions {
+        DueActions { ask: ids.to_vec(), stuck: false }
     }
 
     #[test]
@@ -275,7 +275,7 @@ mod tests {
         keeper.due(t);
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
         assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
-        assert_eq!(keeper.due(t + 8 * S), Due { ask: vec![], stuck: true });
+        assert_eq!(keeper.due(t + 8 * S), DueActions { ask: vec![], stuck: true });
         keeper.on_broken(t + 8 * S);
         assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
         // The TTL of 9 s counts from the request at `t`, not from its response at `t` + 2 s.

@@ -82,13 +82,13 @@ struct Shared {
 }
 
 /// A session, and a watch for requests to release keys.
-struct Owning {
+struct OwnerSession {
     session: Session,
     revocations: crate::WatchStream,
 }
 
 /// Handles requests to release keys, and replaces a lost session.
-async fn keep(shared: std::sync::Weak<Shared>, mut owning: Owning) {
+async fn keep(shared: std::sync::Weak<Shared>, mut owning: OwnerSession) {
     loop {
         loop {
             let response = tokio::select! {
@@ -120,11 +120,11 @@ impl Shared {
         Bytes::from([&self.prefix[..], key].concat())
     }
 
-    async fn begin(&self) -> Result<Owning> {
+    async fn begin(&self) -> Result<OwnerSession> {
         let session = Session::new(&self.client).ttl(TTL).await?;
         let revocations = self.client.watch(&self.prefix).prefix().no_delete().await?;
         self.cache.own(session.clone());
-        Ok(Owning { session, revocations })
+        Ok(OwnerSession { session, revocations })
     }
 
     /// Releases the keys that other clients want to write.

@@ -47,7 +47,7 @@ impl Gauge {
     /// Adds 1 until the returned guard is dropped.
     pub fn hold(&self) -> impl Drop + '_ {
         self.add(1);
-        Held(self)
+        GaugeGuard(self)
     }
 
     /// Sets the value.
@@ -66,9 +66,10 @@ impl Gauge {
     }
 }
 
-struct Held<'a>(&'a Gauge);
+/// Decrements a gauge when it is dropped.
+struct GaugeGuard<'a>(&'a Gauge);
 
-impl Drop for Held<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.add(-1);
     }

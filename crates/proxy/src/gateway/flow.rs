@@ -37,7 +37,7 @@ const SPLICE_BYTES_MIN: usize = 4 * 1024;
 /// One direction. It ends at the sender's EOF, or when a write fails.
 #[derive(Default)]
 pub(super) struct Flow {
-    held: Held,
+    held: Unwritten,
     /// Whether the last read was large enough for `splice`.
     is_bulk: bool,
     ended: bool,
@@ -47,7 +47,7 @@ pub(super) struct Flow {
 
 /// Bytes that were read and not yet written.
 #[derive(Default)]
-enum Held {
+enum Unwritten {
     #[default]
     Nothing,
     Bytes(Box<[u8]>, usize),
@@ -63,7 +63,7 @@ enum Step {
 impl Flow {
     /// Whether bytes wait for the receiver.
     pub(super) fn holds(&self) -> bool {
-        !matches!(self.held, Held::Nothing)
+        !matches!(self.held, Unwritten::Nothing)
     }
 
     /// Forwards bytes, and is ready when the flow has ended. An error is a read error, which ends both directions.
@@ -105,15 +105,15 @@ impl Flow {
     ) -> Poll<io::Result<()>> {
         loop {
             match &mut self.held {
-                Held::Nothing => return Poll::Ready(Ok(())),
-                Held::Bytes(bytes, at) => {
+                Unwritten::Nothing => return Poll::Ready(Ok(())),
+                Unwritten::Bytes(bytes, at) => {
                     let written = ready!(Pin::new(&mut *to).poll_write(cx, &bytes[*at..]))?;
                     *at += written;
                     if *at == bytes.len() {
-                        self.held = Held::Nothing;
+                        self.held = Unwritten::Nothing;
                     }
                 }
-                Held::Pipe(pipe, left) => {
+                Unwritten::Pipe(pipe, left) => {
                     ready!(to.poll_write_ready(cx))?;
                     let moved = to.try_io(Interest::WRITABLE, || splice(&pipe.out, &*to, *left));
                     match moved {
@@ -122,7 +122,7 @@ impl Flow {
                         Err(error) => return Poll::Ready(Err(error)),
                     }
                     if *left == 0
-                        && let Held::Pipe(pipe, _) = std::mem::take(&mut self.held)
+                        && let Unwritten::Pipe(pipe, _) = std::mem::take(&mut self.held)
                     {
                         buffers.pipes.give(pipe);
                     }
@@ -169,7 +169,7 @@ impl Flow {
                 Ok(moved) => {
                     self.moved += moved as u64;
                     self.is_bulk = moved >= SPLICE_BYTES_MIN;
-                    self.held = Held::Pipe(pipe, moved);
+                    self.held = Unwritten::Pipe(pipe, moved);
                     return Poll::Ready(Ok(Step::More));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -210,7 +210,7 @@ impl Flow {
             Poll::Ready(Err(_)) | Poll::Pending => 0,
         };
         if written < bytes.len() {
-            self.held = Held::Bytes(bytes[written..].into(), 0);
+            self.held = Unwritten::Bytes(bytes[written..].into(), 0);
         }
         Poll::Ready(Ok(Step::More))
     }

@@ -24,9 +24,9 @@ const SILENCE_LIFETIME: Duration = Duration::from_secs(5);
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The last response of each endpoint. Clients that arrive together share a probe.
-pub(super) struct Serving(BTreeMap<RemoteId, Mutex<Last>>);
+pub(super) struct Serving(BTreeMap<RemoteId, Mutex<LastProbe>>);
 
-struct Last {
+struct LastProbe {
     /// Whether the endpoint can serve requests, or `None` if the probe got no valid response.
     serves: Option<bool>,
     until: Instant,
@@ -34,13 +34,13 @@ struct Last {
 
 impl Serving {
     pub(super) fn new(remotes: &Remotes) -> Self {
-        let unknown = || Mutex::new(Last { serves: None, until: Instant::now() });
+        let unknown = || Mutex::new(LastProbe { serves: None, until: Instant::now() });
         Self(remotes.ids().map(|remote_id| (remote_id, unknown())).collect())
     }
 
     /// The endpoints that are known not to serve.
     pub(super) fn unavailable(&self) -> Vec<RemoteId> {
-        let is_known = |last: &Last| last.serves == Some(false) && Instant::now() < last.until;
+        let is_known = |last: &LastProbe| last.serves == Some(false) && Instant::now() < last.until;
         let known = self.0.iter().filter(|(_, last)| last.try_lock().is_ok_and(|l| is_known(&l)));
         known.map(|(remote_id, _)| *remote_id).collect()
     }
@@ -61,7 +61,7 @@ impl Serving {
                 (Ok(None), Some(_)) => (None, ANSWER_LIFETIME),
                 (Ok(None), None) => (None, UNKNOWN_LIFETIME),
             };
-            *last = Last { serves, until: Instant::now() + lifetime };
+            *last = LastProbe { serves, until: Instant::now() + lifetime };
         }
         last.serves != Some(false)
     }

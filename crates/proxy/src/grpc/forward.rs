@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::Method;
-use etch_rpc::client::Answer;
+use etch_rpc::client::UnaryResponse;
 use etch_rpc::{
     CallInfo, Code, Handler, LocalFuture, MessageStream, Payload, Peer, PlainBody, Responder,
     Route, Stats, Status, StreamSender,
@@ -212,11 +212,11 @@ async fn ask(
         );
     }
     let answer = match asked? {
-        Answer::Large(_, payload) => return Ok(payload),
-        Answer::Whole(answer) if method == Method::MemberList => {
+        UnaryResponse::Large(_, payload) => return Ok(payload),
+        UnaryResponse::Whole(answer) if method == Method::MemberList => {
             shared.members.list(call, is_json, answer)?
         }
-        Answer::Whole(answer) => shared.keys.answer(method, answer)?,
+        UnaryResponse::Whole(answer) => shared.keys.answer(method, answer)?,
     };
     if let Some(range) = cached {
         shared.cache.put((caller.token.clone(), original.clone()), range, &answer);

@@ -9,7 +9,7 @@ use etch_api::Method;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use etch_rpc::Status;
-use etch_rpc::client::Answer;
+use etch_rpc::client::UnaryResponse;
 use prost::Message as _;
 
 use super::cache;
@@ -30,7 +30,7 @@ impl Order {
         &self,
         upstream: &Upstream,
         request: upstream::Request<'_>,
-    ) -> Result<Answer, Status> {
+    ) -> Result<UnaryResponse, Status> {
         let seen = self.0.load(Ordering::SeqCst);
         for _ in 0..ATTEMPTS {
             let mut answer = upstream.unary(request).await?;

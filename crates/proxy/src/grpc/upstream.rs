@@ -19,7 +19,7 @@ use etch_api::pb::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use etch_api::{Error, Method};
 use etch_net::Address;
 use etch_os::logging::Logger;
-use etch_rpc::client::{Answer, Call, Channel, Failed, Metadata};
+use etch_rpc::client::{Call, Channel, Failed, Metadata, UnaryResponse};
 use etch_rpc::{Code, Status};
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -71,8 +71,8 @@ impl<'a> Request<'a> {
 }
 
 /// The message, or the beginning of a large one.
-pub(super) fn front(answer: &Answer) -> &Bytes {
-    let (Answer::Whole(bytes) | Answer::Large(bytes, _)) = answer;
+pub(super) fn front(answer: &UnaryResponse) -> &Bytes {
+    let (UnaryResponse::Whole(bytes) | UnaryResponse::Large(bytes, _)) = answer;
     bytes
 }
 
@@ -125,7 +125,7 @@ impl Upstream {
 
     /// Sends a unary call. A repeatable call is retried on another endpoint if its endpoint fails.
     /// Any other call is retried only if it certainly was not processed.
-    pub(super) async fn unary(&self, request: Request<'_>) -> Result<Answer, Status> {
+    pub(super) async fn unary(&self, request: Request<'_>) -> Result<UnaryResponse, Status> {
         self.check(request.message)?;
         // Clients compare a member's counters between responses, so the same member is asked each time.
         let first = if request.method == Method::Top { 0 } else { self.next_turn() };
@@ -148,7 +148,7 @@ impl Upstream {
     /// `Unavailable` only if their member has no leader: any other member deletes the key of a
     /// canceled call, even if the client has repeated the call and holds the lock by then. They are
     /// never sent twice, because the first call could put its key back after the client's `Unlock`.
-    pub(super) async fn long_unary(&self, request: Request<'_>) -> Result<Answer, Status> {
+    pub(super) async fn long_unary(&self, request: Request<'_>) -> Result<UnaryResponse, Status> {
         self.check(request.message)?;
         let defragmenting =
             (request.method == Method::Defragment).then(|| Arc::clone(&self.config.defragmenting));

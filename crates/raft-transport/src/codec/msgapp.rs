@@ -22,28 +22,28 @@ const MAX_ENTRIES: u64 = 1 << 20;
 
 /// The term and the last log index of the previous `MsgApp` on the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Last {
+struct PreviousAppend {
     term: u64,
     index: u64,
 }
 
-impl Last {
-    fn of(message: &Message) -> Last {
+impl PreviousAppend {
+    fn of(message: &Message) -> PreviousAppend {
         let index = message.entries.last().map_or(message.index(), Entry::index);
-        Last { term: message.term(), index }
+        PreviousAppend { term: message.term(), index }
     }
 }
 
 /// Writes a `msgapp` stream.
 #[derive(Debug, Default)]
 pub struct AppendEncoder {
-    last: Last,
+    last: PreviousAppend,
 }
 
 impl AppendEncoder {
     /// Encodes a `MsgApp` into `out`, in the compact form if it continues the previous `MsgApp`.
     pub fn encode(&mut self, message: &Message, out: &mut BytesMut) {
-        let before = Last { term: message.log_term(), index: message.index() };
+        let before = PreviousAppend { term: message.log_term(), index: message.index() };
         if before == self.last && message.term() == self.last.term {
             out.put_u8(ENTRIES);
             out.put_u64(message.entries.len() as u64);
@@ -56,7 +56,7 @@ impl AppendEncoder {
         }
         out.put_u8(MESSAGE);
         put_sized(message, out);
-        self.last = Last::of(message);
+        self.last = PreviousAppend::of(message);
     }
 
     /// Appends the frame that keeps the stream alive.
@@ -84,7 +84,7 @@ enum Step {
 pub struct AppendDecoder {
     input: Input,
     step: Step,
-    last: Last,
+    last: PreviousAppend,
     /// Sender and recipient, which compact frames omit.
     from: u64,
     to: u64,
@@ -99,7 +99,7 @@ impl AppendDecoder {
         AppendDecoder {
             input: Input::default(),
             step: Step::Kind,
-            last: Last::default(),
+            last: PreviousAppend::default(),
             from,
             to,
             entries: Vec::new(),
@@ -162,13 +162,13 @@ impl AppendDecoder {
             return Err(Error::NotAppend);
         }
         continues(message.index(), &message.entries)?;
-        self.last = Last::of(&message);
+        self.last = PreviousAppend::of(&message);
         Ok(message)
     }
 
     fn continued(&mut self, commit: u64) -> Result<Message, Error> {
         let entries = std::mem::take(&mut self.entries);
-        let Last { term, index } = self.last;
+        let PreviousAppend { term, index } = self.last;
         continues(index, &entries)?;
         self.last.index += entries.len() as u64;
         Ok(Message {

@@ -14,7 +14,7 @@ use http::Request;
 use sha1::{Digest, Sha1};
 use tokio::net::TcpListener;
 
-use crate::member::{Heard, Member, message, run};
+use crate::member::{Member, OwnerCall, message, run};
 use crate::refusals::{ask_at, requests};
 
 /// An etcd process that is killed when this value is dropped.
@@ -111,10 +111,10 @@ impl Follower {
     async fn follow(&mut self, member: &mut Member) {
         loop {
             match member.next().await {
-                Heard::Message(message) => {
+                OwnerCall::Message(message) => {
                     member.transport.send(self.answer(&message).into_iter().collect());
                 }
-                Heard::Installed(snapshot, database) => {
+                OwnerCall::Installed(snapshot, database) => {
                     let database = database.expect("it comes whole");
                     assert!(database.len() > 16_384 && database.len().is_multiple_of(4096));
                     let metadata = snapshot.snapshot.clone().unwrap_or_default().metadata;
@@ -128,7 +128,7 @@ impl Follower {
                     );
                     member.transport.send(vec![Message { index: Some(self.last), ..reply }]);
                 }
-                Heard::Expelled => panic!("the etcd says that we were removed"),
+                OwnerCall::Expelled => panic!("the etcd says that we were removed"),
                 _ => {}
             }
         }

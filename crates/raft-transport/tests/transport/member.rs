@@ -28,7 +28,7 @@ pub const CLUSTER: u64 = 0xc1;
 
 /// A recorded call of an [`Owner`] method.
 #[derive(Debug)]
-pub enum Heard {
+pub enum OwnerCall {
     Message(Message),
     Unreachable(u64),
     ProcessEnded(u64),
@@ -40,14 +40,14 @@ pub enum Heard {
 }
 
 struct Ear {
-    heard: UnboundedSender<Heard>,
+    heard: UnboundedSender<OwnerCall>,
     removed: Mutex<BTreeSet<u64>>,
     refuses_snapshots: bool,
     has_no_threads: AtomicBool,
 }
 
 impl Ear {
-    fn tell(&self, heard: Heard) {
+    fn tell(&self, heard: OwnerCall) {
         // Sending fails if the test has already dropped the receiver.
         let _ = self.heard.send(heard);
     }
@@ -55,19 +55,19 @@ impl Ear {
 
 impl Owner for Ear {
     fn receive(&self, message: Message) {
-        self.tell(Heard::Message(message));
+        self.tell(OwnerCall::Message(message));
     }
 
     fn unreachable(&self, member: u64) {
-        self.tell(Heard::Unreachable(member));
+        self.tell(OwnerCall::Unreachable(member));
     }
 
     fn process_ended(&self, member: u64) {
-        self.tell(Heard::ProcessEnded(member));
+        self.tell(OwnerCall::ProcessEnded(member));
     }
 
     fn snapshot_sent(&self, member: u64, delivered: bool) {
-        self.tell(Heard::SnapshotSent(member, delivered));
+        self.tell(OwnerCall::SnapshotSent(member, delivered));
     }
 
     fn is_removed(&self, member: u64) -> bool {
@@ -75,7 +75,7 @@ impl Owner for Ear {
     }
 
     fn expelled(&self) {
-        self.tell(Heard::Expelled);
+        self.tell(OwnerCall::Expelled);
     }
 
     fn install<'a>(
@@ -96,7 +96,7 @@ impl Owner for Ear {
                 }
             };
             let result = end.clone().map(drop).map_err(InstallError::Save);
-            self.tell(Heard::Installed(message, end));
+            self.tell(OwnerCall::Installed(message, end));
             result
         })
     }
@@ -109,7 +109,7 @@ impl Owner for Ear {
     }
 
     fn log(&self, event: Event) {
-        self.tell(Heard::Log(event));
+        self.tell(OwnerCall::Log(event));
     }
 }
 
@@ -119,7 +119,7 @@ pub struct Member {
     pub url: String,
     pub transport: Arc<Transport>,
     ear: Arc<Ear>,
-    heard: UnboundedReceiver<Heard>,
+    heard: UnboundedReceiver<OwnerCall>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -186,19 +186,19 @@ impl Member {
     }
 
     /// Waits for the next recorded [`Owner`] callback.
-    pub async fn next(&mut self) -> Heard {
+    pub async fn next(&mut self) -> OwnerCall {
         self.heard.recv().await.expect("the owner lives")
     }
 
     /// Waits for the first callback that `pick` accepts.
-    pub async fn wait<T>(&mut self, what: &str, mut pick: impl FnMut(Heard) -> Option<T>) -> T {
+    pub async fn wait<T>(&mut self, what: &str, mut pick: impl FnMut(OwnerCall) -> Option<T>) -> T {
         let mut seen = Vec::new();
         let found = async {
             loop {
                 let heard = self.next().await;
                 seen.push(match &heard {
-                    Heard::Message(message) => format!("Message({:?})", message.r#type()),
-                    Heard::Installed(..) => "Installed".to_owned(),
+                    OwnerCall::Message(message) => format!("Message({:?})", message.r#type()),
+                    OwnerCall::Installed(..) => "Installed".to_owned(),
                     heard => format!("{heard:?}"),
                 });
                 if let Some(found) = pick(heard) {
@@ -214,7 +214,7 @@ impl Member {
 
     pub async fn message(&mut self) -> Message {
         self.wait("a message", |heard| match heard {
-            Heard::Message(message) => Some(message),
+            OwnerCall::Message(message) => Some(message),
             _ => None,
         })
         .await
@@ -224,7 +224,7 @@ impl Member {
     pub async fn heard_by(&mut self, other: u64) {
         let mut open = BTreeSet::new();
         self.wait("both streams", |heard| {
-            if let Heard::Log(Event::StreamOpened { member, stream, writes: true }) = heard
+            if let OwnerCall::Log(Event::StreamOpened { member, stream, writes: true }) = heard
                 && member == other
             {
                 open.insert(stream);
@@ -235,7 +235,7 @@ impl Member {
     }
 
     /// Stops the transport and returns the remaining callbacks. The port stays bound, and refuses connections.
-    pub async fn stop(&mut self) -> Vec<Heard> {
+    pub async fn stop(&mut self) -> Vec<OwnerCall> {
         self.transport.stop();
         (&mut self.tasks[0]).await.expect("no panic");
         std::iter::from_fn(|| self.heard.try_recv().ok()).collect()

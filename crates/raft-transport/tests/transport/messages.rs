@@ -9,7 +9,7 @@ use etch_raft_transport::Event;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::member::{CLUSTER, Closed, Heard, Member, append, message, run};
+use crate::member::{CLUSTER, Closed, Member, OwnerCall, append, message, run};
 
 /// Two members that have both streams open in both directions.
 async fn pair() -> (Member, Member) {
@@ -86,12 +86,12 @@ fn what_a_peer_was_sent_before_its_removal_arrives() {
         a.transport.send(vec![last.clone()]);
         a.removes(b.id);
         let first = |heard| match heard {
-            Heard::Message(message) => Some(Some(message)),
-            Heard::Expelled => Some(None),
+            OwnerCall::Message(message) => Some(Some(message)),
+            OwnerCall::Expelled => Some(None),
             _ => None,
         };
         assert_eq!(b.wait("a word of the other", first).await, Some(last));
-        b.wait("the refusal", |heard| matches!(heard, Heard::Expelled).then_some(())).await;
+        b.wait("the refusal", |heard| matches!(heard, OwnerCall::Expelled).then_some(())).await;
     });
 }
 
@@ -134,7 +134,7 @@ fn a_peer_that_refuses_connections_is_reached_on_its_own_streams() {
         b.knows(&a);
         a.heard_by(b.id).await;
         a.wait("a failed connection", |heard| match heard {
-            Heard::Log(Event::Inactive { .. }) => Some(()),
+            OwnerCall::Log(Event::Inactive { .. }) => Some(()),
             _ => None,
         })
         .await;
@@ -153,7 +153,7 @@ fn a_process_that_has_ended_is_told_from_a_peer_that_is_silent() {
     run(async {
         let (mut a, mut b) = pair().await;
         let told = |heard| match heard {
-            Heard::ProcessEnded(member) => Some(member),
+            OwnerCall::ProcessEnded(member) => Some(member),
             _ => None,
         };
         let id = b.id;
@@ -183,7 +183,7 @@ fn a_peer_whose_own_streams_are_open_has_not_ended() {
         a.heard_by(b.id).await;
         b.heard_by(a.id).await;
         proxy.abort();
-        let ended = |heard| matches!(heard, Heard::ProcessEnded(_)).then_some(());
+        let ended = |heard| matches!(heard, OwnerCall::ProcessEnded(_)).then_some(());
         // 400 ms is long enough for several reconnects to be refused.
         let early = tokio::time::timeout(Duration::from_millis(400), a.wait("the end", ended));
         assert!(early.await.is_err());
@@ -200,7 +200,7 @@ fn a_lost_stream_counts_as_a_failure_to_send() {
         let (mut a, mut b) = pair().await;
         b.stop().await;
         a.wait("the loss", |heard| match heard {
-            Heard::Log(Event::StreamLost { writes: true, .. }) => Some(()),
+            OwnerCall::Log(Event::StreamLost { writes: true, .. }) => Some(()),
             _ => None,
         })
         .await;
@@ -215,7 +215,7 @@ fn i2845_a_peer_that_is_away_is_reported_once_and_found_again() {
         let id = old.id;
         old.stop().await;
         let inactive = |heard| match heard {
-            Heard::Log(Event::Inactive { member, .. }) => Some(member),
+            OwnerCall::Log(Event::Inactive { member, .. }) => Some(member),
             _ => None,
         };
         assert_eq!(a.wait("the end", inactive).await, id);
@@ -223,8 +223,8 @@ fn i2845_a_peer_that_is_away_is_reported_once_and_found_again() {
         a.transport.send(vec![append(a.id, id, 0, Bytes::new())]);
         let mut warnings = 0;
         a.wait("a report", |heard| {
-            warnings += usize::from(matches!(heard, Heard::Log(Event::Inactive { .. })));
-            matches!(heard, Heard::Unreachable(member) if member == id).then_some(())
+            warnings += usize::from(matches!(heard, OwnerCall::Log(Event::Inactive { .. })));
+            matches!(heard, OwnerCall::Unreachable(member) if member == id).then_some(())
         })
         .await;
         assert_eq!(warnings, 0);
@@ -268,7 +268,7 @@ fn the_newest_stream_wins() {
         let mut old = open(&a, 0xb, "message").await;
         let mut new = open(&a, 0xb, "message").await;
         let is_closed =
-            |heard| matches!(heard, Heard::Log(Event::StreamClosed { .. })).then_some(());
+            |heard| matches!(heard, OwnerCall::Log(Event::StreamClosed { .. })).then_some(());
         a.wait("the old one's end", is_closed).await;
         let mut rest = Vec::new();
         a.transport.send(vec![message(MessageType::MsgHeartbeat, a.id, 0xb, 1)]);
@@ -303,10 +303,10 @@ fn i22051_a_peer_that_stops_reading_disturbs_no_other() {
         let mut heard: BTreeMap<&str, usize> = BTreeMap::new();
         a.wait("the end of the connection", |event| {
             let what = match event {
-                Heard::Unreachable(0xdead) => "unreachable",
-                Heard::Unreachable(_) => panic!("{event:?}"),
-                Heard::Log(Event::Dropped { .. }) => "dropped",
-                Heard::Log(Event::StreamLost { member: 0xdead, writes: true, .. }) => "lost",
+                OwnerCall::Unreachable(0xdead) => "unreachable",
+                OwnerCall::Unreachable(_) => panic!("{event:?}"),
+                OwnerCall::Log(Event::Dropped { .. }) => "dropped",
+                OwnerCall::Log(Event::StreamLost { member: 0xdead, writes: true, .. }) => "lost",
                 _ => return None,
             };
             *heard.entry(what).or_default() += 1;
@@ -349,8 +349,10 @@ fn what_no_peer_may_send_never_reaches_raft() {
         let broken = Message { entries: vec![gap], ..append(a.id, b.id, 3, Bytes::new()) };
         a.transport.send(vec![broken]);
         b.wait("the stream's end", |heard| match heard {
-            Heard::Log(Event::StreamLost { error, .. }) => error.contains("entry 9").then_some(()),
-            Heard::Message(message) => panic!("{message:?}"),
+            OwnerCall::Log(Event::StreamLost { error, .. }) => {
+                error.contains("entry 9").then_some(())
+            }
+            OwnerCall::Message(message) => panic!("{message:?}"),
             _ => None,
         })
         .await;

@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
 use tokio::time::{Sleep, sleep};
 
-use crate::member::{Heard, Member, run_ahead, serve};
+use crate::member::{Member, OwnerCall, run_ahead, serve};
 use crate::snapshots::{installed, report, snapshot};
 
 const PIECE: &[u8] = b"a piece";
@@ -115,7 +115,7 @@ fn a_peer_that_stays_away_is_reported_again() {
         a.transport.set_peer(0xb, vec!["http://b:2380".to_owned()]);
         for _ in 0..3 {
             a.wait("a report", |heard| match heard {
-                Heard::Log(Event::Unhealthy { .. }) => Some(()),
+                OwnerCall::Log(Event::Unhealthy { .. }) => Some(()),
                 _ => None,
             })
             .await;

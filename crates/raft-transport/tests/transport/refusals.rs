@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_raft_transport::{CallError, CallLimits, Client, Plain};
 use http::{Method, Request, Response};
 
-use crate::member::{CLUSTER, Closed, Heard, Member, run};
+use crate::member::{CLUSTER, Closed, Member, OwnerCall, run};
 
 /// An invalid request, with the expected status and body of the response.
 type Refused = (Request<Bytes>, u16, &'static str);
@@ -89,7 +89,7 @@ fn i12506_only_a_removed_member_is_told_so() {
         b.knows(&a);
         b.heard_by(a.id).await;
         a.removes(b.id);
-        b.wait("the news", |heard| matches!(heard, Heard::Expelled).then_some(())).await;
+        b.wait("the news", |heard| matches!(heard, OwnerCall::Expelled).then_some(())).await;
     });
 }
 

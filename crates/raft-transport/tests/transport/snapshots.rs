@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Message, MessageType, Snapshot};
 use etch_raft_transport::{Event, SnapshotSource};
 
-use crate::member::{Closed, Heard, Member, Pieces, message, run};
+use crate::member::{Closed, Member, OwnerCall, Pieces, message, run};
 
 pub fn snapshot(from: u64, to: u64) -> Message {
     let conf_state = ConfState::simple(vec![from, to], Vec::new());
@@ -20,18 +20,18 @@ fn source(count: usize, breaks: bool) -> Box<Pieces> {
     Box::new(Pieces { piece: Bytes::from(vec![5; 60_000]), count, breaks })
 }
 
-pub fn report(heard: Heard) -> Option<bool> {
-    if let Heard::SnapshotSent(0xb, delivered) = heard { Some(delivered) } else { None }
+pub fn report(heard: OwnerCall) -> Option<bool> {
+    if let OwnerCall::SnapshotSent(0xb, delivered) = heard { Some(delivered) } else { None }
 }
 
-pub fn installed(heard: Heard) -> Option<(Message, Result<Vec<u8>, String>)> {
-    if let Heard::Installed(message, end) = heard { Some((message, end)) } else { None }
+pub fn installed(heard: OwnerCall) -> Option<(Message, Result<Vec<u8>, String>)> {
+    if let OwnerCall::Installed(message, end) = heard { Some((message, end)) } else { None }
 }
 
 /// Checks that no snapshot was reported twice.
 async fn no_more_reports(mut member: Member) {
     let rest = member.stop().await;
-    assert!(!rest.iter().any(|heard| matches!(heard, Heard::SnapshotSent(..))), "{rest:?}");
+    assert!(!rest.iter().any(|heard| matches!(heard, OwnerCall::SnapshotSent(..))), "{rest:?}");
 }
 
 #[test]
@@ -151,14 +151,14 @@ fn a_snapshot_ends_with_the_leadership() {
         a.heard_by(b.id).await;
         b.heard_by(a.id).await;
         a.transport.send_snapshot(snapshot(a.id, b.id), Box::new(Endless));
-        let begins = |heard: Heard| match heard {
-            Heard::Log(Event::SnapshotReceiving { .. }) => Some(()),
+        let begins = |heard: OwnerCall| match heard {
+            OwnerCall::Log(Event::SnapshotReceiving { .. }) => Some(()),
             _ => None,
         };
         b.wait("the beginning", begins).await;
         a.transport.end_snapshots_before(2);
-        let ends = |heard: Heard| match heard {
-            Heard::Log(Event::SnapshotNotSent { error, .. }) => Some(error),
+        let ends = |heard: OwnerCall| match heard {
+            OwnerCall::Log(Event::SnapshotNotSent { error, .. }) => Some(error),
             _ => None,
         };
         assert_eq!(a.wait("the end", ends).await, "this member leads no more");

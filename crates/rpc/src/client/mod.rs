@@ -72,7 +72,7 @@ impl From<Failed> for Status {
 
 /// Why a channel accepts no more calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Spent {
+pub enum RetireReason {
     /// [`Channel::retire`] was called, or the stream IDs are used up. Running calls go on.
     Retired,
     /// The server has sent a GOAWAY with this error code and text. Running calls may go on.
@@ -81,7 +81,7 @@ pub enum Spent {
     Closed(String),
 }
 
-impl Spent {
+impl RetireReason {
     /// Whether nothing has failed, so that a new connection can take over.
     pub fn is_graceful(&self) -> bool {
         matches!(self, Self::Retired | Self::GoAway(Reason::NO_ERROR, _))
@@ -93,7 +93,7 @@ impl Spent {
     }
 }
 
-impl fmt::Display for Spent {
+impl fmt::Display for RetireReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Retired => f.write_str("the connection takes no more calls"),
@@ -199,7 +199,7 @@ impl Channel {
 
     /// Stops accepting calls, and closes the connection once the calls already sent have ended.
     pub fn retire(&self) {
-        self.0.borrow_mut().refuse_after(u32::MAX, Spent::Retired);
+        self.0.borrow_mut().refuse_after(u32::MAX, RetireReason::Retired);
     }
 
     /// Fails all calls with this reason, and closes the connection.
@@ -208,7 +208,7 @@ impl Channel {
     }
 
     /// Waits until the channel no longer accepts new calls, and returns why.
-    pub async fn spent(&self) -> Spent {
+    pub async fn spent(&self) -> RetireReason {
         self.until(|state| state.spent.is_some()).await;
         self.0.borrow().spent.clone().expect("a channel stays spent")
     }
@@ -309,7 +309,7 @@ pub struct Call {
 }
 
 /// The response to a unary call.
-pub enum Answer {
+pub enum UnaryResponse {
     /// The complete response message.
     Whole(Bytes),
     /// A large message: a preview of its first bytes, and a payload that streams the whole message
@@ -349,20 +349,25 @@ impl Call {
     }
 
     /// Receives the response of a unary call, of at most `max` bytes. A response longer than
-    /// `whole` bytes is streamed as [`Answer::Large`].
-    pub async fn answer(self, whole: usize, max: usize) -> Result<Answer, Failed> {
+    /// `whole` bytes is streamed as [`UnaryResponse::Large`].
+    pub async fn answer(self, whole: usize, max: usize) -> Result<UnaryResponse, Failed> {
         let len = self.length(max).await?.ok_or_else(|| broken("an answer without a message"))?;
         if len > whole.max(PREVIEW) {
             self.require(PREFIX + PREVIEW).await?;
             let first = self.take(PREFIX, PREVIEW);
-            let source = Rest { call: self, first: Some(first.clone()), len, left: len - PREVIEW };
-            return Ok(Answer::Large(first, Payload::lazy(Box::new(source))));
+            let source = ArrivingMessage {
+                call: self,
+                first: Some(first.clone()),
+                len,
+                left: len - PREVIEW,
+            };
+            return Ok(UnaryResponse::Large(first, Payload::lazy(Box::new(source))));
         }
         // Ask for one byte more than the message has, in order to wait for the call's final status.
         if poll_fn(|cx| self.poll_fill(PREFIX + len + 1, cx)).await? != PREFIX + len {
             return Err(broken("an answer that is no message"));
         }
-        Ok(Answer::Whole(self.take(PREFIX, len)))
+        Ok(UnaryResponse::Whole(self.take(PREFIX, len)))
     }
 
     async fn length(&self, max: usize) -> Result<Option<usize>, Failed> {
@@ -436,14 +441,14 @@ fn broken(why: &'static str) -> Failed {
 }
 
 /// A payload source that forwards a large response message while it is still arriving.
-struct Rest {
+struct ArrivingMessage {
     call: Call,
     first: Option<Bytes>,
     len: usize,
     left: usize,
 }
 
-impl PayloadSource for Rest {
+impl PayloadSource for ArrivingMessage {
     fn total_len(&self) -> usize {
         self.len
     }

@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 
 use super::headers::BLOCK_MAX;
 use super::state::{State, too_late};
-use super::{Failed, Spent};
+use super::{Failed, RetireReason};
 use crate::clock::now;
 use crate::codec::frame::{
     FrameHead, HEAD, MAX_FRAME, MAX_WINDOW, ProtocolError, Reason, fatal, flag, kind, number,
@@ -171,7 +171,10 @@ impl State {
     fn goaway(&mut self, last: u32, rest: &[u8]) -> Received {
         let (code, text) = rest.split_first_chunk().ok_or(MALFORMED)?;
         let text = String::from_utf8_lossy(&text[..text.len().min(GOAWAY_TEXT_MAX)]);
-        self.refuse_after(last, Spent::GoAway(Reason(u32::from_be_bytes(*code)), text.into()));
+        self.refuse_after(
+            last,
+            RetireReason::GoAway(Reason(u32::from_be_bytes(*code)), text.into()),
+        );
         Ok(())
     }
 

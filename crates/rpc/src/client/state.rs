@@ -10,7 +10,7 @@ use bytes::{Buf, BytesMut};
 use tokio::sync::Notify;
 
 use super::headers::{self, Common, Metadata, Responses};
-use super::{Failed, RESETS_PER_PERIOD, Spent};
+use super::{Failed, RESETS_PER_PERIOD, RetireReason};
 use crate::clock::now;
 use crate::codec::Output;
 use crate::codec::frame::{
@@ -138,7 +138,7 @@ pub(super) struct State {
     /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
     pub(super) pongs: u64,
-    pub(super) spent: Option<Spent>,
+    pub(super) spent: Option<RetireReason>,
     /// Notified when `pongs` or `spent` change.
     pub(super) changed: Rc<Notify>,
     pub(super) driver: Option<Waker>,
@@ -299,9 +299,9 @@ impl State {
     }
 
     /// Stops accepting calls, and fails the calls that are unsent or have a stream ID above `last`.
-    pub(super) fn refuse_after(&mut self, last: u32, why: Spent) {
+    pub(super) fn refuse_after(&mut self, last: u32, why: RetireReason) {
         // Keep the first failure. It explains the later ones.
-        if self.spent.as_ref().is_none_or(Spent::is_graceful) {
+        if self.spent.as_ref().is_none_or(RetireReason::is_graceful) {
             self.spent = Some(why);
         }
         self.changed.notify_waiters();
@@ -315,12 +315,12 @@ impl State {
 
     pub(super) fn close(&mut self, why: &str) {
         let why = match &self.spent {
-            Some(goaway @ Spent::GoAway(..)) => format!("{why} ({goaway})"),
+            Some(goaway @ RetireReason::GoAway(..)) => format!("{why} ({goaway})"),
             _ => why.to_owned(),
         };
         // A connection that closes without calls after a graceful end has not failed.
         if !self.is_drained() {
-            self.refuse_after(u32::MAX, Spent::Closed(why.clone()));
+            self.refuse_after(u32::MAX, RetireReason::Closed(why.clone()));
         }
         for slot in std::mem::take(&mut self.by_id).into_values() {
             self.end(slot, Err(Failed::Lost(format!("error reading from server: {why}"))));
@@ -396,7 +396,7 @@ impl State {
         }
         self.block.clear();
         if id == STREAM_ID_MAX {
-            self.refuse_after(id, Spent::Retired);
+            self.refuse_after(id, RetireReason::Retired);
         }
     }
 
@@ -426,7 +426,7 @@ impl State {
 }
 
 fn unseen() -> Failed {
-    Failed::Unseen(Spent::Retired.to_string())
+    Failed::Unseen(RetireReason::Retired.to_string())
 }
 
 pub(super) fn too_late() -> Failed {

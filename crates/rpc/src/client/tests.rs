@@ -16,7 +16,7 @@ fn settings(payload: &[u8]) -> Vec<u8> {
 /// The result of an exchange.
 struct Outcome {
     failed: Failed,
-    spent: Spent,
+    spent: RetireReason,
     /// All bytes that the client has sent.
     sent: Vec<u8>,
 }

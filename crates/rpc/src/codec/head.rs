@@ -170,11 +170,12 @@ const MAX_FIELDS: usize = 16;
 /// If only the deadline differs, the parsed value is reused.
 #[derive(Default)]
 pub(crate) struct Heads {
-    kept: Vec<Kept>,
+    kept: Vec<CachedHead>,
     next: usize,
 }
 
-struct Kept {
+/// A header block together with its parsed form, so that a repeated block is not parsed again.
+struct CachedHead {
     block: Vec<u8>,
     /// The generation of the HPACK table for which the block is cached; `None` if the block cannot be reused.
     generation: Option<u64>,
@@ -186,7 +187,7 @@ impl Heads {
     /// Looks up the parsed headers for an encoded block that was cached at this generation of the
     /// HPACK table.
     pub(crate) fn by_block(&self, block: &[u8], generation: u64) -> Option<Rc<Head>> {
-        let same = |kept: &&Kept| kept.generation == Some(generation) && kept.block == block;
+        let same = |kept: &&CachedHead| kept.generation == Some(generation) && kept.block == block;
         self.kept.iter().find(same).map(|kept| Rc::clone(&kept.head))
     }
 
@@ -213,13 +214,14 @@ impl Heads {
         let len: usize = fields.iter().map(|field| field.value.len()).sum();
         if fields.len() <= MAX_FIELDS && len <= 2 * MAX_BLOCK {
             let block = block.map(|(block, _)| block.to_vec()).unwrap_or_default();
-            let kept = Kept { block, generation, fields: fields.to_vec(), head: Rc::clone(&head) };
+            let kept =
+                CachedHead { block, generation, fields: fields.to_vec(), head: Rc::clone(&head) };
             self.keep(kept);
         }
         Ok(head)
     }
 
-    fn keep(&mut self, kept: Kept) {
+    fn keep(&mut self, kept: CachedHead) {
         if self.kept.len() < KEPT {
             return self.kept.push(kept);
         }

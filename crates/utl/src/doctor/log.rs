@@ -15,7 +15,7 @@ use etch_disk::wal::{self, Entries};
 use etch_state::configuration::Configuration;
 use prost::Message as _;
 
-use crate::v2::request::{Attributes, Old, old};
+use crate::v2::request::{Attributes, V2RequestKind, old};
 
 /// The snapshot from which the WAL is read. This is the newest snapshot that has a file, as in etcd
 /// up to 3.6, or else the newest snapshot record in the WAL.
@@ -155,16 +155,16 @@ impl LogSummary {
 
     fn see(&mut self, data: &bytes::Bytes) {
         match old(data) {
-            Some(Old::Member(id, attributes)) => {
+            Some(V2RequestKind::Member(id, attributes)) => {
                 self.old.get_or_insert(self.count);
                 self.published.push((self.count, id, attributes));
             }
-            Some(Old::Version(version)) => {
+            Some(V2RequestKind::Version(version)) => {
                 self.old.get_or_insert(self.count);
                 self.versions.push((self.count, version));
             }
-            Some(request @ (Old::Read | Old::Client)) => {
-                if request == Old::Client {
+            Some(request @ (V2RequestKind::Read | V2RequestKind::Client)) => {
+                if request == V2RequestKind::Client {
                     self.old_write.get_or_insert(self.count);
                 }
                 self.old.get_or_insert(self.count);

@@ -139,9 +139,9 @@ fn set_aside_damaged(snap: &Path) -> io::Result<()> {
 }
 
 /// An [`Entries`] sink that discards all entries.
-pub(super) struct Unread;
+pub(super) struct DiscardEntries;
 
-impl Entries for Unread {
+impl Entries for DiscardEntries {
     fn truncate(&mut self, _count: u64) {}
     fn push(&mut self, _entry: Entry) {}
 }
@@ -190,7 +190,8 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
     let state = ConfState::simple(voters, learners);
     let tree = tree(&members, version.as_deref());
     let options = wal::Options::default();
-    let opened = Wal::open_with(disk.clone(), wal_dir, &log.start.note, options, &mut Unread);
+    let opened =
+        Wal::open_with(disk.clone(), wal_dir, &log.start.note, options, &mut DiscardEntries);
     let (mut wal, found) = opened?;
     // Raise the commit index to the snapshot's index, because startup ignores an uncommitted
     // snapshot.

@@ -26,7 +26,7 @@ use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
 use super::no_member;
-use super::repair::Unread;
+use super::repair::DiscardEntries;
 use super::swap::{self, Swap};
 use crate::files;
 
@@ -175,7 +175,8 @@ fn a_log_that_begins_in_the_middle_gets_its_snapshot_file() {
     let options = wal::Options { segment_bytes: 1 << 20, ..wal::Options::default() };
     let start = walpb::Snapshot::of(0, 0, None);
     let log = dir.at("log");
-    let (mut wal, _) = Wal::open_with(files::disk(), &log, &start, options, &mut Unread).unwrap();
+    let (mut wal, _) =
+        Wal::open_with(files::disk(), &log, &start, options, &mut DiscardEntries).unwrap();
     let put =
         PutRequest { key: "k".into(), value: vec![7; 400 << 10].into(), ..Default::default() };
     let data = encode_entry(1, RequestKind::Put, &put.encode_to_vec());
@@ -211,7 +212,8 @@ fn a_database_that_the_next_start_replaces_is_not_repaired() {
     fs::write(snap.join("0000000000000001-0000000000000000.snap"), "damaged").unwrap();
     let options = wal::Options { segment_bytes: 1 << 20, ..wal::Options::default() };
     let start = walpb::Snapshot::of(0, 0, None);
-    let opened = Wal::open_with(files::disk(), &dir.at("log"), &start, options, &mut Unread);
+    let opened =
+        Wal::open_with(files::disk(), &dir.at("log"), &start, options, &mut DiscardEntries);
     let mut log = opened.unwrap().0;
     log.save_snapshot(9, 2, &ConfState::simple(vec![1], vec![])).unwrap();
     let hard_state = Some(HardState::of(2, 1, 9));

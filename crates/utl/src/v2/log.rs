@@ -47,7 +47,7 @@ enum Step {
 /// # Errors
 /// Fails if the WAL is damaged or has no record of the snapshot.
 pub fn entries(dir: &Path, from: (u64, u64)) -> anyhow::Result<Vec<Entry>> {
-    let mut found = Found { from, knows: false, entries: Vec::new() };
+    let mut found = EntryCollector { from, knows: false, entries: Vec::new() };
     let segments = segments(dir, from.0)?;
     let mut crc = None;
     for (at, path) in segments.iter().enumerate() {
@@ -60,20 +60,20 @@ pub fn entries(dir: &Path, from: (u64, u64)) -> anyhow::Result<Vec<Entry>> {
 
 /// Reads the entries of a log that consists of one segment in memory, for the fuzz target.
 pub fn entries_in(segment: &[u8]) -> anyhow::Result<Vec<Entry>> {
-    let mut found = Found { from: (0, 0), knows: false, entries: Vec::new() };
+    let mut found = EntryCollector { from: (0, 0), knows: false, entries: Vec::new() };
     read(segment, &mut None, true, &mut |record| found.see(record))?;
     Ok(found.entries)
 }
 
 /// Collects the entries after the snapshot `from`.
-struct Found {
+struct EntryCollector {
     from: (u64, u64),
     /// Whether the WAL has a record of the snapshot.
     knows: bool,
     entries: Vec<Entry>,
 }
 
-impl Found {
+impl EntryCollector {
     fn see(&mut self, record: Record) -> anyhow::Result<()> {
         match record.kind {
             ENTRY => {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     fn read_all(bytes: &[u8], is_last: bool) -> anyhow::Result<Vec<String>> {
-        let mut found = Found { from: (0, 0), knows: true, entries: Vec::new() };
+        let mut found = EntryCollector { from: (0, 0), knows: true, entries: Vec::new() };
         read(bytes, &mut None, is_last, &mut |record| found.see(record))?;
         let text = |e: Entry| String::from_utf8(e.data.unwrap_or_default().to_vec());
         Ok(found.entries.into_iter().map(|e| text(e).expect("text")).collect())

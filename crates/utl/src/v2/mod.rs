@@ -76,7 +76,7 @@ fn now() -> i128 {
 }
 
 /// The v2 store, rebuilt from a data directory.
-struct Old {
+struct RebuiltStore {
     store: Store,
     /// The index of the last entry applied to the store.
     index: u64,
@@ -85,8 +85,8 @@ struct Old {
 }
 
 /// Rebuilds the v2 store from the newest snapshot and the WAL entries after it.
-fn read(dir: &Path, wal_dir: &Path) -> anyhow::Result<Old> {
-    let mut old = Old { store: Store::default(), index: 0, last_v3: 0 };
+fn read(dir: &Path, wal_dir: &Path) -> anyhow::Result<RebuiltStore> {
+    let mut old = RebuiltStore { store: Store::default(), index: 0, last_v3: 0 };
     let mut from = (0, 0);
     if let Some(found) = newest_snapshot(&dir.join("member").join("snap"))? {
         let at = found.metadata.clone().unwrap_or_default();
@@ -169,7 +169,12 @@ fn seconds_up(ns: i128) -> i64 {
 }
 
 /// Writes the keys into the database, which is made if there is none.
-fn write(dir: &Path, rows: &[KeyValue], old: &Old, matches: &Matches) -> Result<(), Failure> {
+fn write(
+    dir: &Path,
+    rows: &[KeyValue],
+    old: &RebuiltStore,
+    matches: &Matches,
+) -> Result<(), Failure> {
     let path = files::db_path(dir);
     let bolt: Arc<Bolt> = if path.exists() {
         files::open_to_write(&path, matches)?
@@ -198,7 +203,7 @@ mod tests {
     /// Loads a data directory that etcd 3.4.23 wrote with `--enable-v2`: values set, compared,
     /// refreshed, deleted and expired, a queue, a hidden node, and one v3 key. Only the snapshot
     /// files in `keeps` are used.
-    fn fixture(keeps: &[&str]) -> Old {
+    fn fixture(keeps: &[&str]) -> RebuiltStore {
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2");
         let dir = tempfile::tempdir().expect("a directory");
         let snap = dir.path().join("member/snap");

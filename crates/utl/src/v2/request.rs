@@ -64,7 +64,7 @@ struct Internal {
 /// The member data in the JSON context of a configuration change.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Told {
+struct MemberContext {
     #[serde(rename = "peerURLs")]
     peer_urls: Vec<String>,
     #[serde(rename = "isPromote")]
@@ -105,7 +105,7 @@ pub fn is_bare(data: &[u8]) -> bool {
 
 /// A v2 request, classified by how etcd 3.6 handles it in the WAL.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Old {
+pub enum V2RequestKind {
     /// A member has published its name and URLs.
     Member(u64, Attributes),
     /// The cluster has a new version.
@@ -148,22 +148,26 @@ pub fn describe(data: &[u8]) -> Option<String> {
 }
 
 /// Classifies the v2 request in a normal entry. Returns `None` for other entries.
-pub fn old(data: &[u8]) -> Option<Old> {
+pub fn old(data: &[u8]) -> Option<V2RequestKind> {
     let request = request_of(data)?;
     let path = String::from_utf8_lossy(&request.path);
     if request.method == b"QGET" {
-        return Some(Old::Read);
+        return Some(V2RequestKind::Read);
     }
     if request.method != b"PUT" {
-        return Some(Old::Client);
+        return Some(V2RequestKind::Client);
     }
     if path == "/0/version" {
-        return Some(Old::Version(String::from_utf8_lossy(&request.value).into_owned()));
+        return Some(V2RequestKind::Version(String::from_utf8_lossy(&request.value).into_owned()));
     }
     let id = path.strip_prefix(MEMBERS).and_then(|rest| rest.strip_suffix("/attributes"));
     let id = id.and_then(|id| u64::from_str_radix(id.trim_start_matches('/'), 16).ok());
     let attributes = serde_json::from_slice(&request.value).ok();
-    Some(id.zip(attributes).map_or(Old::Client, |(id, attributes)| Old::Member(id, attributes)))
+    Some(
+        id.zip(attributes).map_or(V2RequestKind::Client, |(id, attributes)| {
+            V2RequestKind::Member(id, attributes)
+        }),
+    )
 }
 
 fn ask(store: &mut Store, request: &Request) -> anyhow::Result<()> {
@@ -232,7 +236,7 @@ fn reconfigure(store: &mut Store, change: &ConfChange) -> anyhow::Result<Result<
     if store.get(&removed).is_some() {
         return Ok(Err(Refused));
     }
-    let told = || -> anyhow::Result<Told> {
+    let member_context = || -> anyhow::Result<MemberContext> {
         let context = change.context.clone().unwrap_or_default();
         Ok(serde_json::from_slice(&context)?)
     };
@@ -241,20 +245,20 @@ fn reconfigure(store: &mut Store, change: &ConfChange) -> anyhow::Result<Result<
     let forever = Expiry::default();
     Ok(match change.r#type() {
         ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode => {
-            let told = told()?;
-            let value = raft_attributes(&told);
-            if told.is_promote {
+            let member_context = member_context()?;
+            let value = raft_attributes(&member_context);
+            if member_context.is_promote {
                 store.update(&raft, &value, forever)
-            } else if is_member || is_taken(store, &told.peer_urls, &id) {
+            } else if is_member || is_taken(store, &member_context.peer_urls, &id) {
                 Err(Refused)
             } else {
                 store.create(&raft, false, &value, false, None)
             }
         }
         ConfChangeType::ConfChangeUpdateNode => {
-            let told = told()?;
-            match is_member && !is_taken(store, &told.peer_urls, &id) {
-                true => store.update(&raft, &raft_attributes(&told), forever),
+            let member_context = member_context()?;
+            match is_member && !is_taken(store, &member_context.peer_urls, &id) {
+                true => store.update(&raft, &raft_attributes(&member_context), forever),
                 false => Err(Refused),
             }
         }
@@ -264,8 +268,8 @@ fn reconfigure(store: &mut Store, change: &ConfChange) -> anyhow::Result<Result<
     })
 }
 
-fn raft_attributes(told: &Told) -> Vec<u8> {
-    serde_json::json!({ "peerURLs": told.peer_urls }).to_string().into_bytes()
+fn raft_attributes(member_context: &MemberContext) -> Vec<u8> {
+    serde_json::json!({ "peerURLs": member_context.peer_urls }).to_string().into_bytes()
 }
 
 /// Whether another member has one of these URLs.
@@ -273,9 +277,9 @@ fn is_taken(store: &Store, urls: &[String], id: &str) -> bool {
     let members = store.get(MEMBERS).and_then(|node| node.children.as_ref());
     members.into_iter().flatten().filter(|(name, _)| *name != id).any(|(_, member)| {
         let raft = member.children.as_ref().and_then(|files| files.get("raftAttributes"));
-        let told: Told =
+        let member_context: MemberContext =
             raft.and_then(|file| serde_json::from_slice(&file.value).ok()).unwrap_or_default();
-        told.peer_urls.iter().any(|url| urls.contains(url))
+        member_context.peer_urls.iter().any(|url| urls.contains(url))
     })
 }
 

@@ -1,7 +1,7 @@
 //! The proxy's HTTP/2 client (`etch_rpc::client`), connected in memory to a server that sends arbitrary frames.
 
 use bytes::Bytes;
-use etch_rpc::client::{Answer, Channel, Metadata};
+use etch_rpc::client::{UnaryResponse, Channel, Metadata};
 use etch_rpc::{Code, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::task::spawn_local;
@@ -106,8 +106,8 @@ async fn call(channel: Channel, is_unary: bool, request: Bytes) -> Result<usize,
     }
     call.finish();
     match call.answer(MAX_WHOLE, MAX_MESSAGE).await? {
-        Answer::Whole(message) => Ok(message.len()),
-        Answer::Large(first, payload) => {
+        UnaryResponse::Whole(message) => Ok(message.len()),
+        UnaryResponse::Large(first, payload) => {
             // A slow reader: the response fills the stream's receive window.
             channel.spent().await;
             let len = payload.message_len();

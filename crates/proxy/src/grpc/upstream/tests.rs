@@ -144,7 +144,7 @@ fn unread_answers_hold_up_no_other_call() {
         let mut unread = Vec::new();
         for _ in 0..20 {
             let request = Request { whole: 0, ..Request::own(Method::Range, &metadata, &message) };
-            let Ok(Answer::Large(_, payload)) = upstream.unary(request).await else {
+            let Ok(UnaryResponse::Large(_, payload)) = upstream.unary(request).await else {
                 panic!("in pieces")
             };
             unread.push(payload);
