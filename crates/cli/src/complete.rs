@@ -5,7 +5,7 @@ use crate::command::{Args, Command, Program};
 use crate::flag::Flag;
 use crate::help;
 use crate::parse::{self, Selection, find};
-use crate::run::{Streams, say};
+use crate::streams::{Streams, say};
 
 /// The completion directive that lets the shell fall back to file names.
 const DEFAULT: u8 = 0;

@@ -19,6 +19,7 @@ mod parse;
 pub mod progress;
 mod run;
 pub mod signals;
+mod streams;
 mod suggest;
 pub mod table;
 #[cfg(test)]
@@ -27,5 +28,6 @@ mod tests;
 pub use command::{Args, Command, Failure, Group, Matches, Program};
 pub use flag::{Flag, Value, flag_usages};
 pub use out::{print, print_line};
-pub use run::{Streams, run};
+pub use run::run;
+pub use streams::Streams;
 pub use suggest::nearest;

@@ -1,22 +1,13 @@
 //! Runs one invocation of a program: finds the command, validates its arguments, executes it,
 //! prints help or errors, and returns the exit status.
 
-use std::io::Write;
 use std::rc::Rc;
 
 use crate::command::{Args, Command, Failure, Matches, Program};
 use crate::parse::{self, Selection, UsageError, find};
+use crate::streams::{Streams, say};
 use crate::{complete, help, man};
 use etch_gotext::quote;
-
-/// The output streams for help and error messages. Commands write their own output directly to the
-/// process's streams.
-pub struct Streams<'s> {
-    /// Receives requested help, completion candidates and the manual page.
-    pub out: &'s mut dyn Write,
-    /// Receives error messages, and the usage text that follows them.
-    pub err: &'s mut dyn Write,
-}
 
 /// Runs the command that `words` select, and returns the exit status. `words` excludes the
 /// program's name.
@@ -54,12 +45,6 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
             1
         }
     }
-}
-
-/// Writes and flushes `text`. Write errors are ignored, because they mean that the reader is gone.
-pub(crate) fn say(stream: &mut dyn Write, text: &str) {
-    let _ = stream.write_all(text.as_bytes());
-    let _ = stream.flush();
 }
 
 /// Adds `help`, which every program has.

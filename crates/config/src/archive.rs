@@ -8,7 +8,7 @@ use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::Config;
-use crate::parse::Note;
+use crate::note::Note;
 use crate::table::Kind::{Switch, Text, Time};
 use crate::table::{Flag, own};
 

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::bootstrap::DEFAULT_CLUSTER;
 use crate::extension::require_read;
-use crate::parse::Note;
+use crate::note::Note;
 use crate::{Config, table};
 
 const FLAG: &str = "certs-dir";

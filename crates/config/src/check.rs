@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
-use crate::parse::{Note, NoteKind};
-use crate::start::Loaded;
+use crate::loaded::Loaded;
+use crate::note::{Note, NoteKind};
 use crate::{Config, Tls, Url, limits, tls, urls};
 
 /// The report on a configuration. `validated` is the result of reading and validating it.

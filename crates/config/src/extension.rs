@@ -10,7 +10,7 @@ use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::Config;
-use crate::parse::{Note, NoteKind};
+use crate::note::{Note, NoteKind};
 
 /// The log message for an invalid setting that is ignored.
 pub(super) const IGNORED: &str = "ignored an invalid setting";
@@ -72,7 +72,7 @@ pub(super) fn try_set(
 mod tests {
     use super::*;
     use crate::former::FORMER;
-    use crate::start::Loaded;
+    use crate::loaded::Loaded;
     use crate::tests::{config, run, run_with_file};
     use crate::{parse, table};
 

@@ -10,7 +10,7 @@ use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
-use crate::parse::{Note, NoteKind};
+use crate::note::{Note, NoteKind};
 use crate::table::{self, A_SIZE, Flag, Kind};
 use crate::{Config, extension, urls};
 

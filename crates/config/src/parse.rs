@@ -7,45 +7,8 @@ use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::former::FORMER;
+use crate::note::Note;
 use crate::{Config, extension, table};
-
-/// A log line that is held back until the log is open.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Note {
-    pub kind: NoteKind,
-    pub level: Level,
-    pub message: String,
-    pub fields: Vec<(&'static str, serde_json::Value)>,
-}
-
-/// Marks the notes that later steps act on, besides logging them.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum NoteKind {
-    /// A setting was ignored. The note's field `setting` has its name, and the field `error` has
-    /// the reason.
-    Ignored,
-    /// The configuration file has an unknown key, whose name is in the note's field `key`.
-    UnknownKey,
-    /// The note repeats the fatal startup error, and is logged after that error.
-    Refusal,
-    Other,
-}
-
-impl Note {
-    pub fn new(
-        level: Level,
-        message: impl Into<String>,
-        fields: Vec<(&'static str, serde_json::Value)>,
-    ) -> Note {
-        Note { kind: NoteKind::Other, level, message: message.into(), fields }
-    }
-
-    /// The text of a field; empty if there is none.
-    pub fn text(&self, field: &str) -> &str {
-        let found = self.fields.iter().find(|(key, _)| *key == field);
-        found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
-    }
-}
 
 /// Why a command line was refused.
 #[derive(Debug, PartialEq, Eq)]

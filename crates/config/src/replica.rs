@@ -5,7 +5,7 @@ use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::extension::require_read;
-use crate::parse::Note;
+use crate::note::Note;
 use crate::{Config, Mode, urls};
 
 impl Config {

@@ -10,26 +10,15 @@ use serde_json::json;
 
 use crate::file::{self, FileError};
 use crate::former::FORMER;
-use crate::parse::{self, CommandLineError, Note, NoteKind};
+use crate::loaded::Loaded;
+use crate::note::{Note, NoteKind};
+use crate::parse::{self, CommandLineError};
 use crate::table::Kind;
 use crate::{Config, check, help, limits, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
 /// cannot validate.
 pub type Check = fn(&Config) -> anyhow::Result<()>;
-
-/// The outcome of loading a configuration.
-#[derive(Debug)]
-pub(super) enum Loaded {
-    /// Start with this configuration and log.
-    Serve(Box<Config>, Logger),
-    /// Print this text on stdout, and exit with code 0.
-    Print(String),
-    /// Print this text on stderr, and exit with this code.
-    Complain(String, u8),
-    /// Log this error, and exit with code 1.
-    Refuse(String),
-}
 
 /// Reads the configuration and logs the result, as etcd does. `args` begin with the program's name. An error is the
 /// exit code; its message has already been printed or logged.

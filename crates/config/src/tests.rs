@@ -1,7 +1,8 @@
 //! Tests that command lines, environments and files are accepted or refused as in etcd 3.7.1.
 
-use crate::parse::Note;
-use crate::start::{Loaded, load};
+use crate::loaded::Loaded;
+use crate::note::Note;
+use crate::start::load;
 use crate::*;
 
 pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> (Loaded, Vec<Note>) {

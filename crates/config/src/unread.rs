@@ -11,7 +11,8 @@ use serde_json::json;
 use crate::Config;
 use crate::archive::ARCHIVE;
 use crate::extension::IGNORED;
-use crate::parse::{Note, NoteKind, variable, without_line_break};
+use crate::note::{Note, NoteKind};
+use crate::parse::{variable, without_line_break};
 
 /// An archive setting that was given but not applied.
 struct IgnoredSetting {
@@ -118,7 +119,7 @@ fn hidden(
 
 #[cfg(test)]
 mod tests {
-    use crate::start::Loaded;
+    use crate::loaded::Loaded;
     use crate::tests::run;
 
     /// Loads a configuration, and returns the retention in days or the error. With `keys`, the

@@ -6,7 +6,7 @@ use etch_os::logging::Level;
 use etch_tls::Version;
 use serde_json::json;
 
-use crate::parse::{Note, NoteKind};
+use crate::note::{Note, NoteKind};
 use crate::tls::options;
 use crate::{AutoCompaction, Config, table, urls};
 

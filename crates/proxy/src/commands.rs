@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use etch_cli::{Command, Failure, Flag, Program, Streams};
+use etch_cli::{Command, Flag, Program, Streams};
 
 use crate::{gateway, grpc};
 
@@ -49,12 +49,6 @@ fn gateway_flags() -> Vec<Flag> {
             "duration of delay before retrying failed endpoints",
         ),
     ]
-}
-
-/// A start error, printed on standard output as in etcd.
-pub(crate) fn refuse(text: impl std::fmt::Display) -> Failure {
-    println!("{text}");
-    Failure::silent(1)
 }
 
 /// Standard error, with a copy of its first line: etcd repeats a usage error at the end, without a newline.

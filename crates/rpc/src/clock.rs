@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use tokio::time::Sleep;
 
-use crate::connection::Closed;
+use crate::closed::Closed;
 use crate::shared::Shared;
 
 /// Returns the current time on tokio's clock, which tests can pause.

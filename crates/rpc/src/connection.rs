@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::call::{Handler, Peer};
 use crate::clock::{Clock, Due, now};
+use crate::closed::Closed;
 use crate::codec::frame::{FrameHead, HEAD, ProtocolError, Reason};
 use crate::codec::{Event, Mux};
 use crate::deadline::Open as Overdue;
@@ -32,30 +33,6 @@ const TURN_BYTES: usize = 1024 * 1024;
 thread_local! {
     /// The event buffer, shared by all connections of a thread.
     static EVENTS: RefCell<Vec<Event>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Why a connection ended.
-#[derive(Debug)]
-pub enum Closed {
-    /// The client closed the connection, or a graceful shutdown completed.
-    Done,
-    /// The client did not send a valid HTTP/2 preface (`Some`), or the handshake timed out
-    /// (`None`).
-    Handshake(Option<ProtocolError>),
-    /// The client broke the rules of HTTP/2.
-    Error(ProtocolError),
-    /// The socket failed.
-    Io(io::Error),
-    /// The client pinged too often.
-    TooManyPings,
-    /// Too many resets or control frames.
-    Flood,
-    /// The client did not read what we wrote in the time allowed.
-    WriteStall,
-    /// Our ping was not answered in time.
-    KeepaliveTimeout,
-    /// Calls were still open when the grace period of a graceful shutdown ended.
-    DrainTimeout,
 }
 
 /// Serves one connection until it ends.

@@ -16,6 +16,7 @@ pub mod auth_notice;
 mod call;
 pub mod client;
 mod clock;
+mod closed;
 mod codec;
 mod connection;
 mod deadline;
@@ -40,8 +41,9 @@ mod wire;
 
 pub use admission::Permits;
 pub use call::{CallInfo, Handler, LocalFuture, Peer, Route};
+pub use closed::Closed;
 pub use codec::frame::{ProtocolError, Reason};
-pub use connection::{Closed, serve_connection};
+pub use connection::serve_connection;
 pub use gzip::packed_page;
 pub use http2::{InvalidBase64, check_binary};
 pub use limits::Limits;

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use self::place::Host;
 use crate::bootstrap::DEFAULT_CLUSTER;
-use crate::parse::Note;
+use crate::note::Note;
 use crate::{Config, Url};
 
 /// The `--auto-join*` flags and `--observer`.

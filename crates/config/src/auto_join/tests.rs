@@ -1,7 +1,7 @@
 //! Tests of the `--auto-join` flags, and of finding this machine's entry in the member list.
 
 use super::*;
-use crate::start::Loaded;
+use crate::loaded::Loaded;
 use crate::tests::{config, run, run_with_file};
 use crate::urls;
 

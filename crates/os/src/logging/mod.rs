@@ -8,6 +8,7 @@ mod encode;
 mod journal;
 mod output;
 mod rotate;
+mod timestamp;
 mod value;
 
 use std::cell::RefCell;
@@ -15,9 +16,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-pub use encode::{Fields, Timestamps};
+pub use encode::Fields;
 pub use output::{Callback, LineFile, Outputs};
 pub use rotate::Rotation;
+pub use timestamp::Timestamps;
 pub use value::{Value, push_json_string};
 
 /// The severity of a log line.

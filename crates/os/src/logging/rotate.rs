@@ -13,7 +13,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Deserialize;
 
-use super::encode::push_timestamp;
+use super::timestamp::push_timestamp;
 
 /// The mode of a new file whose permissions only the umask restricts.
 pub(super) const BY_UMASK: u32 = 0o666;

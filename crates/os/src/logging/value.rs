@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
-use super::encode::push_timestamp;
+use super::timestamp::push_timestamp;
 
 /// A type that can be the value of a log field.
 pub trait Value {

@@ -20,7 +20,6 @@ use etch_os::{log_info, log_warn, notify};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
-use crate::commands::refuse;
 use crate::discover::{Discovery, Target, discover};
 use crate::signals::Signals;
 use crate::sockets::{self, ConnectionLimit};
@@ -215,6 +214,12 @@ async fn try_again(shared: Arc<Shared>, remote_id: RemoteId) {
         let Shared { remotes, retry, log, .. } = &*shared;
         log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(remote_id), "interval" => *retry, "error" => error.to_string());
     }
+}
+
+/// A start error, printed on standard output as in etcd.
+fn refuse(text: impl std::fmt::Display) -> Failure {
+    println!("{text}");
+    Failure::silent(1)
 }
 
 #[cfg(test)]
