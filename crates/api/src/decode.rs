@@ -476,7 +476,8 @@ mod tests {
         let mut levels = 0;
         while let Some(Some(Request::RequestTxn(inner))) = txn.success.first().map(|op| &op.request)
         {
-            (txn, levels) = (inner, levels + 1);
+            txn = inner;
+            levels = levels + 1;
         }
         (levels, txn)
     }

@@ -42,7 +42,8 @@ impl Levels {
             if !self.is_separator[usize::from(*byte)] {
                 is_inside = true;
             } else if std::mem::take(&mut is_inside) {
-                (end, levels) = (i + 1, levels + 1);
+                end = i + 1;
+                levels = levels + 1;
                 if levels == self.depth {
                     return Ok(end);
                 }

@@ -284,7 +284,8 @@ impl Read for Download<'_> {
                     .run(move || client.get_range(path, from..end.min(from + RANGE_BYTES)))
             };
             let ranges = try_join_all((self.offset..end).step_by(RANGE_BYTES as usize).map(get));
-            (self.ranges, self.offset) = (self.store.run(ranges)?.into(), end);
+            self.ranges = self.store.run(ranges)?.into();
+            self.offset = end;
         }
         self.ranges.front_mut().map_or(Ok(0), |range| range.reader().read(buffer))
     }

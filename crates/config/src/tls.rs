@@ -74,18 +74,15 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
     }
     // Clients can have CA-issued certificates even if the member's certificate is self-signed, so
     // client certificates are still verified.
-    if config.client_tls.is_self_signed()
-        && (client.client_cert_auth || !client.trusted_ca_file.is_empty())
-    {
+    if config.client_tls.is_self_signed() && client.demands_certificates() {
         log_warn!(
             log,
             "--auto-tls does not turn off the check of client certificates, unlike in etcd; to accept clients without one, remove --client-cert-auth and --trusted-ca-file"
         );
     }
-    if client.client_cert_auth
-        && client.trusted_ca_file.is_empty()
-        && (config.client_tls.auto || !client.cert_file.is_empty())
-    {
+    let has_client_tls = config.client_tls.auto || !client.cert_file.is_empty();
+    let trusts_system_cas = client.client_cert_auth && client.trusted_ca_file.is_empty();
+    if has_client_tls && trusts_system_cas {
         log_warn!(
             log,
             "--client-cert-auth without --trusted-ca-file accepts certificates of every CA that the system trusts"

@@ -116,7 +116,8 @@ fn fraction_of(unit: u64, digits: &str) -> u128 {
     let mut scale = 1.0;
     for digit in digits.bytes() {
         let Some(next) = push_digit(number, digit) else { break };
-        (number, scale) = (next, scale * 10.0);
+        number = next;
+        scale = scale * 10.0;
     }
     (number as f64 * (unit as f64 / scale)) as u128
 }

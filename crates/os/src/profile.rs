@@ -99,8 +99,10 @@ fn encode(report: &Report) -> Profile {
     let timing = &report.timing;
     let began = timing.start_time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let nanos = |d: Duration| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX);
-    (profile.time_nanos, profile.duration_nanos) = (nanos(began), nanos(timing.duration));
-    (profile.sample_types, profile.period_type) = (vec![samples, time], Some(time));
+    profile.time_nanos = nanos(began);
+    profile.duration_nanos = nanos(timing.duration);
+    profile.sample_types = vec![samples, time];
+    profile.period_type = Some(time);
     profile.period = period;
     profile.strings = names.list;
     profile

@@ -79,7 +79,8 @@ impl Outgoing {
         let metadata = message.snapshot.get_or_insert_default().metadata.get_or_insert_default();
         metadata.conf_state.get_or_insert_default();
         let index = metadata.index();
-        (message.vote, message.responses) = (None, Vec::new());
+        message.vote = None;
+        message.responses = Vec::new();
         let mut head = BytesMut::with_capacity(8 + message.encoded_len());
         head.put_u64(message.encoded_len() as u64);
         message.encode_raw(&mut head);

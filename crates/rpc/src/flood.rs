@@ -65,7 +65,9 @@ impl FreeResets {
     /// peak number of open streams.
     fn deduct(&mut self, counts: &Counts, now: Instant) -> u32 {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
-            (self.since, self.peak, self.used) = (now, 0, 0);
+            self.since = now;
+            self.peak = 0;
+            self.used = 0;
         }
         self.peak = self.peak.max(std::mem::replace(&mut self.open, counts.open));
         let free = counts.resets.min(2 * self.peak - self.used);

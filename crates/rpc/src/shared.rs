@@ -59,10 +59,11 @@ impl Shared {
     /// Runs `ask` on the codec, and wakes the connection if that produced output. `ask` must not call the handler.
     pub(crate) fn mux<T>(&self, ask: impl FnOnce(&mut Mux) -> T) -> T {
         let mut mux = self.mux.borrow_mut();
-        let before = mux.work();
+        let (pending_before, ring_before) = mux.work();
         let answer = ask(&mut mux);
         let (pending, ring) = mux.work();
-        if (pending > before.0 || ring > before.1) && !self.awake.replace(true) {
+        let has_more_output = pending > pending_before || ring > ring_before;
+        if has_more_output && !self.awake.replace(true) {
             drop(mux);
             if let Some(task) = &*self.task.borrow() {
                 task.wake_by_ref();

@@ -119,7 +119,8 @@ impl Vars<'_> {
         };
         let skip = self.flag("INSECURE_SKIP_TLS_VERIFY")?.unwrap_or(false);
         let plain = self.flag("INSECURE_TRANSPORT")?.unwrap_or(true);
-        if plain && !skip && ca.is_none() && cert.is_none() && key.is_none() {
+        let has_tls_files = ca.is_some() || cert.is_some() || key.is_some();
+        if plain && !skip && !has_tls_files {
             return Ok(None);
         }
         tls.ca = ca.map(|path| Pem::File(path.into()));

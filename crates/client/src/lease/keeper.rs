@@ -102,7 +102,8 @@ impl Keeper {
         let soon: Vec<_> = self.due.range(..=(now + BATCH_WINDOW, i64::MAX)).copied().collect();
         for (at, id) in soon {
             let Some(kept) = self.kept.get_mut(&id) else { continue };
-            if at > now && (kept.sent.is_some() || at >= kept.deadline) {
+            let may_renew_early = kept.sent.is_none() && at < kept.deadline;
+            if at > now && !may_renew_early {
                 continue;
             }
             self.due.remove(&(at, id));

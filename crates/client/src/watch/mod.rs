@@ -218,7 +218,8 @@ impl Watch {
     /// Sets the buffer's size in events, and the behaviour when it is full. An empty buffer accepts
     /// a response of any size.
     pub fn buffer(mut self, events: usize, overflow: Overflow) -> Watch {
-        (self.spec.buffer, self.spec.overflow) = (events, overflow);
+        self.spec.buffer = events;
+        self.spec.overflow = overflow;
         self
     }
 

@@ -325,7 +325,8 @@ impl Task {
             // End only the refused watch. The other watches on the stream keep running.
             return self.end(key, error);
         }
-        (self.failures, self.renewals) = (0, 0);
+        self.failures = 0;
+        self.renewals = 0;
         let id = response.watch_id;
         let Some(entry) = self.entries.get_mut(&key) else {
             // The caller has canceled meanwhile.

@@ -90,7 +90,8 @@ impl Config {
                 );
             }
         }
-        (self.name, self.initial_advertise_peer_urls) = (us.name, vec![url]);
+        self.name = us.name;
+        self.initial_advertise_peer_urls = vec![url];
         Ok(())
     }
 

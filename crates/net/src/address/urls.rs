@@ -131,13 +131,12 @@ fn scheme(text: &str) -> Result<(String, &str), SyntaxError> {
 }
 
 fn check_host(host: &str, is_socket: bool) -> Result<(), SyntaxError> {
+    let is_malformed_ipv6 = |ip: &str| ip.contains(':') && super::parse_ip(ip).is_none();
     let port = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
             // Current Go accepts only an IPv6 address in brackets. We accept other hosts too, as
             // older Go versions do, because configuration templates put brackets around any host.
-            Some((ip, _))
-                if ip.is_empty() || (ip.contains(':') && super::parse_ip(ip).is_none()) =>
-            {
+            Some((ip, _)) if ip.is_empty() || is_malformed_ipv6(ip) => {
                 return Err(SyntaxError::Ip(ip.to_owned()));
             }
             Some((_, port)) => port,

@@ -186,7 +186,8 @@ impl Histogram {
             if count > 0.0 && below + count >= wanted {
                 return Some(low + (high - low) * (wanted - below) / count);
             }
-            (below, low) = (below + count, high);
+            below = below + count;
+            low = high;
         }
         (wanted > 0.0).then_some(low)
     }

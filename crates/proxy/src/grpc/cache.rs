@@ -187,7 +187,8 @@ impl Cache {
             {
                 if at >= revision(&entry.answer) {
                     entries.bytes = entries.bytes - entry.answer.len() + answer.len();
-                    (entry.answer, entry.read_at) = (copy(answer), Instant::now());
+                    entry.answer = copy(answer);
+                    entry.read_at = Instant::now();
                 }
             } else if entries.all.len() < ENTRIES && entries.is_second(&key) {
                 entries.last_id += 1;

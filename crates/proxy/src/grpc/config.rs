@@ -254,7 +254,8 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
     let tls = url.is_tls();
     // As in etcd, the host names the socket. The path does so only without a host.
     let address = if unix && url.host.is_empty() { url.path } else { url.host };
-    if address.is_empty() || !(unix || tls || url.scheme == "http") {
+    let is_known_scheme = unix || tls || url.scheme == "http";
+    if address.is_empty() || !is_known_scheme {
         return Err(wrong());
     }
     Ok(Some(MetricsPort { address, unix, tls }))
@@ -296,7 +297,8 @@ fn dialer(matches: &Matches, log: &Logger) -> Result<Dialer, Failure> {
     let cert = matches.text("cert");
     let key = matches.text("key");
     let skip = matches.is_on("insecure-skip-tls-verify");
-    if ca.is_empty() && cert.is_empty() && key.is_empty() && !skip {
+    let has_tls_files = !ca.is_empty() || !cert.is_empty() || !key.is_empty();
+    if !has_tls_files && !skip {
         return Ok(Dialer::default());
     }
     if cert.is_empty() != key.is_empty() {

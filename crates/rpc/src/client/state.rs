@@ -380,7 +380,8 @@ impl State {
         }
         let id = self.next_id;
         self.next_id += 2;
-        (stream.id, stream.send_window) = (id, self.initial_window);
+        stream.id = id;
+        stream.send_window = self.initial_window;
         self.by_id.insert(id, slot);
         headers::request(&mut self.block, stream.path, &self.common, &stream.metadata, left);
         let last = (self.block.len() - 1) / MAX_FRAME;

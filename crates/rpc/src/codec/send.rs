@@ -320,7 +320,8 @@ impl Mux {
         self.sent.any |= n > 0;
         if let Err(status) = written {
             if status == Status::NOT_PROCESSED {
-                (self.sent.is_broken, more.queued) = (true, 0);
+                self.sent.is_broken = true;
+                more.queued = 0;
                 return Visit::Over;
             }
             // The payload source failed in the middle of a message. Discard the queued data and end

@@ -153,7 +153,8 @@ impl Store {
         let path = clean(path);
         let index = self.index + 1;
         let node = self.find(&path).map_err(|_| Refused)?;
-        if path == "/" || node.is_dir() && !value.is_empty() {
+        let gives_directory_a_value = node.is_dir() && !value.is_empty();
+        if path == "/" || gives_directory_a_value {
             return Err(Refused);
         }
         self.write(&path, value, index, expiry);
@@ -184,9 +185,9 @@ impl Store {
         if path == "/" {
             return Err(Refused);
         }
-        if let Some(children) = &node.children
-            && !(recursive || is_dir && children.is_empty())
-        {
+        let is_empty_dir = node.children.as_ref().is_some_and(BTreeMap::is_empty);
+        let may_delete_dir = recursive || (is_dir && is_empty_dir);
+        if node.is_dir() && !may_delete_dir {
             return Err(Refused);
         }
         self.remove(&path);
@@ -266,7 +267,8 @@ impl Store {
         let expires = at.filter(|at| *at >= LEAST_EXPIRY);
         let mut made = Node::directory(index, expires);
         if !is_dir {
-            (made.value, made.children) = (value.to_vec(), None);
+            made.value = value.to_vec();
+            made.children = None;
         }
         children.insert(name.to_owned(), made);
         self.index = index;

@@ -154,10 +154,11 @@ impl Watches {
             let creates =
                 requests.iter().any(|request| matches!(request, RequestUnion::CreateRequest(_)));
             let healthy = proxy.upstream.healthy();
+            let may_miss_own_write = is_behind && healthy > 0;
+            let may_start_on_lagging_member = creates && healthy > 1;
+            let needs_floor = may_miss_own_write || may_start_on_lagging_member;
             let mut floor = 0;
-            if let Some(range) =
-                range.clone().filter(|_| (is_behind && healthy > 0) || (creates && healthy > 1))
-            {
+            if let Some(range) = range.clone().filter(|_| needs_floor) {
                 let asked = proxy.upstream.check_read(&Forwarded::of(call).metadata, range, false);
                 floor = Box::pin(timeout(FLOOR_TIMEOUT, asked))
                     .await

@@ -40,8 +40,11 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
         if let Ok(link) = proxy.upstream.link().await {
             let began = Instant::now();
             session(&proxy, &link).await;
-            if began.elapsed() > BACKOFF.1 || (link.has_ended() && link.is_healthy()) {
-                (pause, worked) = (BACKOFF.0, Instant::now());
+            let has_lasted = began.elapsed() > BACKOFF.1;
+            let ended_while_healthy = link.has_ended() && link.is_healthy();
+            if has_lasted || ended_while_healthy {
+                pause = BACKOFF.0;
+                worked = Instant::now();
             }
         }
         hub.is_current.store(false, Ordering::Relaxed);

@@ -102,7 +102,9 @@ impl Engine {
     pub(super) fn open_control(&mut self, id: Id) {
         let control = self.open_stream(Role::Control(id), self.accounts[&id].caller.clone());
         let account = linked(&mut self.accounts, id);
-        (account.control, account.restoring, account.checked) = (control, 0, (0, 0));
+        account.control = control;
+        account.restoring = 0;
+        account.checked = (0, 0);
         let guards = take(&mut account.guards);
         let probes = take(&mut account.probes);
         guards.into_values().for_each(|guard| self.restore(id, guard));

@@ -114,7 +114,8 @@ impl Client {
             return;
         };
         header.revision = header.revision.max(next - 1);
-        (watcher.next, watcher.highest) = (header.revision + 1, header.revision);
+        watcher.next = header.revision + 1;
+        watcher.highest = header.revision;
         self.highest = self.highest.max(header.revision);
         let created = Delivery::control(
             id,

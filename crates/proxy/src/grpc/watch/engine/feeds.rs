@@ -96,7 +96,8 @@ impl Subscriber {
     /// Marks the live watchers as behind. They have all events before `next`, and get no more from
     /// the feed.
     fn fall_behind(&mut self, client: &mut Client, next: i64) {
-        (self.ids, self.latest) = (None, 0);
+        self.ids = None;
+        self.latest = 0;
         for id in take(&mut self.live) {
             let watcher = linked(&mut client.watchers, id);
             watcher.next = watcher.next.max(next);
@@ -195,7 +196,8 @@ impl Engine {
             self.add_watch((self.accounts[&sponsor].live, Role::Live), sponsor, id, create);
         linked(&mut self.accounts, sponsor).live = source.0;
         let feed = linked(&mut self.feeds, id);
-        (feed.source, feed.sponsor) = (Some(source), sponsor);
+        feed.source = Some(source);
+        feed.sponsor = sponsor;
     }
 
     /// Cancels a feed's upstream watch, and records the revision at which to resume.
@@ -226,7 +228,8 @@ impl Engine {
         let feed = linked(&mut self.feeds, id);
         feed.is_confirmed = true;
         if feed.next == 0 {
-            (feed.next, feed.quiet_since) = (revision + 1, revision + 1);
+            feed.next = revision + 1;
+            feed.quiet_since = revision + 1;
         }
         let behind = feed.subscribers.iter().flat_map(|((_, client), subscriber)| {
             subscriber.all.difference(&subscriber.live).map(|watcher| (*client, *watcher))
@@ -268,7 +271,8 @@ impl Engine {
     pub(super) fn publish(&mut self, id: Id, parts: Vec<WatchResponse>) {
         let feed = linked(&mut self.feeds, id);
         let Some(batch) = Batch::new(parts, feed.next, i64::MAX) else { return };
-        (feed.next, feed.quiet_since) = (batch.last + 1, batch.last + 1);
+        feed.next = batch.last + 1;
+        feed.quiet_since = batch.last + 1;
         feed.highest = feed.highest.max(batch.revision);
         for ((_, client), subscriber) in &mut feed.subscribers {
             if subscriber.live.is_empty() {
@@ -299,7 +303,8 @@ impl Engine {
     /// Records that a lagging watcher has received all events up to `revision`.
     pub(super) fn advance(&mut self, id: Id, watch_id: WatchId, revision: i64) {
         let watcher = linked(&mut linked(&mut self.clients, id).watchers, watch_id);
-        (watcher.next, watcher.is_unproven) = (watcher.next.max(revision + 1), false);
+        watcher.next = watcher.next.max(revision + 1);
+        watcher.is_unproven = false;
         self.place(id, watch_id);
     }
 
@@ -317,7 +322,8 @@ impl Engine {
         if watcher.next >= feed.quiet_since && !watcher.is_unproven {
             let subscriber = feed.subscribers.entry((client.account, id)).or_default();
             subscriber.live.insert(watch_id);
-            (subscriber.ids, subscriber.latest) = (None, subscriber.latest.max(watcher.next));
+            subscriber.ids = None;
+            subscriber.latest = subscriber.latest.max(watcher.next);
             if let Some(Some((stream, watch))) = client.behind.remove(&watch_id) {
                 self.remove_watch(stream, watch);
             }

@@ -165,7 +165,8 @@ impl Engine {
         self.commands.clear();
         self.checked_at = self.ticks;
         self.waiting_readers.clear();
-        (self.continuity, self.auth_change) = (Continuity::Unknown, (0, 0));
+        self.continuity = Continuity::Unknown;
+        self.auth_change = (0, 0);
         self.first_member = 0;
         self.has_several_members = false;
         self.regroup_feeds();
@@ -223,7 +224,8 @@ impl Engine {
             }
         }
         if header.revision >= self.head.revision {
-            (self.head, self.continuity) = (header, Continuity::Continues);
+            self.head = header;
+            self.continuity = Continuity::Continues;
         }
     }
 
@@ -238,6 +240,7 @@ impl Engine {
         for client in watching.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end(client, &status);
         }
-        (self.head, self.continuity) = (ResponseHeader::default(), Continuity::Continues);
+        self.head = ResponseHeader::default();
+        self.continuity = Continuity::Continues;
     }
 }

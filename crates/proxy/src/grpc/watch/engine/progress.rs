@@ -137,7 +137,8 @@ impl Engine {
     fn ask(&mut self, id: Id) {
         let stream = linked(&mut self.streams, id);
         if !stream.is_asking {
-            (stream.is_asking, stream.asked_at) = (true, Some(self.ticks));
+            stream.is_asking = true;
+            stream.asked_at = Some(self.ticks);
             self.commands
                 .push(Command::Send(id, RequestUnion::ProgressRequest(WatchProgressRequest {})));
         }
@@ -149,7 +150,8 @@ impl Engine {
             return;
         }
         let stream = linked(&mut self.streams, id);
-        (stream.is_asking, stream.through) = (false, revision);
+        stream.is_asking = false;
+        stream.through = revision;
         stream.answers += 1;
         if let Role::History(client) = stream.role {
             let confirmed = stream.watches.values().filter(|watch| watch.confirmed.is_some());
