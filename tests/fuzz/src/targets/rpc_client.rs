@@ -1,7 +1,7 @@
 //! The proxy's HTTP/2 client (`etch_rpc::client`), connected in memory to a server that sends arbitrary frames.
 
 use bytes::Bytes;
-use etch_rpc::client::{UnaryResponse, Channel, Metadata};
+use etch_rpc::client::{Channel, Metadata, UnaryResponse};
 use etch_rpc::{Code, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::task::spawn_local;
