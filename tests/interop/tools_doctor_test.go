@@ -159,6 +159,18 @@ func v2Key(t testing.TB, s *Server) {
 	}
 }
 
+// A member that joins has no data directory in which it or `doctor` could find the v2 keys.
+func TestJoiningMemberWarnsOfV2Keys(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, []string{oldEtcd(t, "3.5")})
+	c.members[0].Env = []string{"ETCD_ENABLE_V2=true", "ETCD_V2_DEPRECATION=not-yet"}
+	c.start(t)
+	v2Key(t, c.members[0])
+	joined := c.place(t, "etch")
+	c.enter(t, joined, "etch", true)
+	logs(t, c.members[joined].Log, "the cluster has keys, users or roles of the v2 API")
+}
+
 func TestDoctorRepairs(t *testing.T) {
 	t.Parallel()
 	storage := func(t testing.TB, s *Server, version string) {

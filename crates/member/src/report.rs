@@ -12,6 +12,7 @@ use etch_raft_node::Recovered;
 use etch_state::members::{Member as MemberRow, Members};
 
 use crate::Member;
+use crate::peers::v2_content;
 use crate::threads::notes::{self, log_membership};
 
 pub fn recovered(recovered: &Recovered, log: &Logger) {
@@ -25,13 +26,7 @@ pub fn recovered(recovered: &Recovered, log: &Logger) {
         );
     }
     if recovered.has_v2_content {
-        log_warn!(
-            log,
-            "the data directory has keys, users or roles of the v2 API. etch does not serve them, and drops them with \
-             its next raft snapshot. That snapshot also drops them on a member of etcd that receives it. If you need them, \
-             copy them now from a member of etcd 3.5 or from a copy of the data directory; a backup by `snapshot save` does \
-             not contain them",
-        );
+        v2_content::warn(log, "the data directory");
     }
     for (member, why) in &recovered.corrected {
         notes::member_corrected(log, *member, *why);

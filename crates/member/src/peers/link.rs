@@ -1,6 +1,6 @@
 //! Receives the transport's events: raft's messages go to the node, other events to the log.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Once, PoisonError, RwLock};
 
 use etch_api::pb::raftpb::Message;
 use etch_os::logging::{self, Logger};
@@ -11,7 +11,7 @@ use etch_state::members::Members;
 
 use super::receive::Receiver;
 use super::received::Received;
-use super::{FailedSnapshots, low_priority};
+use super::{FailedSnapshots, low_priority, v2_content};
 use crate::inbox::{Command, Inbox};
 use crate::lifecycle::{End, Lifecycle};
 
@@ -33,10 +33,21 @@ pub struct Link {
     pub lifecycle: Arc<Lifecycle>,
     /// The logger.
     pub log: Logger,
+    /// Logs the warning about data of the v2 API only once.
+    pub v2_warning: Once,
+}
+
+impl Link {
+    fn warn_of_v2_content(&self, message: &Message) {
+        if !self.v2_warning.is_completed() && v2_content::is_in(message) {
+            self.v2_warning.call_once(|| v2_content::warn(&self.log, "the cluster"));
+        }
+    }
 }
 
 impl Owner for Link {
     fn receive(&self, message: Message) {
+        self.warn_of_v2_content(&message);
         self.received.push(message);
     }
 
@@ -65,6 +76,7 @@ impl Owner for Link {
         message: Message,
         body: &'a mut SnapshotBody,
     ) -> LocalBoxFuture<'a, Result<(), InstallError>> {
+        self.warn_of_v2_content(&message);
         Box::pin(self.receiver.receive(message, body))
     }
 

@@ -11,6 +11,7 @@ mod receive;
 mod received;
 pub mod replicas;
 mod send;
+pub mod v2_content;
 
 use std::sync::Arc;
 

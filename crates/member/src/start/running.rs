@@ -1,7 +1,7 @@
 //! Divides a recovered member among its threads, and stops them.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, Once, mpsc};
 
 use etch_auto_join::Integrity;
 use etch_disk::snap::{self, Snapshotter};
@@ -71,6 +71,7 @@ impl<'a> Stopped<'a> {
             receiver: receiver(&startup, &snapshots, &origin, &inbox, &metrics, &lifecycle),
             lifecycle: Arc::clone(&lifecycle),
             log: log.clone(),
+            v2_warning: Once::new(),
         };
         let Startup { dialer, remotes, recovery, .. } = startup;
         let transport =
