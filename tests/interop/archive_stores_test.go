@@ -86,6 +86,32 @@ func archivePractice(t *testing.T, a archive) {
 	logs(t, s.Log, "makes no backup")
 }
 
+// archiveLeftoverPractice: a practice cluster that later starts with write access does not replace the newer data.
+func archiveLeftoverPractice(t *testing.T, a archive) {
+	original := a.startServer(t)
+	client := newClient(t, original)
+	a.reaches(t, putAll(t, client, "a=old"))
+
+	c := newAutoCluster(t, 1)
+	practice := c.members[0]
+	practice.Env = append(a.variables(), "ETCD_ARCHIVE_READ_ONLY=true")
+	c.launch(t, 0)
+	c.found(t, "--from-archive")
+	practice.Stop(t, syscall.SIGTERM)
+
+	a.reaches(t, putAll(t, client, "a=new"))
+	original.Stop(t, syscall.SIGKILL)
+	practice.Env = a.variables()
+	c.launch(t, 0)
+	until(t, "the archive has two histories", func() error {
+		printed, err := a.try(t, "diff", "latest", "latest")
+		if err == nil || !strings.Contains(printed, "are of different histories") {
+			return fmt.Errorf("etch archive diff printed: %s", printed)
+		}
+		return nil
+	})
+}
+
 func archiveInRecoveryPlan(t *testing.T, a archive) {
 	front, c := a.putBehindFront(t), newAutoCluster(t, 3, "--archive-interval=50ms")
 	for _, s := range c.members {

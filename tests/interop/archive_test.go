@@ -40,6 +40,7 @@ func TestArchiveInS3(t *testing.T) {
 		"an empty page token":      archiveEmptyPageToken,
 		"a strict store":           archiveStrictStore,
 		"a practice restore":       archivePractice,
+		"a leftover practice":      archiveLeftoverPractice,
 		"the plan of a recovery":   archiveInRecoveryPlan,
 	} {
 		t.Run(name, func(t *testing.T) {

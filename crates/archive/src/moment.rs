@@ -161,8 +161,9 @@ pub struct Target {
     pub(crate) until: Until,
     /// The reasons why the target may not be the state that the operator meant.
     pub(crate) doubts: Vec<String>,
-    /// Identifies the parent timeline for a cluster that is restored from this target.
-    pub(crate) origin: Origin,
+    /// Identifies the parent timeline for a cluster that is restored from this target. A practice
+    /// restore has none.
+    pub(crate) origin: Option<Origin>,
     /// The ID of the timeline that was selected.
     selected: u64,
     /// The highest revision of any timeline.
@@ -170,6 +171,12 @@ pub struct Target {
 }
 
 impl Target {
+    /// Marks the restore as a practice. If the restored cluster ever writes to the archive, it starts
+    /// a history of its own, so that its old data cannot become the archive's latest state.
+    pub fn set_practice(&mut self) {
+        self.origin = None;
+    }
+
     /// Returns whether the moment lies in an ancestor of the selected timeline.
     pub fn is_in_ancestor(&self) -> bool {
         self.timeline.id != self.selected
@@ -284,7 +291,7 @@ impl Archive {
             findings: Findings::of(&trials),
             until,
             doubts,
-            origin,
+            origin: Some(origin),
             selected: lineage[0].timeline.id,
             highest,
         })

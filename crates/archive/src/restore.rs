@@ -43,9 +43,15 @@ impl Origin {
         Ok(timeline.map(|id| Self { timeline: u64::from_be_bytes(id), last }))
     }
 
-    fn write(self, batch: &mut Batch) {
-        batch.put(Bucket::Meta, ORIGIN, Bytes::copy_from_slice(&self.timeline.to_be_bytes()));
-        batch.put(Bucket::Meta, ORIGIN_LAST, Bytes::copy_from_slice(&self.last.to_be_bytes()));
+    /// Replaces the origin that an earlier restore may have left in the database.
+    fn write(origin: Option<Self>, batch: &mut Batch) {
+        let Some(Self { timeline, last }) = origin else {
+            batch.delete(Bucket::Meta, ORIGIN);
+            batch.delete(Bucket::Meta, ORIGIN_LAST);
+            return;
+        };
+        batch.put(Bucket::Meta, ORIGIN, Bytes::copy_from_slice(&timeline.to_be_bytes()));
+        batch.put(Bucket::Meta, ORIGIN_LAST, Bytes::copy_from_slice(&last.to_be_bytes()));
     }
 }
 
@@ -76,7 +82,7 @@ impl Archive {
         let database = replay.database();
         let mut batch = Batch::new();
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
-        target.origin.write(&mut batch);
+        Origin::write(target.origin, &mut batch);
         let raised = raise_at_ms.map(|unix_ms| {
             raise_revision(&database, Cause::Restore(None), target.highest, unix_ms, &mut batch)
         });

@@ -112,7 +112,10 @@ fn restore(
     cancel: &Cancel,
 ) -> Result<(), Error> {
     report(join, "looks for the moment");
-    let target = archive.locate(moment, timeline)?;
+    let mut target = archive.locate(moment, timeline)?;
+    if join.config.archive.store.is_read_only {
+        target.set_practice();
+    }
     let disk = RealDisk::without_flush();
     disk.create_dir_all(join.config.data_dir.as_ref())
         .map_err(|why| Error::Local(format!("{}: {why}", join.config.data_dir)))?;
