@@ -100,9 +100,17 @@ func TestLockAndElectionTable(t *testing.T) {
 	p.Both(t, func(s *Side) string {
 		return said(pb.NewLeaseClient(s.Conn).LeaseGrant(timeout(), &pb.LeaseGrantRequest{ID: 1234, TTL: 600}))
 	})
+	// etch writes the key of a repeated call again. The same put on etcd keeps the later revisions comparable.
+	rewritten := map[string]*pb.PutRequest{
+		"lock again":                    {Key: []byte("n/4d2"), Lease: 1234},
+		"campaign again with the value": {Key: []byte("e/4d2"), Value: []byte("one"), Lease: 1234},
+	}
 	for _, row := range rows {
 		t.Run(row.name, func(t *testing.T) {
 			p.Both(t, func(s *Side) string {
+				if again := rewritten[row.name]; again != nil && s.Program == "etcd" {
+					defer answer(t, s, "KV/Put", again)
+				}
 				return said(row.call(timeout(), lpb.NewLockClient(s.Conn), epb.NewElectionClient(s.Conn)))
 			})
 		})
@@ -252,6 +260,38 @@ func TestACancelledWaitLeavesTheLine(t *testing.T) {
 			awaitKeys(t, c, "c/", 1)
 		})
 	}
+}
+
+// The end of an earlier call can reach the store late. Only the latest call with a lease may delete the lease's key.
+func TestRepeatedLockOwnsItsKey(t *testing.T) {
+	t.Parallel()
+	s, c := etch(t)
+	side, locks := connect(t, s), lpb.NewLockClient(dial(t, s))
+	putValue(t, c, "r/holder", "")
+	lease := newLease(t, c, 600)
+	key := fmt.Sprintf("r/%x", lease)
+	version := func() int64 {
+		if found := ok[*clientv3.GetResponse](t)(c.Get(timeout(), key)).Kvs; len(found) > 0 {
+			return found[0].Version
+		}
+		return 0
+	}
+	call := func(number int64) context.CancelFunc {
+		ctx, cancel := context.WithCancel(t.Context())
+		go locks.Lock(ctx, &lpb.LockRequest{Name: []byte("r"), Lease: lease})
+		eventually(t, "the call has written its key", func() bool { return version() == number })
+		return cancel
+	}
+	cancelFirst, cancelSecond := call(1), call(2)
+
+	before := ok[*clientv3.StatusResponse](t)(c.Status(timeout(), s.own())).RaftIndex
+	cancelFirst()
+	awaitStatus(t, side, func(s *pb.StatusResponse) bool { return s.RaftAppliedIndex > before })
+	if version() != 2 {
+		t.Fatal("the first call has deleted the key of the second call")
+	}
+	cancelSecond()
+	eventually(t, "the second call has deleted its key", func() bool { return version() == 0 })
 }
 
 // The caller's own permissions hold, at the start and while it waits.

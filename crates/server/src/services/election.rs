@@ -39,15 +39,9 @@ pub async fn campaign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> 
 async fn run_campaign(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
     let prefix = lock_queue::prefix(&request.name);
-    let (mut queued, joined, header) =
-        QueuedKey::join(caller, &prefix, request.value.clone(), lease).await?;
-    if joined.before.is_some_and(|before| before != request.value) {
-        let announce = lock_queue::proclaim(&queued.key, joined.created, request.value, lease);
-        if !queued.caller.txn(&announce).await?.succeeded {
-            return Err(refused(NOT_LEADER).into());
-        }
-    }
-    if !joined.is_first && !queued.wait(&prefix).await?.0 {
+    let (mut queued, is_first, header) =
+        QueuedKey::join(caller, &prefix, Some(request.value), lease).await?;
+    if !is_first && !queued.wait(&prefix).await?.0 {
         return Err(refused(EXPIRED).into());
     }
     let leader =

@@ -21,9 +21,8 @@ pub async fn lock(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
 async fn take(caller: Caller, request: &LockRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
     let prefix = lock_queue::prefix(&request.name);
-    let (mut queued, joined, mut header) =
-        QueuedKey::join(caller, &prefix, Bytes::new(), lease).await?;
-    if !joined.is_first {
+    let (mut queued, is_first, mut header) = QueuedKey::join(caller, &prefix, None, lease).await?;
+    if !is_first {
         let (is_first, seen) = queued.wait(&prefix).await?;
         if !is_first {
             return Err(Status::new(Code::Unknown, EXPIRED).into());

@@ -180,28 +180,38 @@ fn decoded<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
     M::decode(answer).map_err(|error| Status::new(Code::Internal, error.to_string()))
 }
 
-/// A key in the queue. It is deleted if its caller stops waiting, unless it existed before.
+/// A call's key in the queue. The key is deleted if the call stops waiting.
+///
+/// A client that repeats a call with the same lease uses the same key. The key belongs to the call
+/// that wrote it last, and only that call may delete it. Otherwise a member that was cut off could
+/// delete the key late, when the repeated call already holds the lock.
 pub struct QueuedKey {
     pub(super) caller: Caller,
     pub(super) key: Bytes,
     pub(super) created: i64,
-    prefix: Bytes,
+    /// The revision at which this call wrote the key.
+    written: i64,
     delete_on_drop: bool,
 }
 
+/// The key's guard, whether the key is first in the queue, and the header for the response.
+type Entered = (QueuedKey, bool, Option<pb::ResponseHeader>);
+
 impl QueuedKey {
-    /// Enqueues the lease's key. Returns its guard, the keys found and the response header.
+    /// Enqueues the lease's key with this value. An existing key keeps its place, and without a
+    /// `value` also its value.
     pub async fn join(
         caller: Caller,
         prefix: &Bytes,
-        value: Bytes,
+        value: Option<Bytes>,
         lease: i64,
-    ) -> Result<(Self, Joined, Option<pb::ResponseHeader>), Status> {
+    ) -> Result<Entered, Status> {
         let (sender, entered) = oneshot::channel();
         let prefix = prefix.clone();
         // In a separate task: if the client cancels while the key is being written, the key must still be deleted.
         tokio::task::spawn_local(async move {
-            let _ = sender.send(Self::enter(caller, &prefix, value, lease).await);
+            let entered = Self::enter(caller, &prefix, value, lease, || sender.is_closed()).await;
+            let _ = sender.send(entered);
         });
         entered.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
     }
@@ -209,21 +219,35 @@ impl QueuedKey {
     async fn enter(
         caller: Caller,
         prefix: &Bytes,
-        value: Bytes,
+        value: Option<Bytes>,
         lease: i64,
-    ) -> Result<(Self, Joined, Option<pb::ResponseHeader>), Status> {
+        is_canceled: impl Fn() -> bool,
+    ) -> Result<Entered, Status> {
         let key = lock_queue::key(prefix, lease);
-        let answer = caller.txn(&lock_queue::join(prefix, &key, value, lease)).await?;
-        let no_answer = || Status::new(Code::Internal, "an answer that is none");
-        let joined = lock_queue::joined(&answer).ok_or_else(no_answer)?;
-        let queued = Self {
-            caller,
-            key,
-            created: joined.created,
-            prefix: prefix.clone(),
-            delete_on_drop: joined.before.is_none(),
-        };
-        Ok((queued, joined, answer.header))
+        let join = lock_queue::join(prefix, &key, value.clone().unwrap_or_default(), lease);
+        loop {
+            let answer = caller.txn(&join).await?;
+            let malformed = || Status::new(Code::Internal, "an answer that is none");
+            let Joined { created, before, is_first } =
+                lock_queue::joined(&answer).ok_or_else(malformed)?;
+            let was_holder = is_first && before.is_some();
+            let mut written = created;
+            if let Some(before) = before {
+                // A canceled call may be an old call that arrived late. It must not take the key over.
+                if is_canceled() {
+                    return Err(Status::new(Code::Canceled, "context canceled"));
+                }
+                let value = value.clone().unwrap_or(before);
+                let put = caller.txn(&lock_queue::proclaim(&key, created, value, lease)).await?;
+                if !put.succeeded {
+                    // The earlier call has deleted the key meanwhile.
+                    continue;
+                }
+                written = revision(put.header.as_ref());
+            }
+            let queued = Self { caller, key, created, written, delete_on_drop: !was_holder };
+            return Ok((queued, is_first, answer.header));
+        }
     }
 
     /// Waits until the key is first. Returns false if the key is gone or is deleted meanwhile: its lease has ended, and
@@ -247,8 +271,7 @@ impl QueuedKey {
             outcome = self.wait_until_first(prefix) => return outcome,
             () = stopped => {}
         }
-        // Delete the key before answering. The client's next call uses the same key, and a late
-        // deletion would take the lock from it.
+        // Delete the key before answering, because the process exits after its last answer.
         if std::mem::take(&mut self.delete_on_drop) {
             self.leave().await;
         }
@@ -299,34 +322,22 @@ impl QueuedKey {
         net.shared.usage.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
     }
 
-    /// Returns the future that deletes the key.
+    /// Returns the future that deletes the key, unless a later call has written the key.
     fn leave(&self) -> impl Future<Output = ()> + use<> {
         let caller = self.caller.clone();
         let mut leave = lock_queue::leave(&self.key, self.created);
-        // Without a leader, the deletion can take effect seconds later. The client may have repeated
-        // its call on another member by then, and must not lose a lock that it has got there.
-        if caller.net.member.view.leader() == 0 {
-            leave = self.unless_first(leave);
-        }
+        leave.compare.push(pb::Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: self.key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(TargetUnion::ModRevision(self.written)),
+        });
         async move {
             // Delete the key even if the token was revoked, or the key would block the queue. If
             // this fails, the key expires with its lease.
             let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
         }
-    }
-
-    /// Wraps a transaction, so that it runs only if an older key is in the queue.
-    fn unless_first(&self, txn: pb::TxnRequest) -> pb::TxnRequest {
-        let queue = lock_queue::head(&self.prefix);
-        let none_is_older = pb::Compare {
-            result: CompareResult::Greater.into(),
-            target: CompareTarget::Create.into(),
-            key: queue.key,
-            range_end: queue.range_end,
-            target_union: Some(TargetUnion::CreateRevision(self.created - 1)),
-        };
-        let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(txn)) };
-        pb::TxnRequest { compare: vec![none_is_older], success: Vec::new(), failure: vec![nested] }
     }
 
     /// Keeps the key instead of deleting it on drop.
