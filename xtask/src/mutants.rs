@@ -1,6 +1,6 @@
 //! `cargo xtask mutants`: runs the simulator with each mutant (the program `etch-mutants`), then
 //! the tests that must catch the remaining mutants. A mutant is a deliberately reintroduced bug.
-//! Not here: the list of mutants (`etch_disk::mutants`).
+//! Not here: the list of mutants (`etch_mutant`).
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

@@ -12,12 +12,13 @@ const LINES_MAX: usize = 700;
 const ARROWS: &[(&str, &[&str])] = &[
     ("api", &[]),
     ("gotext", &[]),
-    ("disk", &["api"]),
-    ("state", &["api", "disk"]),
-    ("raft-node", &["api", "disk", "state"]),
+    ("mutant", &[]),
+    ("disk", &["api", "mutant"]),
+    ("state", &["api", "disk", "mutant"]),
+    ("raft-node", &["api", "disk", "mutant", "state"]),
     ("auto-join-types", &[]),
-    ("auto-join", &["auto-join-types", "disk", "state"]),
-    ("archive", &["api", "disk", "state", "raft-node", "gotext"]),
+    ("auto-join", &["auto-join-types", "mutant", "state"]),
+    ("archive", &["api", "disk", "mutant", "state", "raft-node", "gotext"]),
     ("archive-store", &["archive", "config", "disk", "http-client", "net", "tls", "gotext"]),
     (
         "archive-tool",
@@ -129,7 +130,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "utl",
         ],
     ),
-    ("sim", &["api", "archive", "disk", "state", "raft-node", "auto-join"]),
+    ("sim", &["api", "archive", "disk", "mutant", "state", "raft-node", "auto-join"]),
     ("torture", &["api", "disk", "sim"]),
 ];
 

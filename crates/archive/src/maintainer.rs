@@ -7,7 +7,7 @@ mod listing;
 
 use std::sync::Arc;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use self::listing::Listing;
 use crate::ages::Ages;

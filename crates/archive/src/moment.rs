@@ -1,6 +1,6 @@
 //! Parses moments (points in history to restore), and finds the timeline and bases for a moment.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

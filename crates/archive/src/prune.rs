@@ -4,7 +4,7 @@
 //! therefore never leaves a base that cannot be replayed.
 
 use bytes::Bytes;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::ages::Ages;
 use crate::catalog::PAGE;

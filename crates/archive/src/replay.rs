@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
 use etch_disk::fs::{Disk, File, Open};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::lease::LessorConfig;
 use etch_state::mvcc::{self, KeyValue, Revision};
 use etch_state::{State, StateConfig};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use sha2::{Digest as _, Sha256};
 
 use crate::format::{self, DELETED, Fingerprint, Manifest, TIMELINES, VERSION, hex};

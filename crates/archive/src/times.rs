@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Jump, Period, periods};
 use crate::format::Header;

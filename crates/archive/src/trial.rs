@@ -8,7 +8,7 @@ mod audit;
 
 use std::cell::Cell;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::findings::Hole;
 use crate::moment::Until;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::Entry;
-use etch_disk::mutant;
 use etch_disk::wal::{Tail, WalError};
+use etch_mutant::mutant;
 use etch_raft_node::Position;
 
 use self::timeline::{Knowledge, Lookup};

@@ -4,7 +4,7 @@
 //! its own new URL into the member table. `identity` decides whether a member may start at a new
 //! URL.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::label;

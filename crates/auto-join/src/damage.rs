@@ -4,7 +4,7 @@
 //! quorum has removed it. It also keeps serving clients while no intact voter can. After the
 //! removal, `join` adds the process as a new member.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::label;

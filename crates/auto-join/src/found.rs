@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::Agent;
 use crate::{Answer, CommandError, Entry, Machine, Mode, State, Survey};

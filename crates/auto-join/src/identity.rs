@@ -3,7 +3,7 @@
 //! The directory may be left over from an installation, swapped, cloned or rolled back. Raft
 //! detects none of these cases reliably.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::survey::label;
 use crate::{Answer, List, MemberStatus, Mode, Row, Settings, State, Stored, Survey, majority};

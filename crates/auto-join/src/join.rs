@@ -4,7 +4,7 @@
 //! learner. Each round begins by querying the cluster, so a crash at any step needs no journal.
 //! `serve` promotes the learner afterwards.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::{label, labels};

@@ -3,7 +3,7 @@
 //! A listed voter is never removed here. Removing it would not improve fault tolerance, and would
 //! turn a reboot into a repair.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::label;

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::agent::Agent;
 use crate::survey::labels;

@@ -4,7 +4,6 @@
 //! - `wal`: the write-ahead log.
 //! - `snap`: raft snapshot files.
 //! - `backend`: the B+tree database file.
-//! - `mutants`: known bugs that tests can switch on.
 //!
 //! This crate uses no threads, clocks or sockets. See `docs/internals/format.md` for the formats.
 
@@ -13,6 +12,5 @@
 
 pub mod backend;
 pub mod fs;
-pub mod mutants;
 pub mod snap;
 pub mod wal;

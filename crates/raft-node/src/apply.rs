@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::State;
 use etch_state::mvcc::Step;
 use raft::eraftpb::{Entry, EntryType};

@@ -3,7 +3,7 @@
 
 use std::mem;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::State;
 
 use crate::Caller;

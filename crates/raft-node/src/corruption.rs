@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::mvcc::{HashKv, Store};
 
 use crate::comparison::{self, Part};

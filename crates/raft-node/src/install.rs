@@ -5,8 +5,8 @@ use std::io;
 
 use etch_api::pb::raftpb;
 use etch_disk::backend::Batch;
-use etch_disk::mutant;
 use etch_disk::wal;
+use etch_mutant::mutant;
 use etch_state::configuration::Configuration;
 use etch_state::{Incoming, Replaced};
 use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};

@@ -2,7 +2,7 @@
 //! is removed.
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::Reply;
 use etch_state::members::Member;
 use prost::Message as _;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use etch_api::Error;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::version::Version;
 use etch_state::{SharedState, State};
 use raft::eraftpb::{ConfState, HardState, Message};

@@ -3,7 +3,7 @@
 
 use etch_api::Error;
 use etch_api::pb::raftpb;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;

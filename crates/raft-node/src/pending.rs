@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::auth::SORTS_LIKE_ETCD;
 
 use crate::seed::mix;

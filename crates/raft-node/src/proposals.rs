@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind, encode_entry_from};
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message};
 

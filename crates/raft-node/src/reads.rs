@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use bytes::Bytes;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::tuning::{PEER_READS_MAX, READ_INDEX_RETRY_MS, READ_OVERLAP_MIN_MS, READ_ROUNDS_MAX};
 

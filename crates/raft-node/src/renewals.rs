@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::{Reply, changed_lease};
 use raft::eraftpb::{Entry, EntryType};
 

@@ -5,7 +5,7 @@ use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use etch_api::pb::membershippb::ClusterVersionSetRequest;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::State;
 use etch_state::auth::ROOT;
 use etch_state::members::Member;

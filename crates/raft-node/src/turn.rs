@@ -3,8 +3,8 @@
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfState;
-use etch_disk::mutant;
 use etch_disk::wal;
+use etch_mutant::mutant;
 use etch_state::Reply;
 use raft::eraftpb::{Entry, Message, MessageType};
 

@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, MessageType as Kind};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use raft::eraftpb::{self, MessageType};
 
 use crate::convert::{change_for_raft, change_from_raft, entry_to_raft, entry_to_wal};

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::backend::{Batch, Bucket, Snapshot};
-use etch_disk::mutant;
 use etch_disk::snap::MemberRecord;
+use etch_mutant::mutant;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 

@@ -7,7 +7,7 @@
 use std::io;
 
 use etch_disk::backend::{Batch, Bucket, Snapshot};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::mvcc::Revision;

@@ -12,7 +12,7 @@ use etch_api::Error;
 use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
 use etch_disk::fs::Disk;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use serde::Serialize;
 
 use crate::alarm::Alarms;

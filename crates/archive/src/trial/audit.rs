@@ -1,7 +1,7 @@
 //! Checks that the whole retention period is still restorable. The audit checks that all objects
 //! are listed, and reads one old base and its segments as a sample.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Run;
 use crate::catalog::BaseNames;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Uploader;
 use crate::format::{Fingerprint, VERSION};

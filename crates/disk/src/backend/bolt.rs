@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use etch_mutant::mutant;
+
 use super::commit::Moves;
 use super::damage::{Damage, Signal};
 use super::shrink::CUT;
@@ -14,7 +16,6 @@ use super::snapshot::{Root, Snapshot};
 use super::space::Space;
 use super::{Backend, Batch, Bucket, Committed, Received, Replacement, Shrunk};
 use crate::fs::{File, Mapping};
-use crate::mutant;
 
 /// etcd's `db` file.
 pub struct Bolt {

@@ -4,6 +4,8 @@
 use std::io;
 use std::sync::Arc;
 
+use etch_mutant::mutant;
+
 use super::batch::Write;
 use super::bolt::Writer;
 use super::meta::{Meta, NO_FREELIST};
@@ -13,7 +15,6 @@ use super::snapshot::{Root, find};
 use super::tree::{Act, Merge, NewRoot, Op, Root as TreeRoot};
 use super::walk::freelist_pages;
 use super::{Batch, Bucket, Committed};
-use crate::mutant;
 
 /// Longest key that bbolt accepts.
 const MAX_KEY: usize = 32_768;

@@ -3,9 +3,10 @@
 use std::io;
 use std::ops::Range;
 
+use etch_mutant::mutant;
+
 use super::Snapshot;
 use super::meta::Meta;
-use crate::mutant;
 
 impl Snapshot {
     /// Reads from this snapshot as if it were a standalone database file of [`Snapshot::size`]

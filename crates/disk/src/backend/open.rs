@@ -5,6 +5,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use etch_mutant::mutant;
+
 use super::Bucket;
 use super::bolt::{Bolt, Writer};
 use super::checksum::{SUM, TRAILER, write_trailer};
@@ -15,7 +17,6 @@ use super::snapshot::{Root, Snapshot, Source};
 use super::space::{Census, Space};
 use super::walk::{KeyRows, walk};
 use crate::fs::{Disk, File, Open};
-use crate::mutant;
 
 /// Options for creating, growing and verifying the database file.
 #[derive(Clone, Debug)]

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use etch_mutant::mutant;
+
 use super::Bucket;
 use super::cursor::{Cursor, Position};
 use super::damage::{Damage, Findings};
@@ -14,7 +16,6 @@ use super::page::{
 use super::space::Census;
 use super::{read_ahead, walk};
 use crate::fs::{File, Mapping};
-use crate::mutant;
 
 /// The per-file state that all roots of a database file share.
 pub(super) struct Source {

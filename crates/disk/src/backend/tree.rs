@@ -8,11 +8,12 @@
 
 use std::io;
 
+use etch_mutant::mutant;
+
 use super::checksum::Trailer;
 use super::damage::{Damage, Findings};
 use super::output::{Item, OVERHEAD, Output, node_size};
 use super::page::{ELEMENT, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
-use crate::mutant;
 
 /// An operation on a key.
 #[derive(Clone, Copy)]

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use crc32c::crc32c;
 use etch_api::pb::raftpb::Snapshot;
 use etch_api::pb::{snappb, walpb};
+use etch_mutant::mutant;
 use prost::Message;
 
 use crate::fs::{Disk, Open, read_all};
-use crate::mutant;
 
 mod v2;
 

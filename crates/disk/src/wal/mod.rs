@@ -15,9 +15,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
+use etch_mutant::mutant;
 
 use crate::fs::{Disk, File, sync_dir_above};
-use crate::mutant;
 
 mod error;
 mod open;

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
+use etch_mutant::mutant;
 
 use super::read::{Position, Step};
 use super::segment::{self, SegmentName, segments};
 use super::window::{self, Ending, WINDOW, Window};
 use super::{Held, Options, RecordKind, Wal, WalError, in_file, record};
 use crate::fs::{Disk, Open};
-use crate::mutant;
 
 /// The number of segments that a reader opens in advance, so that a concurrent purge cannot remove
 /// them.

@@ -5,9 +5,10 @@
 //! zeros after its tail. So a torn write shows as zeros from the start of a sector; anything else is
 //! corruption. Only the last segment can be torn, as only it has bytes that were never acknowledged.
 
+use etch_mutant::mutant;
+
 use super::RecordKind;
 use super::record::{self, FRAME, Raw, SECTOR};
-use crate::mutant;
 
 const PAST_THE_END: &str = "a record goes on past the end of the file";
 const MISSING_SECTOR: &str = "a sector of a record is missing";

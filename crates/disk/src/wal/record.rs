@@ -4,9 +4,8 @@
 use crc32c::crc32c_append;
 use etch_api::pb::raftpb::{Entry, HardState};
 use etch_api::pb::walpb::Snapshot;
+use etch_mutant::mutant;
 use prost::Message;
-
-use crate::mutant;
 
 /// The record type for metadata: the member ID and cluster ID.
 pub const METADATA: u8 = 1;

@@ -11,13 +11,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use etch_api::pb::raftpb::Entry;
+use etch_mutant::mutant;
 
 use super::read::Step;
 use super::segment::{SegmentName, segments};
 use super::window::Window;
 use super::{RecordKind, WalError, in_file, record};
 use crate::fs::{Disk, File, Open};
-use crate::mutant;
 
 /// The size of each read. It is small because reading past the last record fills the page cache
 /// ahead of the writer.

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::{Answer, Compared, Copied, Part};
 

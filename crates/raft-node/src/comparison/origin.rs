@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use etch_disk::fs::{Disk, Open, read_all};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use serde::{Deserialize, Serialize};
 
 /// The name of the file in `member/` that marks the data as an unverified snapshot.

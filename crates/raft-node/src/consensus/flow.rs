@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::mem::{self, size_of};
 
 use etch_api::pb::raftpb;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, RawNode};
 

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::tuning::{APPENDS_IN_FLIGHT_MAX, WINDOWS_PER_PEER_QUEUE};
 

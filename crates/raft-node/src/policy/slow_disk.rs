@@ -1,7 +1,7 @@
 //! How a member reacts to its own slow disk. A leader transfers its leadership only if the others
 //! are faster: if all disks are slow, another leader would be no better.
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::tuning::SPLIT_VOTE_PAUSE_WRITES;
 

@@ -7,7 +7,7 @@ use std::mem::{self, size_of};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, MessageType};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::digest::Digest;
 
 use super::message::{End, Heartbeat, Message, Resume, hash};

@@ -6,7 +6,7 @@ use etch_api::decode::decode;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Status};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use etch_state::Reply;
 use etch_state::lease::RenewError;
 use prost::Message as _;

@@ -5,7 +5,7 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::view::Access::{Read, Write};
 use super::{View, Who};

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etch_disk::backend::Batch;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 pub(crate) use apply::changes_auth;
 pub use grant::GrantPlan;

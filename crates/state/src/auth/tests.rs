@@ -512,7 +512,7 @@ fn a_held_view_is_renewed_when_there_is_a_newer_one() {
 #[cfg(feature = "mutants")]
 #[test]
 fn each_old_bug_is_found() {
-    use etch_disk::mutants::{self, Mutant};
+    use etch_mutant::Mutant;
     let guards: [(Mutant, fn()); 7] = [
         (Mutant::AuthWithoutIndex, i11651_a_restart_brings_the_same_users_at_the_same_revision),
         (Mutant::StalePermissions, i14571_permissions_are_those_of_the_snapshot),
@@ -526,9 +526,9 @@ fn each_old_bug_is_found() {
         (Mutant::NestedTxnUnchecked, cve_2026_33343_every_branch_is_checked_however_deep),
     ];
     for (mutant, guard) in guards {
-        mutants::set(Some(mutant));
+        etch_mutant::set(Some(mutant));
         let found = std::panic::catch_unwind(guard).is_err();
-        mutants::set(None);
+        etch_mutant::set(None);
         assert!(found, "{} goes by unseen", mutant.name());
     }
 }

@@ -11,7 +11,7 @@ use etch_api::Error;
 use etch_api::pb::authpb;
 use etch_api::pb::authpb::permission::Type;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use prost::Message;
 
 use super::ranges::Ranges;

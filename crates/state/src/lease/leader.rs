@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Lessor;
 use super::deadline::{EXPIRED, UNARMED, later};

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::leasepb;
 use etch_disk::backend::{Batch, Bucket};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 use prost::Message;
 
 use crate::mvcc::LeaseHook;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::deadline::Deadline;
 use crate::digest::hash_row;

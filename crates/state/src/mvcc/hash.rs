@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etch_api::Error;
 use etch_disk::backend::Bucket;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::index::Walked;
 use super::read::{IsCanceled, Pinned, ReadError, Reading, View as _};

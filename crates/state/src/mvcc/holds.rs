@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 /// The revisions that running reads need.
 #[derive(Debug)]

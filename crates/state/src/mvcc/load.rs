@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Revision;
 use super::compact::Job;

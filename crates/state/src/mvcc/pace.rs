@@ -2,7 +2,7 @@
 //! work that is done regardless of pauses and commits. Steps and writes take turns, so a compaction keeps up with any
 //! rate of writes, or slows them down. Not here: the work itself (`compact`), the length of a pause (`node`).
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 /// A unit of work is a key of the index, a stored change, or this many bytes of values.
 const UNIT_BYTES: usize = 1 << 10;

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::ControlFlow;
 
 use etch_disk::backend::{AT_ONCE, Bucket, Damage, DamagedRow, Paging, Revisions, Snapshot};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Revision;
 use super::revision::REVISION_LEN;

@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 use etch_api::pb::etcdserverpb::TxnRequest;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::{Error, wire};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::compare::{Choice, choose};
 use super::{

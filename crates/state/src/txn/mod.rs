@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use etch_api::range::KeyRange;
 use etch_api::{Error, wire};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use crate::mvcc::{
     IsCanceled, KeyValue, LeaseHook, Paging, Query, ReadError, Reading, Store, View, WriteBatch,

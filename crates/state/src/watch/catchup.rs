@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
 use etch_api::KeyRange;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::deliver::{Events, batch, send};
 use super::hub::Hub;

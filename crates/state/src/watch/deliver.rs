@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::message::{EventBatch, OutMessage, fragments};
 use super::queue::recycle;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use etch_api::wire;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Deferred;
 

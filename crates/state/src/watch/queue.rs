@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::Wake;
 use crate::mvcc::Event;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::WatchCreateRequest;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::{Error, KeyRange, Status};
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::hub::Hub;
 use super::queue::{CHUNKS, Delivery, Doorbell, Gap, Queue, QueueBound};

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 /// The most streams that are woken in one round.
 const STREAMS_PER_ROUND: usize = 32;

@@ -1,6 +1,6 @@
 //! Switches on one mutant after the other, and checks that the simulator finds it: the first part of `cargo xtask
 //! mutants`. It also lists the mutants that are left to tests. Not here: the list of all mutants
-//! (`etch_disk::mutants`), and running those tests (`xtask`).
+//! (`etch_mutant`), and running those tests (`xtask`).
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_mutant::Mutant;
 use etch_sim::params::Options;
 use etch_sim::run::{Report, run};
 
@@ -208,9 +208,9 @@ fn named(text: &str) -> Result<Mutant, String> {
 
 /// Runs one seed, with or without the mutant.
 fn world(bug: Mutant, put_back: bool, seed: u64, ms: u64) -> Report {
-    mutants::set(put_back.then_some(bug));
+    etch_mutant::set(put_back.then_some(bug));
     let report = run(&Options { load_ms: ms, ..Options::new(seed) });
-    mutants::set(None);
+    etch_mutant::set(None);
     report
 }
 

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use etch_disk::mutants::{self, Mutant};
+use etch_mutant::Mutant;
 
 use crate::check::Tally;
 use crate::{report, rows, sequences, tail};
@@ -45,9 +45,9 @@ const BUGS: &[(Mutant, &str)] = &[
 
 /// Runs a test with a mutant enabled. Returns the failure message, or `None` if the test passes.
 fn caught(bug: Option<Mutant>, check: &Check) -> Option<String> {
-    mutants::set(bug);
+    etch_mutant::set(bug);
     let outcome = catch_unwind(AssertUnwindSafe(check.1));
-    mutants::set(None);
+    etch_mutant::set(None);
     match outcome {
         Ok(Ok(_)) => None,
         Ok(Err(why)) => Some(why),

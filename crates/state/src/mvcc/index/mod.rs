@@ -24,7 +24,7 @@ mod types;
 mod usage;
 mod walk;
 
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 pub use build::Builder;
 pub use changes::RangeChanges;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use etch_disk::fs::prefetch;
-use etch_disk::mutant;
+use etch_mutant::mutant;
 
 use super::arena::{Arena, NONE};
 use super::keys::grow;

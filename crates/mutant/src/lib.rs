@@ -1,18 +1,21 @@
 //! Mutants: past bugs of etcd and etch that can be switched on, to prove that the tests detect
 //! them.
 //!
-//! This file has the list and the switch. Each bug is implemented by a [`mutant!`](crate::mutant)
+//! This crate has the list and the switch. Each bug is implemented by a [`mutant!`]
 //! call next to the correct code.
 //!
 //! A mutant can be on only with the cargo feature `mutants` and with debug assertions. Otherwise the compiler drops
 //! them all. The feature alone would not do: `cargo test --release` enables it, also for `target/release/etch`.
 
+#![forbid(unsafe_code)]
+
 /// Evaluates the expression if the named [`Mutant`] is on. Write the correct code first, as if there were no mutant,
 /// and then one line that overwrites a value or returns early:
 ///
 /// ```
-/// # use etch_disk::mutant;
-/// # let (is_sole_voter, is_leader) = (false, true);
+/// # use etch_mutant::mutant;
+/// # let is_sole_voter = false;
+/// # let is_leader = true;
 /// let mut may_answer = is_leader && is_sole_voter;
 /// mutant!(StaleLeader, may_answer = is_leader);
 /// # assert!(!may_answer);
@@ -20,7 +23,7 @@
 #[macro_export]
 macro_rules! mutant {
     ($name:ident, $bug:expr) => {
-        if $crate::mutants::is_on($crate::mutants::Mutant::$name) {
+        if $crate::is_on($crate::Mutant::$name) {
             $bug;
         }
     };
@@ -209,7 +212,7 @@ fn everywhere() -> Option<Mutant> {
     })
 }
 
-/// Returns whether the bug is switched on. Only for use by [`mutant!`](crate::mutant).
+/// Returns whether the bug is switched on. Only for use by [`mutant!`].
 #[doc(hidden)]
 #[cfg(feature = "mutants")]
 #[cfg_attr(not(debug_assertions), inline(always))]
@@ -217,7 +220,7 @@ pub fn is_on(mutant: Mutant) -> bool {
     cfg!(debug_assertions) && ON.with(|on| on.get()).or_else(everywhere) == Some(mutant)
 }
 
-/// Always false without the `mutants` feature. Only for use by [`mutant!`](crate::mutant).
+/// Always false without the `mutants` feature. Only for use by [`mutant!`].
 #[doc(hidden)]
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
