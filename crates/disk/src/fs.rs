@@ -1,7 +1,8 @@
 //! The file system abstraction through which all storage I/O goes.
 //!
 //! [`Disk`], [`File`] and [`Mapping`] are implemented for the real file system in `real`, and for
-//! an in-memory file system with simulated crashes in `mem`.
+//! an in-memory file system with simulated crashes in `mem`. Only tests use `mem`, which needs the
+//! cargo feature `mem-fs`.
 //!
 //! The traits have only the operations that the file formats need, so that a simulation can lose,
 //! tear, reorder or fail each of them.
@@ -12,11 +13,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 mod map;
+#[cfg(any(test, feature = "mem-fs"))]
 pub mod mem;
 pub mod real;
 mod residency;
 
 pub use map::prefetch;
+#[cfg(any(test, feature = "mem-fs"))]
 pub use mem::MemDisk;
 pub use real::RealDisk;
 
@@ -122,7 +125,7 @@ pub trait File: Send + Sync {
 }
 
 /// A read-only view of the start of a file: a memory mapping for a real file, or a copy for
-/// [`MemDisk`].
+/// `MemDisk`.
 pub trait Mapping: Send + Sync {
     /// The bytes of the view.
     fn bytes(&self) -> &[u8];
