@@ -11,9 +11,9 @@ use raft::eraftpb::{ConfChange, ConfState, Entry, HardState, Message, MessageTyp
 use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
 
 use self::flow::Flow;
+use crate::config::Config;
 use crate::convert;
 use crate::log::Log;
-use crate::node::Config;
 use crate::output::Role;
 use crate::seed::mix;
 use crate::status::{Progress, RaftStatus};

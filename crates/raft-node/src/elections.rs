@@ -18,19 +18,19 @@ const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 impl<T: Caller> Node<T> {
     /// Advances raft's timers by one heartbeat interval.
     pub(crate) fn tick(&mut self) {
-        self.feeds.tick(self.clock.now_ms);
+        self.feeds.tick(self.now_ms);
         if self.follower.is_some() {
             return self.tick_follower();
         }
         self.forget_silent_leader();
         let term = self.raft.term();
-        if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.clock.now_ms, term) {
+        if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.now_ms, term) {
             return;
         }
         if !self.raft.is_leader() && !self.may_campaign() {
             self.raft.tick_without_election();
         } else if self.raft.tick() {
-            self.notes.push(Note::Election(term));
+            self.outbox.note(Note::Election(term));
         }
     }
 
@@ -47,18 +47,18 @@ impl<T: Caller> Node<T> {
     /// Whether raft may begin an election by itself. A sole voter must wait for its log (`campaign_alone`). While a
     /// snapshot is installed, raft-rs would read entries that are gone.
     pub(crate) fn may_campaign(&self) -> bool {
-        !self.is_sole_voter() && self.installing.is_none()
+        !self.membership.is_sole_voter() && self.installing.is_none()
     }
 
     /// A sole voter campaigns without a timeout, also if it follows a leader that was removed. It first applies the
     /// committed entries, which may change the membership.
     pub(crate) fn campaign_alone(&mut self) {
         // raft-rs elects a sole voter at once, and panics unless its whole log is durable.
-        let is_durable = self.written.in_flight.is_empty()
+        let is_durable = self.wal.is_idle()
             && self.installing.is_none()
             && self.raft.persisted_index() == self.raft.last_index();
         let leader = self.raft.leader();
-        if self.is_sole_voter()
+        if self.membership.is_sole_voter()
             && is_durable
             && (leader == 0 || self.state.members().is_removed(leader))
             && self.view.applied() >= self.raft.committed()
@@ -68,7 +68,7 @@ impl<T: Caller> Node<T> {
     }
 
     fn campaign(&mut self) {
-        self.notes.push(Note::Election(self.raft.term()));
+        self.outbox.note(Note::Election(self.raft.term()));
         self.raft.campaign();
     }
 
@@ -78,7 +78,7 @@ impl<T: Caller> Node<T> {
     /// makes this member follow it again.
     pub fn process_ended(&mut self, member: u64) {
         let us = self.config.id;
-        let voters = &self.conf_state.voters;
+        let voters = self.membership.voters();
         let is_our_leader = member == self.raft.leader() && member != us;
         if !is_our_leader || !self.config.pre_vote || !voters.contains(&us) {
             return;
@@ -88,14 +88,14 @@ impl<T: Caller> Node<T> {
         let rank = Rank { before, voters: others.count() as u64 };
         let term = self.raft.term();
         let silent_ticks = self.raft.silent_ticks();
-        self.fast_election.start(self.clock.now_ms, term, rank, silent_ticks);
+        self.fast_election.start(self.now_ms, term, rank, silent_ticks);
         self.raft.forget_leader();
     }
 
     /// Campaigns if this member's slot in a fast election has come.
     pub(crate) fn campaign_fast(&mut self) {
         let has_leader = self.raft.leader() != 0;
-        let is_due = self.fast_election.poll(self.clock.now_ms, self.raft.term(), has_leader);
+        let is_due = self.fast_election.poll(self.now_ms, self.raft.term(), has_leader);
         // This member may have been removed meanwhile.
         if is_due && self.may_campaign() && self.raft.is_voter() {
             self.campaign();
@@ -112,7 +112,7 @@ impl<T: Caller> Node<T> {
 
     /// Whether to ignore a vote request because its sender would not extend leases for a fast election.
     pub(crate) fn is_premature_vote(&self, request: &Message) -> bool {
-        self.fast_election.withholds_votes(self.clock.now_ms)
+        self.fast_election.withholds_votes(self.now_ms)
             && is_vote_request(request)
             && request.context != FAST_CONTEXT
             && request.context != TRANSFER_CONTEXT
@@ -132,7 +132,7 @@ impl<T: Caller> Node<T> {
         if !self.raft.is_leader() {
             return Err(Error::NotLeader);
         }
-        if !self.conf_state.voters.contains(&to) {
+        if !self.membership.voters().contains(&to) {
             return Err(Error::BadLeaderTransferee);
         }
         if to != self.config.id {
@@ -144,7 +144,7 @@ impl<T: Caller> Node<T> {
     /// Transfers the leadership to the most advanced live voter if this leader's disk delays the cluster.
     pub(crate) fn transfer_if_slow(&mut self) {
         let raft = &self.raft;
-        let now_ms = self.clock.now_ms;
+        let now_ms = self.now_ms;
         let lag = Lag {
             log: raft.is_leader() && raft.committed() > raft.persisted_index(),
             tree: raft.is_leader() && !self.has_room_for(self.applier.tail()),
@@ -152,7 +152,7 @@ impl<T: Caller> Node<T> {
         if !self.slow_disk.wants_transfer(now_ms, lag) {
             return;
         }
-        let others = self.conf_state.voters.iter().filter(|id| **id != self.config.id);
+        let others = self.membership.voters().iter().filter(|id| **id != self.config.id);
         let live = others.filter_map(|id| raft.replica(*id)).filter(|voter| voter.is_active);
         let best = live.max_by_key(|voter| (voter.matched, voter.id));
         if let Some(best) = best.filter(|voter| voter.matched >= raft.committed()) {

@@ -81,7 +81,7 @@ impl<T: Caller> Node<T> {
             removed: members.removed().collect(),
             version: members.version(),
         };
-        *recorded_by = Some(self.written.handed_out + 1);
+        *recorded_by = Some(self.wal.next_sequence());
         let entries = entries.iter().map(convert::entry_to_wal).collect();
         let batch = wal::Batch { entries, hard_state: None };
         self.hand_out_write(
@@ -99,10 +99,10 @@ impl<T: Caller> Node<T> {
     /// Takes the new database once the snapshot's WAL record is durable and no commit is running.
     pub(crate) fn next_install(&mut self) -> Option<Incoming> {
         let recorded = self.installing.as_ref()?.recorded_by?;
-        let mut is_recorded = recorded <= self.durable_write();
+        let mut is_recorded = recorded <= self.wal.durable_sequence();
         mutant!(InstallBeforeRecord, is_recorded = true);
         // Changes of the old state must not reach the new file.
-        let mut is_committing = self.tree.is_running;
+        let mut is_committing = self.tree.is_running();
         mutant!(OldCommitAfterInstall, is_committing = false);
         if !is_recorded || is_committing {
             return None;
@@ -127,21 +127,13 @@ impl<T: Caller> Node<T> {
         let corrected = corrected.into_iter().flatten();
         out.notes.extend(corrected.map(|(id, why)| Note::MemberCorrected(id, why)));
         self.applier.restart(index);
-        mutant!(SnapshotKeepsOldVoters, conf_state = self.conf_state.clone());
-        self.conf_state = conf_state;
+        mutant!(SnapshotKeepsOldVoters, conf_state = self.membership.conf_state().clone());
+        self.membership.install(conf_state);
         self.publish_learner();
-        self.tree.index = index;
-        self.tree.snapshot_index = index;
-        self.tree.bytes_since = 0;
-        self.tree.saving = None;
+        self.tree.installed(index);
         self.view.set_snapshot_index(index);
         self.publish_applied(index, term);
-        // The compactions and commits that these callers wait for ended with the old state.
-        let waiting =
-            self.deferred.compactions.drain(..).map(|(_, caller, result)| (caller, result));
-        out.replies.extend(waiting);
-        let committing = self.deferred.committing.drain(..);
-        out.replies.extend(committing.map(|(_, caller, result)| (caller, result)));
+        out.replies.extend(self.deferred.state_replaced());
         out.notes.push(Note::SnapshotInstalled(index));
     }
 }

@@ -11,17 +11,15 @@ impl<T: Caller> Node<T> {
         self.assert_apply_order();
         self.assert_tree(out);
         assert!(
-            !self.is_sole_leader() || self.raft.is_leader() && self.is_sole_voter(),
+            !self.is_sole_leader() || self.raft.is_leader() && self.membership.is_sole_voter(),
             "invariant I8: reads skip the read index on a member that is no majority"
         );
     }
 
     fn assert_durability(&self) {
         let raft = &self.raft;
-        let written = &self.written;
-        let is_unreported = |ready| ready == 0 || ready > written.persisted_ready;
         assert!(
-            written.in_flight.front().is_none_or(|write| is_unreported(write.ready)),
+            !self.wal.was_reported_early(),
             "invariant I1: raft takes a write for durable before its sync"
         );
         let own = raft.is_leader().then(|| raft.replica(self.config.id)).flatten();
@@ -29,14 +27,22 @@ impl<T: Caller> Node<T> {
             own.is_none_or(|own| own.matched <= raft.persisted_index()),
             "invariant I1: the leader counts its own entries before their sync"
         );
-        assert!(written.term <= raft.term(), "invariant I1: the term is below the recorded one");
+        assert!(
+            self.wal.durable_term() <= raft.term(),
+            "invariant I1: the term is below the recorded one"
+        );
     }
 
     fn assert_apply_order(&self) {
         let raft = &self.raft;
         let applied = self.view.applied();
-        let indexes =
-            [raft.applied(), applied, self.applier.queued_to, raft.committed(), raft.last_index()];
+        let indexes = [
+            raft.applied(),
+            applied,
+            self.applier.queued_to(),
+            raft.committed(),
+            raft.last_index(),
+        ];
         assert!(
             indexes.is_sorted(),
             "invariant I1: the indexes reported, applied, queued, committed and appended are {indexes:?}"
@@ -51,20 +57,20 @@ impl<T: Caller> Node<T> {
             let queued = self.applier.queued() as u64;
             assert_eq!(
                 applied + queued,
-                self.applier.queued_to,
+                self.applier.queued_to(),
                 "invariant I3: the queue has a gap"
             );
         }
     }
 
     fn assert_tree(&self, out: &Output<T>) {
-        let indexes = [self.tree.snapshot_index, self.tree.index, self.view.applied()];
+        let indexes = [self.tree.snapshot_index(), self.tree.index(), self.view.applied()];
         assert!(
             indexes.is_sorted(),
             "invariant I2: the indexes of the raft snapshot, the B+tree and the state are {indexes:?}"
         );
         let committing = out.commit.as_ref().map_or(0, |commit| commit.index);
-        let indexes = [committing, self.written.commit, self.raft.committed()];
+        let indexes = [committing, self.wal.durable_commit(), self.raft.committed()];
         assert!(
             indexes.is_sorted(),
             "invariant I4: the commit indexes of the B+tree, the WAL and raft are {indexes:?}"

@@ -11,6 +11,7 @@
 mod apply;
 mod commit;
 pub mod comparison;
+mod config;
 mod consensus;
 mod convert;
 pub mod corruption;
@@ -27,6 +28,7 @@ mod observer;
 mod old_requests;
 mod outcomes;
 mod output;
+mod parts;
 mod peers;
 mod pending;
 mod policy;
@@ -48,9 +50,10 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
+pub use config::Config;
 pub use job::{Done, Job};
 pub use memory::MemoryShares;
-pub use node::{Config, Node};
+pub use node::Node;
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
 pub use recover::{

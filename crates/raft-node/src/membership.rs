@@ -38,7 +38,6 @@ impl<T: Caller> Node<T> {
         if self.installing.is_some() || !self.record_commit(index, out) {
             return false;
         }
-        let was_alone = self.is_alone();
         let Some((state, entry)) = self.applier.next_change() else { return false };
         let change = ConfChange::decode(entry.data.clone())
             .unwrap_or_else(|e| panic!("entry {} is no configuration change: {e}", entry.index));
@@ -47,18 +46,14 @@ impl<T: Caller> Node<T> {
         let outcome = state.apply_change(entry.index, entry.term, &change);
         let mut to_raft = RaftConfChange::default();
         if outcome.is_ok() {
-            to_raft.set_change_type(raft_kind(&change, &self.conf_state.learners));
+            to_raft.set_change_type(raft_kind(&change, self.membership.learners()));
             to_raft.node_id = change.node_id();
             out.notes.extend(member_note(before, record()));
         }
         // Raft gets a refused change as a no-op, so that it accepts the next one.
-        self.conf_state = self.raft.apply_change(&to_raft);
-        let voters = self.conf_state.voters.clone();
-        let learners = self.conf_state.learners.clone();
-        state.set_conf_state(&voters, &learners);
-        if !was_alone {
-            self.shared_commit = self.raft.committed();
-        }
+        let conf_state = self.raft.apply_change(&to_raft);
+        state.set_conf_state(&conf_state.voters, &conf_state.learners);
+        self.membership.change(conf_state, self.raft.committed());
         self.publish_learner();
         out.notes.push(Note::ConfChange(change.r#type(), change.node_id(), outcome.err()));
         if self.state.members().is_removed(self.config.id) {
@@ -99,7 +94,7 @@ impl<T: Caller> Node<T> {
             out.messages.push(wire::to_peer(heartbeat));
         }
         self.raft.forget_leader();
-        let removal = LeaderRemoval::new(self.clock.now_ms + self.config.election_ms);
+        let removal = LeaderRemoval::new(self.now_ms + self.config.election_ms);
         self.resignation = Some(Resignation { removal, answer: None });
     }
 
@@ -116,7 +111,7 @@ impl<T: Caller> Node<T> {
         if let Some(resignation) = &mut self.resignation
             && response.context == REMOVED_CONTEXT
         {
-            resignation.removal.acknowledged(response.from, &self.conf_state.voters);
+            resignation.removal.acknowledged(response.from, self.membership.voters());
         }
         self.finish_resignation();
     }
@@ -124,17 +119,19 @@ impl<T: Caller> Node<T> {
     /// Responds to the request that removed this leader, once a majority knows of the commit, the
     /// deadline has passed or the node has stopped.
     pub(crate) fn finish_resignation(&mut self) {
-        let now_ms = self.clock.now_ms;
-        let voters = &self.conf_state.voters;
+        let now_ms = self.now_ms;
+        let voters = self.membership.voters();
         let is_over = |r: &mut Resignation<T>| self.stopped || r.removal.may_answer(now_ms, voters);
-        self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
+        if let Some((caller, reply)) = self.resignation.take_if(is_over).and_then(|r| r.answer) {
+            self.outbox.reply(caller, reply);
+        }
     }
 
     /// Publishes whether this member is the sole voter, a learner, and an observer.
     pub(crate) fn publish_learner(&self) {
         let is_observer = self.is_observer();
-        self.view.set_sole_voter(self.is_sole_voter());
-        self.view.set_learner(is_observer || self.conf_state.learners.contains(&self.config.id));
+        self.view.set_sole_voter(self.membership.is_sole_voter());
+        self.view.set_learner(is_observer || self.membership.learners().contains(&self.config.id));
         self.view.set_observer(is_observer);
     }
 }

@@ -16,7 +16,7 @@ impl<T: Caller> Node<T> {
     /// Whether the restrictions of an observer apply. They also apply before the member has applied
     /// its own addition and after its removal. Only a promotion ends them.
     pub(crate) fn is_observer(&self) -> bool {
-        self.config.is_observer && !self.conf_state.voters.contains(&self.config.id)
+        self.config.is_observer && !self.membership.voters().contains(&self.config.id)
     }
 
     /// Makes an observer forget a leader that has been silent for an election timeout. A voter

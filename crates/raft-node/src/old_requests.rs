@@ -18,7 +18,7 @@ impl<T: Caller> Node<T> {
     /// Whether a request in etcd 3.5's format was applied after this index, and the cluster version
     /// is above 3.5.
     pub(crate) fn has_old_requests_after(&self, index: u64) -> bool {
-        let is_later = self.tree.old_request > index;
+        let is_later = self.tree.old_request() > index;
         is_later && self.state.members().storage_version().is_some()
     }
 
@@ -26,6 +26,6 @@ impl<T: Caller> Node<T> {
     /// format. A member that needs those entries gets a snapshot.
     pub(crate) fn unreadable_in_memory(&self) -> u64 {
         let has_some = self.has_old_requests_after(self.raft.log().compacted());
-        if has_some { self.tree.old_request } else { 0 }
+        if has_some { self.tree.old_request() } else { 0 }
     }
 }

@@ -28,23 +28,23 @@ impl<T: Caller> Node<T> {
             {
                 self.view.set_refused_txns(self.view.refused_txns() + 1);
             }
-            if let (Some(since_ms), Some(kind)) = (self.own_requests.remove(&id), kind) {
-                out.own.push((kind, self.clock.now_ms.saturating_sub(since_ms)));
+            if let (Some(since_ms), Some(kind)) = (self.pending.take_own(id), kind) {
+                out.own.push((kind, self.now_ms.saturating_sub(since_ms)));
             }
             let caller = self.pending.take(id);
-            let physical = self.deferred.physical.iter().position(|p| *p == id);
-            let physical = physical.map(|at| self.deferred.physical.swap_remove(at));
+            let is_physical = self.deferred.remove_physical(id);
             match effect {
                 // As in etcd, the caller waits for the running compaction: a client that retries
                 // after a timeout must not conclude that the work is done.
                 Effect::None
-                    if physical.is_some()
+                    if is_physical
                         && matches!(result, Err(Error::Compacted))
                         && self.applier.is_compacting() =>
                 {
                     let revision = self.state.store().compact_revision();
-                    let waiting = caller.map(|caller| (revision, caller, result));
-                    self.deferred.compactions.extend(waiting);
+                    if let Some(caller) = caller {
+                        self.deferred.wait_for_compaction(revision, (caller, result));
+                    }
                     continue;
                 }
                 Effect::None => {}
@@ -57,15 +57,20 @@ impl<T: Caller> Node<T> {
                 }
                 Effect::AlarmsChanged => self.alarms_changed(out),
                 Effect::Compaction(revision) => {
-                    self.clock.compaction_due = self.clock.now_ms;
-                    if physical.is_some() {
-                        let waiting = caller.map(|caller| (revision, caller, result));
-                        self.deferred.compactions.extend(waiting);
+                    self.applier.schedule_compaction(self.now_ms);
+                    if is_physical {
+                        if let Some(caller) = caller {
+                            self.deferred.wait_for_compaction(revision, (caller, result));
+                        }
                         continue;
                     }
                 }
                 Effect::ClusterVersion { version, before } => {
-                    self.tree.snapshot_wanted |= Some(version) < before;
+                    // An older etcd refuses a log that mentions a newer version, so a downgrade
+                    // moves the start of the log.
+                    if Some(version) < before {
+                        self.tree.request_snapshot();
+                    }
                     out.notes.push(Note::ClusterVersion { version, before });
                 }
             }
@@ -77,12 +82,10 @@ impl<T: Caller> Node<T> {
 
     /// Raises the alarm for a write beyond the quota. Its caller gets the error when the alarm is applied.
     fn raise_no_space(&mut self, caller: Option<T>, out: &mut Output<T>) {
-        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
-        self.deferred.no_space.extend(caller.map(|caller| (deadline, caller)));
-        if self.deferred.alarm_proposed {
+        let deadline = self.now_ms + self.config.request_timeout_ms;
+        if !self.deferred.wait_for_alarm(caller, deadline) {
             return;
         }
-        self.deferred.alarm_proposed = true;
         out.notes.push(Note::QuotaExceeded);
         let alarm = AlarmRequest {
             action: AlarmAction::Activate.into(),
@@ -94,9 +97,8 @@ impl<T: Caller> Node<T> {
     }
 
     fn alarms_changed(&mut self, out: &mut Output<T>) {
-        self.deferred.alarm_proposed = false;
-        let waiting = self.deferred.no_space.drain(..);
-        out.replies.extend(waiting.map(|(_, caller)| (caller, Err(Error::NoSpace))));
+        let waiting = self.deferred.alarms_changed();
+        out.replies.extend(waiting.map(|caller| (caller, Err(Error::NoSpace))));
     }
 
     /// The compaction to this revision is complete.
@@ -104,9 +106,7 @@ impl<T: Caller> Node<T> {
         out.notes.push(Note::Compacted(revision));
         // The deletions are in the next commit, not in one that is running. Callers of physical
         // compactions wait for the next commit.
-        let next = self.tree.taken + 1;
-        let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
-        self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));
+        self.deferred.compacted(revision, self.tree.last_started() + 1);
     }
 }
 

@@ -40,7 +40,7 @@ impl<T: Caller> Node<T> {
             }
             // The sender retries with the current leader.
             MessageType::MsgReadIndex => {}
-            MessageType::MsgPropose => self.take_proposals(message, self.clock.now_ms),
+            MessageType::MsgPropose => self.take_proposals(message, self.now_ms),
             _ if self.is_premature_vote(&message) => {}
             MessageType::MsgRequestVote => {
                 self.yield_if_split(&message);
@@ -50,7 +50,7 @@ impl<T: Caller> Node<T> {
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);
                 if self.raft.role() == Role::Candidate {
-                    self.notes.push(Note::Election(self.raft.term() - 1));
+                    self.outbox.note(Note::Election(self.raft.term() - 1));
                 }
             }
             MessageType::MsgAppendResponse => {
@@ -97,7 +97,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         let has_entries = !append.entries.is_empty();
-        let now_ms = self.clock.now_ms;
+        let now_ms = self.now_ms;
         self.raft.step_append(append, |response| {
             let is_ack =
                 response.get_msg_type() == MessageType::MsgAppendResponse && !response.reject;
@@ -140,7 +140,7 @@ impl<T: Caller> Node<T> {
     /// Lets a learner on a new disk catch up. A late rejection only makes the leader repeat some entries.
     fn rewind_learner(&mut self, answer: &Message) {
         let is_ours = self.raft.is_leader() && answer.term == self.raft.term();
-        if is_ours && answer.reject && self.conf_state.learners.contains(&answer.from) {
+        if is_ours && answer.reject && self.membership.learners().contains(&answer.from) {
             self.raft.rewind_replica(answer.from, answer.reject_hint);
         }
     }
@@ -173,7 +173,7 @@ impl<T: Caller> Node<T> {
         loop {
             let from = self.config.id;
             let term = self.raft.term();
-            self.reads.answered(self.clock.now_ms, self.raft.take_read_indexes(), |peer, index| {
+            self.reads.answered(self.now_ms, self.raft.take_read_indexes(), |peer, index| {
                 let to = match peer.from {
                     Asker::Member(to) => to,
                     Asker::Replica(link) => return self.feeds.confirm(link, &peer.id, index),
@@ -197,7 +197,7 @@ impl<T: Caller> Node<T> {
         }
         let raft = &mut self.raft;
         let ids = &mut self.round_ids;
-        self.reads.ask(self.clock.now_ms, || {
+        self.reads.ask(self.now_ms, || {
             let id = ids.next();
             raft.request_read_index(id);
             id
@@ -216,15 +216,15 @@ impl<T: Caller> Node<T> {
             self.raft.report_snapshot(member, true);
         } else {
             mutant!(SnapshotFailureUnreported, return);
-            self.snapshot_backoff.add(member, self.clock.now_ms);
+            self.snapshot_backoff.add(member, self.now_ms);
             self.retry_snapshots();
         }
-        self.retention.snapshot_ended(self.clock.now_ms, member, delivered);
+        self.retention.snapshot_ended(self.now_ms, member, delivered);
     }
 
     /// Reports failed transfers to raft when their backoff has passed. Raft then asks for another snapshot.
     pub(crate) fn retry_snapshots(&mut self) {
-        for member in self.snapshot_backoff.due(self.clock.now_ms) {
+        for member in self.snapshot_backoff.due(self.now_ms) {
             self.raft.report_snapshot(member, false);
         }
     }
@@ -232,31 +232,30 @@ impl<T: Caller> Node<T> {
     /// Reports the connected members, each with the time at which it connected. Proposals are
     /// forwarded only to a connected leader, and the times decide which error a timeout gets.
     pub fn set_connected(&mut self, connected: Vec<(u64, u64)>) {
-        self.connected = Some(connected);
+        self.connections.set(connected);
     }
 
-    fn since(&self, member: u64) -> Option<u64> {
+    fn connected_since(&self, member: u64) -> Option<u64> {
         if let Some(follower) = &self.follower {
             return follower.following().map(|(_, since_ms)| since_ms);
         }
-        let Some(connected) = &self.connected else { return Some(0) };
         if member == self.config.id {
             return Some(0);
         }
-        connected.iter().find(|(m, _)| *m == member).map(|(_, since)| *since)
+        self.connections.since_ms(member)
     }
 
     pub(crate) fn is_connected_to(&self, member: u64) -> bool {
-        self.since(member).is_some()
+        self.connected_since(member).is_some()
     }
 
     /// Whether the connections that a proposal needs have existed since this time.
     pub(crate) fn was_connected_since(&self, since_ms: u64) -> bool {
-        let to = |member| self.since(member).is_some_and(|since| since <= since_ms);
+        let to = |member| self.connected_since(member).is_some_and(|since| since <= since_ms);
         if !self.raft.is_leader() {
             return to(self.raft.leader());
         }
-        let voters = &self.conf_state.voters;
+        let voters = self.membership.voters();
         voters.iter().filter(|voter| to(**voter)).count() > voters.len() / 2
     }
 
@@ -272,8 +271,8 @@ impl<T: Caller> Node<T> {
             (_, _, None) => Err(Error::MemberNotFound),
         };
         match verdict {
-            Ok(reply) => self.answers.push((caller, reply)),
-            Err(why) => self.errors.push((caller, why)),
+            Ok(reply) => self.outbox.reply(caller, reply),
+            Err(why) => self.outbox.fail(caller, why),
         }
     }
 }

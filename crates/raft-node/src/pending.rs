@@ -1,6 +1,6 @@
 //! Proposals whose callers wait for a result, until they are applied or have timed out.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use etch_mutant::mutant;
@@ -49,13 +49,37 @@ pub struct Pending<T> {
     slots: VecDeque<Option<Waiting<T>>>,
     waiting: usize,
     bytes: usize,
+    /// The ids of the node's own requests in flight, each with the time at which it was proposed.
+    own: BTreeMap<u64, u64>,
 }
 
 impl<T> Pending<T> {
     /// An empty table. `start_ms` is the wall clock at the start.
     pub fn new(member_id: u64, start_ms: u64, seed: u64) -> Self {
         let ids = Ids::new(member_id, start_ms, seed);
-        Self { base: ids.next, ids, slots: VecDeque::new(), waiting: 0, bytes: 0 }
+        Self {
+            base: ids.next,
+            ids,
+            slots: VecDeque::new(),
+            waiting: 0,
+            bytes: 0,
+            own: BTreeMap::new(),
+        }
+    }
+
+    /// Records that the node itself has proposed the request `id`, to measure its latency.
+    pub fn register_own(&mut self, id: u64, now_ms: u64) {
+        self.own.insert(id, now_ms);
+    }
+
+    /// Forgets the node's own request `id`, and returns the time at which it was proposed.
+    pub fn take_own(&mut self, id: u64) -> Option<u64> {
+        self.own.remove(&id)
+    }
+
+    /// Forgets the node's own requests that were not applied within `timeout_ms`.
+    pub fn expire_own(&mut self, now_ms: u64, timeout_ms: u64) {
+        self.own.retain(|_, since_ms| *since_ms + timeout_ms > now_ms);
     }
 
     /// The number of waiting callers.

@@ -11,10 +11,10 @@ use etch_mutant::mutant;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message};
 
-use crate::apply::Backlog;
 use crate::convert;
 use crate::node::Node;
 use crate::observer;
+use crate::parts::{Backlog, Origin, Queued};
 use crate::tuning::{
     BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
 };
@@ -24,35 +24,6 @@ pub trait Caller {
     /// Whether the call was canceled, or its deadline has passed. Its proposal must not leave this member then: the
     /// client may have written a newer value meanwhile.
     fn has_ended(&self) -> bool;
-}
-
-/// A proposal that raft has not seen.
-#[derive(Debug)]
-pub(crate) struct Queued {
-    origin: Origin,
-    entry: Entry,
-}
-
-impl Queued {
-    /// Whether this member made the proposal in its role as the leader.
-    pub(crate) fn is_leaders_own(&self) -> bool {
-        matches!(self.origin, Origin::Node { as_leader_of: Some(_) })
-    }
-
-    fn forwarded_bytes(&self) -> usize {
-        if matches!(self.origin, Origin::Peer { .. }) { self.entry.data.len() } else { 0 }
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Origin {
-    /// A caller of this member, by the id of its request.
-    Caller(u64),
-    /// This member itself. A proposal that it made as the leader is valid only while it still leads
-    /// in the term `as_leader_of`.
-    Node { as_leader_of: Option<u64> },
-    /// Another member or a replica, whose message arrived at this time and in this term.
-    Peer { arrived_ms: u64, term: u64 },
 }
 
 impl<T: Caller> Node<T> {
@@ -91,7 +62,7 @@ impl<T: Caller> Node<T> {
             self.refuse(caller, why);
             return false;
         }
-        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
+        let deadline = self.now_ms + self.config.request_timeout_ms;
         let is_own = caller.is_none();
         let id = self.pending.register(caller, deadline, body.len());
         let data = encode_entry_from(&Header { id, ..*header }, kind, body);
@@ -101,17 +72,17 @@ impl<T: Caller> Node<T> {
             return false;
         }
         if is_own {
-            self.own_requests.insert(id, self.clock.now_ms);
+            self.pending.register_own(id, self.now_ms);
         }
         let origin = if is_own { Origin::Node { as_leader_of } } else { Origin::Caller(id) };
-        self.proposals.push_back(Queued { origin, entry: Entry { data, ..Entry::default() } });
+        self.proposals.push(origin, Entry { data, ..Entry::default() });
         true
     }
 
     /// Proposes a compaction whose caller waits until its deletions are in the B+tree.
     pub fn propose_physical_compaction(&mut self, header: &Header<'_>, body: &[u8], caller: T) {
         if self.enqueue(header, RequestKind::Compaction, body, Some(caller), None) {
-            self.deferred.physical.push(self.pending.last_id());
+            self.deferred.add_physical(self.pending.last_id());
         }
     }
 
@@ -120,7 +91,7 @@ impl<T: Caller> Node<T> {
         if let Err(why) = self.admit(None) {
             return self.refuse(Some(caller), why);
         }
-        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
+        let deadline = self.now_ms + self.config.request_timeout_ms;
         let id = self.pending.register(Some(caller), deadline, context.len());
         let change = ConfChange::of(id, kind, member, context);
         // Only the leader of a single-member cluster can validate the change before it is applied.
@@ -132,19 +103,18 @@ impl<T: Caller> Node<T> {
             return self.refuse(caller, why);
         }
         let entry = convert::change_for_raft(change.encode_to_vec().into());
-        self.proposals.push_back(Queued { origin: Origin::Caller(id), entry });
+        self.proposals.push(Origin::Caller(id), entry);
     }
 
     /// Queues the proposals that another member or a replica has forwarded. Those beyond the limits are dropped.
     pub(crate) fn take_proposals(&mut self, mut proposal: Message, arrived_ms: u64) {
-        if self.forwarded_bytes >= self.memory.proposals() {
+        if self.proposals.forwarded_bytes() >= self.memory.proposals() {
             return;
         }
         let origin = Origin::Peer { arrived_ms, term: self.raft.term() };
         let room = PENDING_PROPOSALS_MAX.saturating_sub(self.proposals.len());
         for entry in proposal.take_entries().into_iter().take(room) {
-            self.forwarded_bytes += entry.data.len();
-            self.proposals.push_back(Queued { origin, entry });
+            self.proposals.push(origin, entry);
         }
     }
 
@@ -159,16 +129,12 @@ impl<T: Caller> Node<T> {
         // Raft would drop a change of the membership while the previous one is not applied here, although a follower
         // may have answered that one already.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
-        let may_leave = |queued: &mut Queued| {
-            !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
-        };
+        let may_leave = |entry: &Entry| !awaits_apply || entry.entry_type == EntryType::EntryNormal;
         let bytes_max =
             if self.follower.is_some() { FEED_PROPOSAL_BYTES_MAX } else { BATCH_BYTES_MAX };
         while bytes < bytes_max
-            && let Some(queued) = self.proposals.pop_front_if(may_leave)
+            && let Some(Queued { origin, entry }) = self.proposals.pop_if(may_leave)
         {
-            self.forwarded_bytes -= queued.forwarded_bytes();
-            let Queued { origin, entry } = queued;
             if !self.retain(origin) {
                 continue;
             }
@@ -181,7 +147,7 @@ impl<T: Caller> Node<T> {
         if entries.is_empty() {
             return;
         }
-        self.group_commit.batch_sent(self.clock.now_ms, last_id);
+        self.group_commit.batch_sent(self.now_ms, last_id);
         self.raft.propose(entries);
     }
 
@@ -202,8 +168,8 @@ impl<T: Caller> Node<T> {
         // A sole voter ignores `tail_bytes` here, because its proposals have already passed
         // admission.
         let Backlog { changes, bytes } = self.applier.backlog();
-        let has_room =
-            !self.is_behind() || self.is_sole_voter() && self.memory.holds_changes(changes, bytes);
+        let has_room = !self.is_behind()
+            || self.membership.is_sole_voter() && self.memory.holds_changes(changes, bytes);
         self.raft.is_leader()
             && !self.raft.is_transferring_leadership()
             && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.uncommitted())
@@ -220,7 +186,7 @@ impl<T: Caller> Node<T> {
                 let why = match self.pending.get(id) {
                     None => return false,
                     Some((caller, _)) if caller.has_ended() => Error::Canceled,
-                    Some((_, deadline_ms)) if deadline_ms > self.clock.now_ms => return true,
+                    Some((_, deadline_ms)) if deadline_ms > self.now_ms => return true,
                     // etcd accepts a proposal as soon as it knows a leader, and returns a different
                     // error if the proposal has timed out without a leader.
                     Some(_) if self.raft.leader() == 0 => Error::DeadlineExceeded,
@@ -242,7 +208,7 @@ impl<T: Caller> Node<T> {
                 let config = &self.config;
                 let timeout_ms =
                     if leads_in(term) { config.request_timeout_ms } else { config.election_ms };
-                self.clock.now_ms < arrived_ms + timeout_ms
+                self.now_ms < arrived_ms + timeout_ms
             }
         }
     }
@@ -250,10 +216,9 @@ impl<T: Caller> Node<T> {
     /// Drops the queued proposals whose calls have ended, and ends the calls whose timeout has passed.
     pub(crate) fn expire_proposals(&mut self) {
         let mut proposals = mem::take(&mut self.proposals);
-        proposals.retain(|queued| self.retain(queued.origin));
-        self.forwarded_bytes = proposals.iter().map(Queued::forwarded_bytes).sum();
+        proposals.retain(|origin| self.retain(origin));
         self.proposals = proposals;
-        let now = self.clock.now_ms;
+        let now = self.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         let mut late = Vec::new();
         let mut due_ms = now;
@@ -262,20 +227,20 @@ impl<T: Caller> Node<T> {
         for (id, deadline_ms, caller) in late {
             self.fail(id, caller, self.timeout_error(deadline_ms));
         }
-        self.own_requests.retain(|_, since_ms| *since_ms + timeout_ms > now);
+        self.pending.expire_own(now, timeout_ms);
         self.view.set_pending(self.pending.len() as u64);
     }
 
     fn fail(&mut self, id: u64, caller: T, why: Error) {
-        self.deferred.physical.retain(|physical| *physical != id);
+        self.deferred.remove_physical(id);
         self.view.set_failed(self.view.failed() + 1);
-        self.errors.push((caller, why));
+        self.outbox.fail(caller, why);
     }
 
     /// The error for a proposal that was not applied by its deadline.
     fn timeout_error(&self, deadline_ms: u64) -> Error {
         let began = deadline_ms.saturating_sub(self.config.request_timeout_ms);
-        let led_since = self.clock.led_since;
+        let led_since = self.leadership.led_since_ms();
         if began < led_since && began + 2 * self.config.election_ms > led_since {
             return Error::TimeoutDueToLeaderFail;
         }
@@ -289,10 +254,10 @@ impl<T: Caller> Node<T> {
     /// The time until which group commit holds the queued proposals. A sole voter's proposals are
     /// batched by its WAL writes instead.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
-        if self.proposals.is_empty() || self.is_sole_voter() {
+        if self.proposals.is_empty() || self.membership.is_sole_voter() {
             return None;
         }
-        self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())
+        self.group_commit.hold_until(self.now_ms, self.is_batch_in_flight())
     }
 
     /// Whether the last batch is still uncommitted; on a follower, unanswered.
@@ -326,7 +291,7 @@ impl<T: Caller> Node<T> {
 
     fn refuse(&mut self, caller: Option<T>, why: Error) {
         if let Some(caller) = caller {
-            self.errors.push((caller, why));
+            self.outbox.fail(caller, why);
         }
     }
 }

@@ -347,15 +347,19 @@ fn a_raft_snapshot_is_due_after_many_bytes_as_well() {
     world.put("a", 1);
     world.settle();
     assert_eq!(world.node.view().snapshot_index(), before);
-    world.node.tree.bytes_since = RAFT_SNAPSHOT_BYTES - 1;
+    let counted = world.node.tree.bytes_since_snapshot();
+    world.node.tree.count_entries(RAFT_SNAPSHOT_BYTES - 1 - counted, None);
     world.put("a", 2);
     world.settle();
     assert!(world.node.view().snapshot_index() > before);
-    assert!(world.node.tree.bytes_since < 1000, "it counts from there");
+    assert!(world.node.tree.bytes_since_snapshot() < 1000, "it counts from there");
     world.put(&"k".repeat(3000), 3);
     world.settle();
     let again = World::start(world.disk.crash(Crash::KeepAll), &recovery());
-    assert!(again.node.tree.bytes_since > 3000, "what was there before the start counts");
+    assert!(
+        again.node.tree.bytes_since_snapshot() > 3000,
+        "what was there before the start counts"
+    );
 }
 
 #[test]
@@ -380,7 +384,7 @@ fn a_physical_compaction_is_answered_once_it_is_committed() {
     world.node.propose_physical_compaction(&Header::default(), &body, 101);
     world.settle();
     assert_eq!(world.answers.last(), Some(&(101, Err(Error::Compacted))));
-    assert!(world.node.deferred.physical.is_empty(), "a refused one is not remembered");
+    assert!(!world.node.deferred.has_physical(), "a refused one is not remembered");
 }
 
 #[test]
@@ -608,20 +612,22 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     world.turn();
     world.sync();
     world.turn();
-    let mut staged = world.node.tree.staged.take().or(world.out.commit.take());
+    let mut staged = world.node.tree.take_staged().or(world.out.commit.take());
     while staged.is_none() {
         world.now_ms += 100;
         world.node.advance(world.now_ms);
-        world.node.tree.is_requested = true;
+        world.node.tree.request();
         world.node.turn(&mut world.out);
-        staged = world.node.tree.staged.take().or(world.out.commit.take());
+        staged = world.node.tree.take_staged().or(world.out.commit.take());
     }
     let mut staged = staged.expect("a commit");
     world.backend.commit(&mut staged.batch).expect("the disk has room");
     // With a second voter the member cannot elect itself.
     let mut after = World::start(world.disk.crash(Crash::LoseAll), &recovery());
-    assert!(after.node.written.commit < after.node.view().applied());
-    after.node.conf_state.voters.push(9);
+    assert!(after.node.wal.durable_commit() < after.node.view().applied());
+    let mut conf_state = after.node.membership.conf_state().clone();
+    conf_state.voters.push(9);
+    after.node.membership.install(conf_state);
     after.node.stop();
     after.node.hurry_commit();
     for _ in 0..5 {

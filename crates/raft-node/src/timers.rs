@@ -8,31 +8,19 @@ use etch_api::pb::membershippb::ClusterVersionSetRequest;
 use etch_mutant::mutant;
 use etch_state::State;
 use etch_state::auth::ROOT;
-use etch_state::members::Member;
-use etch_state::version::{ETCD, MIN_CLUSTER, Version};
+use etch_state::version::Version;
 use prost::Message as _;
 
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
-use crate::proposals::Queued;
-use crate::tuning::{
-    LEASE_POLL_INTERVAL_MS, LEASES_PER_POLL_MAX, READ_INDEX_RETRY_MS, TOKEN_POLL_INTERVAL_MS,
-    VERSION_RETRY_MS,
-};
+use crate::tuning::{LEASE_POLL_INTERVAL_MS, LEASES_PER_POLL_MAX, READ_INDEX_RETRY_MS};
 
 impl<T: Caller> Node<T> {
     /// Sets the clock, which never goes back, and runs raft's tick and the timeouts if they are due.
     pub fn advance(&mut self, now_ms: u64) {
-        let clock = &mut self.clock;
-        clock.now_ms = clock.now_ms.max(now_ms);
-        if clock.tick_due == 0 {
-            clock.tick_due = clock.now_ms + self.config.heartbeat_ms;
-        }
-        if self.clock.now_ms >= self.clock.tick_due {
-            // One tick even after a long pause: this member has read no messages meanwhile, so it cannot conclude that
-            // others were silent.
-            self.clock.tick_due = self.clock.now_ms + self.config.heartbeat_ms;
+        self.now_ms = self.now_ms.max(now_ms);
+        if self.timers.poll_tick(self.now_ms, self.config.heartbeat_ms) {
             self.tick();
             self.expire();
             self.retry_snapshots();
@@ -42,21 +30,21 @@ impl<T: Caller> Node<T> {
     /// The time at which [`Node::advance`] and a turn are due if nothing else happens before.
     pub fn wake_at(&self) -> u64 {
         let state = self.applier.state();
-        if self.clock.is_turn_due
-            || state.is_some() && !self.stopped && self.state.lessor().is_arming()
-        {
-            return self.clock.now_ms;
+        let is_arming_leases =
+            || state.is_some() && !self.stopped && self.state.lessor().is_arming();
+        if self.timers.is_turn_due() || is_arming_leases() {
+            return self.now_ms;
         }
-        let mut at = self.clock.tick_due;
+        let mut at = self.timers.tick_due_ms();
         if state.is_some_and(State::has_pending)
-            && !self.tree.is_running
+            && !self.tree.is_running()
             && self.installing.is_none()
         {
-            at = at.min(self.clock.commit_due);
+            at = at.min(self.tree.due_ms());
         }
         // With the default heartbeat, every second tick polls the leases, which saves wake-ups.
         if self.runs_leader_timers() && self.config.heartbeat_ms > LEASE_POLL_INTERVAL_MS / 2 {
-            at = at.min(self.clock.lease_due);
+            at = at.min(self.timers.leases_due_ms());
         }
         if let Some(due) = self.compaction_due() {
             at = at.min(due);
@@ -75,20 +63,17 @@ impl<T: Caller> Node<T> {
     }
 
     fn expire(&mut self) {
-        let now = self.clock.now_ms;
+        let now = self.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         self.expire_proposals();
-        let errors = &mut self.errors;
-        let late = self.deferred.no_space.extract_if(.., |(deadline, _)| *deadline <= now);
-        errors.extend(late.map(|(_, caller)| (caller, Error::NoSpace)));
-        // If the alarm's proposal was lost, the next refused write repeats it.
-        self.deferred.alarm_proposed &= !self.deferred.no_space.is_empty();
-        let has_timed_out = self.reads.expire(now, |caller| errors.push((caller, Error::Timeout)));
+        self.deferred.expire_alarm_waits(now, |caller| self.outbox.fail(caller, Error::NoSpace));
+        let has_timed_out =
+            self.reads.expire(now, |caller| self.outbox.fail(caller, Error::Timeout));
         if has_timed_out {
             self.leave_stalled_source();
         }
         if has_timed_out && self.reads.count_timeout(now, timeout_ms) {
-            self.notes.push(Note::ReadsTimedOut(timeout_ms));
+            self.outbox.note(Note::ReadsTimedOut(timeout_ms));
         }
         self.finish_resignation();
         self.view.set_slow_reads(self.reads.slow);
@@ -99,7 +84,7 @@ impl<T: Caller> Node<T> {
         if self.stopped {
             return;
         }
-        if self.reads.report_wait(self.clock.now_ms, self.config.request_timeout_ms) {
+        if self.reads.report_wait(self.now_ms, self.config.request_timeout_ms) {
             out.notes.push(Note::ReadsWait(READ_INDEX_RETRY_MS));
         }
         self.expire_tokens();
@@ -119,34 +104,32 @@ impl<T: Caller> Node<T> {
     /// Removes expired auth tokens. Runs on every member, since each sees only its own uses of a
     /// token.
     fn expire_tokens(&mut self) {
-        if self.clock.now_ms >= self.clock.token_due {
-            self.clock.token_due = self.clock.now_ms + TOKEN_POLL_INTERVAL_MS;
-            self.state.auth().tokens().sweep(self.clock.now_ms);
+        if self.timers.poll_tokens(self.now_ms) {
+            self.state.auth().tokens().sweep(self.now_ms);
         }
     }
 
     fn expire_leases(&mut self) {
         self.state.lessor().arm_step();
-        if self.clock.now_ms < self.clock.lease_due {
+        if !self.timers.poll_leases(self.now_ms) {
             return;
         }
-        self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
         self.hold_expiry_for_renewals();
         // Propose no revocations while those of the last poll are still queued or cannot be
         // submitted. Otherwise the same leases would be proposed repeatedly.
-        let is_blocked = self.proposals.front().is_some_and(Queued::is_leaders_own)
+        let is_blocked = self.proposals.begins_with_leaders_own()
             || self.raft.is_transferring_leadership()
             || self.disk_hangs();
         let limit = if is_blocked { 0 } else { LEASES_PER_POLL_MAX };
         let queued_before = self.proposals.len();
-        for id in self.state.lessor().expired(self.clock.now_ms, limit) {
+        for id in self.state.lessor().expired(self.now_ms, limit) {
             let revoke = LeaseRevokeRequest { id };
             let body = revoke.encode_to_vec();
             let header = self.own_header();
             self.propose_as_leader(&header, RequestKind::LeaseRevoke, &body);
         }
         // The revocations go first, so that abandoned locks do not wait behind the clients' writes.
-        self.proposals.rotate_right(self.proposals.len() - queued_before);
+        self.proposals.prioritize_last(self.proposals.len() - queued_before);
         self.checkpoint_leases();
     }
 
@@ -164,7 +147,7 @@ impl<T: Caller> Node<T> {
     /// With the feature gate `LeaseCheckpoint`, proposes the remaining time of long leases, so that a new leader does
     /// not restart them.
     fn checkpoint_leases(&mut self) {
-        let due = self.state.lessor().due_checkpoints(self.clock.now_ms, LEASES_PER_POLL_MAX);
+        let due = self.state.lessor().due_checkpoints(self.now_ms, LEASES_PER_POLL_MAX);
         if due.is_empty() {
             return;
         }
@@ -179,34 +162,14 @@ impl<T: Caller> Node<T> {
     /// Reports the lowest version that a member runs; none if one has not answered. The driver of a leader polls the
     /// other members for it.
     pub fn set_lowest_version(&mut self, version: Option<Version>) {
-        self.lowest_version = Some(version);
+        self.version_publisher.set_lowest(version);
     }
 
-    /// Proposes the cluster version: the lowest of the members' versions, or the target of a downgrade. Only a
-    /// downgrade lowers it.
+    /// Proposes the cluster version if it has to change.
     fn publish_version(&mut self) {
-        let members = self.state.members();
-        let current = members.version();
-        let downgrade = members.downgrade();
-        let target = if downgrade.enabled { downgrade.target_version.parse().ok() } else { None };
-        let lowest =
-            if members.len() == 1 { Some(Some(ETCD.cluster())) } else { self.lowest_version };
-        let started = members.get(self.config.id).is_some_and(Member::is_started);
-        drop(members);
-        let wanted = match (current, target, lowest) {
-            // A downgrade waits for all members: one that does not answer may not support it.
-            (Some(current), Some(target), Some(Some(_))) => Some(target).filter(|t| *t < current),
-            (Some(current), None, Some(Some(lowest))) => Some(lowest).filter(|v| *v > current),
-            // While a member's version is unknown, the oldest supported one is used.
-            (None, _, Some(lowest)) => Some(lowest.unwrap_or(MIN_CLUSTER)),
-            _ => None,
-        };
-        let Some(version) =
-            wanted.filter(|_| started && self.clock.now_ms >= self.clock.version_due)
-        else {
-            return;
-        };
-        self.clock.version_due = self.clock.now_ms + VERSION_RETRY_MS;
+        let wanted =
+            self.version_publisher.poll(self.now_ms, self.config.id, &self.state.members());
+        let Some(version) = wanted else { return };
         let body = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
         self.propose_as_leader(&Header::default(), RequestKind::ClusterVersionSet, &body);
     }

@@ -11,8 +11,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use crate::Caller;
 use crate::consensus::Ready;
 use crate::membership::{REMOVED_CONTEXT, last_removal};
-use crate::node::{InFlight, Node};
-use crate::output::{LogWrite, Note, Output, Role};
+use crate::node::Node;
+use crate::output::{LogWrite, Note, Output};
 use crate::policy::apply_unsynced;
 use crate::policy::retention::{self, Usage};
 use crate::{convert, wire};
@@ -35,18 +35,17 @@ impl<T: Caller> Node<T> {
         if self.raft.is_leader() {
             let last_index = self.raft.last_index();
             let committed = self.raft.committed();
-            self.slow_disk.sample_commits(self.clock.now_ms, last_index, committed);
+            self.slow_disk.sample_commits(self.now_ms, last_index, committed);
         }
         self.release_messages(out);
         let was_behind = self.is_behind();
         self.commit_if_due();
-        self.clock.is_turn_due = was_behind && !self.is_behind();
+        self.timers.set_turn_due(was_behind && !self.is_behind());
         self.release_commit(out);
         self.start_job(out);
         self.release_reads(out);
         self.send_on_links(out);
-        out.replies.extend(self.errors.drain(..).map(|(caller, why)| (caller, Err(why))));
-        out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
+        self.outbox.flush_responses(out);
         self.assert_invariants(out);
     }
 
@@ -66,7 +65,7 @@ impl<T: Caller> Node<T> {
         loop {
             self.publish_role(out);
             // Entries that arrive during a write wait in raft, and become one larger write.
-            let may_write = self.written.in_flight.is_empty() && !self.is_installing();
+            let may_write = self.wal.is_idle() && !self.is_installing();
             if may_write || self.may_propose_unsynced() {
                 self.submit_proposals();
             }
@@ -85,7 +84,7 @@ impl<T: Caller> Node<T> {
     fn may_propose_unsynced(&self) -> bool {
         // A follower passes a replica's proposals on only within an election timeout, so they must
         // not wait for its WAL. They wait at the leader, as the proposals of another member do.
-        let is_relaying = self.forwarded_bytes > 0 && !self.raft.is_leader();
+        let is_relaying = self.proposals.forwarded_bytes() > 0 && !self.raft.is_leader();
         let has_room =
             apply_unsynced::may_propose(self.is_batch_in_flight(), self.raft.unwritten_bytes());
         self.installing.is_none() && (is_relaying || has_room)
@@ -93,11 +92,11 @@ impl<T: Caller> Node<T> {
 
     fn handle(&mut self, ready: Ready, out: &mut Output<T>) {
         let Ready { number, entries, messages, messages_after_sync: mut after_sync, .. } = ready;
-        if ready.hard_state.is_some() {
-            self.written.unwritten_state = ready.hard_state;
+        if let Some(state) = ready.hard_state {
+            self.wal.set_hard_state(state);
         }
         if let Some(index) = last_removal(entries.iter(), self.config.id) {
-            self.written.last_removal = index;
+            self.wal.set_last_removal(index);
         }
         if ready.has_snapshot {
             self.record_install(number, &entries, out);
@@ -111,10 +110,9 @@ impl<T: Caller> Node<T> {
             // other entries than those that it has sent to a learner.
             after_sync.extend(messages);
         }
-        let write = self.written.handed_out;
-        self.written.messages.extend(after_sync.into_iter().map(|m| (write, m)));
+        self.wal.hold_messages(after_sync);
         // If raft waits for no write, `log_written` will not report this `Ready`.
-        let mut is_durable = self.written.in_flight.iter().all(|write| write.ready == 0);
+        let mut is_durable = !self.wal.is_awaited_by_raft();
         mutant!(ReplyBeforeSync, is_durable = true);
         if is_durable {
             self.persisted(number);
@@ -135,7 +133,7 @@ impl<T: Caller> Node<T> {
                 |message: &Message| message.get_msg_type() == MessageType::MsgSnapshot;
             return self.raft.take_messages(|m| needs_no_sync(m) && !is_snapshot(m)).for_each(drop);
         }
-        if self.withholds_commit() && self.written.term == self.raft.term() {
+        if self.withholds_commit() && self.wal.durable_term() == self.raft.term() {
             return self.send_heartbeats(out);
         }
         let mut messages = self.exchange_reads();
@@ -152,7 +150,7 @@ impl<T: Caller> Node<T> {
             MessageType::MsgHeartbeatResponse => message.context != REMOVED_CONTEXT,
             kind => kind == MessageType::MsgHeartbeat,
         };
-        let recorded = self.written.commit;
+        let recorded = self.wal.durable_commit();
         let capped = |message: Message| Message { commit: message.commit.min(recorded), ..message };
         let messages = self.raft.take_messages(is_heartbeat).map(capped).collect();
         self.send(messages, out);
@@ -160,7 +158,9 @@ impl<T: Caller> Node<T> {
 
     /// Whether messages that depend only on a durable term may be sent.
     pub(crate) fn can_send(&self) -> bool {
-        self.written.term == self.raft.term() && !self.disk_hangs() && !self.withholds_commit()
+        self.wal.durable_term() == self.raft.term()
+            && !self.disk_hangs()
+            && !self.withholds_commit()
     }
 
     /// Whether this member, one of two voters, must hide the commit of the other voter's removal
@@ -168,18 +168,15 @@ impl<T: Caller> Node<T> {
     /// a crash this member would wait for its vote.
     fn withholds_commit(&self) -> bool {
         mutant!(ChangeBeforeCommitIsDurable, return false);
-        let unrecorded = self.written.commit + 1..=self.raft.committed();
-        self.conf_state.voters.len() == 2 && unrecorded.contains(&self.written.last_removal)
+        self.membership.voters().len() == 2
+            && self.wal.has_unrecorded_removal(self.raft.committed())
     }
 
     /// Whether the WAL durably records this index as committed. If not, the next write will; an
     /// idle member issues a write for this purpose.
     pub(crate) fn record_commit(&mut self, index: u64, out: &mut Output<T>) -> bool {
-        let is_recorded = self.written.commit >= index;
-        if !is_recorded
-            && self.written.in_flight.is_empty()
-            && self.written.unwritten_state.is_some()
-        {
+        let is_recorded = self.wal.durable_commit() >= index;
+        if !is_recorded && self.wal.is_idle() && self.wal.has_unwritten_state() {
             self.write(0, &[], None, out);
         }
         is_recorded
@@ -187,19 +184,10 @@ impl<T: Caller> Node<T> {
 
     /// Sends the messages whose writes are durable.
     fn release_messages(&mut self, out: &mut Output<T>) {
-        let mut durable = self.durable_write();
+        let mut durable = self.wal.durable_sequence();
         mutant!(AckBeforeSync, durable = u64::MAX);
-        let count = self.written.messages.partition_point(|(write, _)| *write <= durable);
-        let messages = self.written.messages.drain(..count).map(|(_, message)| message).collect();
+        let messages = self.wal.release_messages(durable);
         self.send(messages, out);
-    }
-
-    /// The sequence number up to which all writes are durable.
-    pub(crate) fn durable_write(&self) -> u64 {
-        match self.written.in_flight.front() {
-            Some(write) => write.sequence - 1,
-            None => self.written.handed_out,
-        }
     }
 
     /// Adds messages to the output. A snapshot is sent separately, after the next commit of the B+tree.
@@ -219,8 +207,7 @@ impl<T: Caller> Node<T> {
             }
             let from = message.get_snapshot().get_metadata().index;
             self.retention.snapshot_began(message.to, from);
-            self.tree.send_to.push((message.to, message.term));
-            self.tree.is_requested = true;
+            self.tree.add_receiver(message.to, message.term);
         }
     }
 
@@ -236,14 +223,11 @@ impl<T: Caller> Node<T> {
         self.hand_out_write(LogWrite { batch, snapshot, ..LogWrite::default() }, ready, out);
     }
 
-    /// Numbers a write, adds the hard state if it has changed, and adds the write to the output.
+    /// Adds a write to the output. `ready` is the number of raft's `Ready`, or 0 if raft does not wait
+    /// for the write.
     pub(crate) fn hand_out_write(&mut self, mut write: LogWrite, ready: u64, out: &mut Output<T>) {
-        let hard_state = self.written.unwritten_state.take();
-        self.written.handed_out += 1;
-        write.sequence = self.written.handed_out;
-        write.batch.hard_state = hard_state.as_ref().map(convert::hard_state_to_wal);
-        self.slow_disk.write_queued(self.clock.now_ms);
-        self.written.in_flight.push_back(InFlight { sequence: write.sequence, ready, hard_state });
+        self.wal.issue(&mut write, ready);
+        self.slow_disk.write_queued(self.now_ms);
         out.log.push(write);
     }
 
@@ -260,11 +244,15 @@ impl<T: Caller> Node<T> {
             applied: raft.applied(),
             slowest: retention::slowest(followers, raft.knows_active_replicas()),
             bytes: raft.log().bytes(),
-            newest_entries: if self.is_alone() { 0 } else { self.config.catchup_entries },
+            newest_entries: if self.membership.is_alone() {
+                0
+            } else {
+                self.config.catchup_entries
+            },
             newest_bytes: self.memory.newest_entries(),
             bytes_max: retention::bytes_max(self.config.log_bytes, self.state.quota().in_use()),
         };
-        let cut = self.retention.cut(self.clock.now_ms, usage, |id| raft.replica(id));
+        let cut = self.retention.cut(self.now_ms, usage, |id| raft.replica(id));
         let unreadable = self.unreadable_in_memory().min(usage.applied);
         let log = self.raft.log_mut();
         let unneeded = self.feeds.unneeded();
@@ -279,27 +267,27 @@ impl<T: Caller> Node<T> {
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a hanging disk would block.
     fn publish_role(&mut self, out: &mut Output<T>) {
         // Log the election before the role changes that it causes.
-        out.notes.append(&mut self.notes);
-        self.note_role(out);
+        self.outbox.flush_notes(out);
         let leader = self.raft.leader();
         let term = self.raft.term();
+        self.leadership.note_role(self.raft.role(), term, self.config.pre_vote, &mut out.notes);
         let before = self.view.leader();
         if (before, self.view.term()) == (leader, term) {
             return;
         }
         self.view.set_term(term);
         if leader != 0 {
-            self.fast_election.leader_elected(self.clock.now_ms, term);
+            self.fast_election.leader_elected(self.now_ms, term);
         }
         if before == self.config.id {
             self.view.set_sole_leader(false);
             self.state.lessor().demote();
             self.reads.forget_peers();
             self.slow_disk.stopped_leading();
-            self.lowest_version = None;
+            self.version_publisher.forget_lowest();
         }
         if self.raft.is_leader() {
-            mutant!(ReadBeforeReplay, self.view.set_sole_leader(self.is_sole_voter()));
+            mutant!(ReadBeforeReplay, self.view.set_sole_leader(self.membership.is_sole_voter()));
         }
         if before == leader {
             return;
@@ -310,29 +298,11 @@ impl<T: Caller> Node<T> {
         if leader != 0 {
             self.view.set_leader_changes(self.view.leader_changes() + 1);
             if leader == self.config.id {
-                self.clock.led_since = self.clock.now_ms;
-                self.lowest_version = None;
+                self.leadership.began(self.now_ms);
+                self.version_publisher.forget_lowest();
             }
-            let errors = &mut self.errors;
-            self.reads.leader_changed(|caller| errors.push((caller, Error::LeaderChanged)));
+            self.reads.leader_changed(|caller| self.outbox.fail(caller, Error::LeaderChanged));
         }
-    }
-
-    fn note_role(&mut self, out: &mut Output<T>) {
-        let role = self.raft.role();
-        let term = self.raft.term();
-        let before = self.noted_role.replace((role, term));
-        if before == self.noted_role {
-            return;
-        }
-        // A sole voter passes through these roles within one call of raft.
-        if role == Role::Leader && before != Some((Role::Candidate, term)) {
-            if self.config.pre_vote && before != Some((Role::PreCandidate, term - 1)) {
-                out.notes.push(Note::Role(Role::PreCandidate, term - 1));
-            }
-            out.notes.push(Note::Role(Role::Candidate, term));
-        }
-        out.notes.push(Note::Role(role, term));
     }
 
     /// See [`View::is_sole_leader`](crate::View::is_sole_leader).

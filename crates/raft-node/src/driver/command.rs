@@ -127,7 +127,7 @@ pub fn turn<T: Caller>(
         }
     }
     node.turn(out);
-    if node.view().is_stopped() && (node.is_settled() || node.applier.has_failed_commit) {
+    if node.view().is_stopped() && (node.is_settled() || node.applier.has_failed_commit()) {
         return TurnResult::Stopped;
     }
     TurnResult::Idle(Idle { until: node.wake_at(), reads_wait: node.reads.is_blocked() })

@@ -99,14 +99,14 @@ impl Feeds {
 
 impl<T: Caller> Node<T> {
     pub(super) fn step_replica(&mut self, link: u64, message: Message) -> Result<(), End> {
-        let now_ms = self.clock.now_ms;
+        let now_ms = self.now_ms;
         let applied = self.view.applied();
         let feed = self.feeds.feeds.get_mut(&link).filter(|feed| feed.stage == Stage::Follows);
         match (message, feed) {
             (Message::Copy, None) => {
                 let feed = Feed { sent: applied, acknowledged: applied, ..Feed::default() };
                 self.feeds.feeds.insert(link, feed);
-                self.tree.is_requested = true;
+                self.tree.request();
             }
             (Message::Resume(resume), None) => self.resume_feed(link, &resume)?,
             (Message::Ack { time_ms, index, digests }, Some(feed)) => {
@@ -126,8 +126,8 @@ impl<T: Caller> Node<T> {
                 mutant!(LateReplicaProposal, due_ms = now_ms);
                 feed.received += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
                 if feed.received >= FEED_PROPOSAL_BYTES_MAX / 4 {
-                    self.link_messages
-                        .push((link, Message::Received(mem::take(&mut feed.received))));
+                    self.outbox
+                        .send_on_link(link, Message::Received(mem::take(&mut feed.received)));
                 }
                 let kind = Some(MessageType::MsgProp.into());
                 let from = Some(us);
@@ -183,7 +183,7 @@ impl<T: Caller> Node<T> {
             comparisons: digest.is_some().into(),
             ..Feed::default()
         };
-        feed.transit.due_ms(resume.time_ms, self.clock.now_ms);
+        feed.transit.due_ms(resume.time_ms, self.now_ms);
         self.feeds.feeds.insert(link, feed);
         self.feeds.announced = None;
         Ok(())
@@ -212,13 +212,13 @@ impl<T: Caller> Node<T> {
         let mut feeds = mem::take(&mut self.feeds.feeds);
         feeds.retain(|&link, feed| {
             if feed.sent < self.raft.log().compacted() {
-                self.link_messages.push((link, Message::End(End::Behind)));
+                self.outbox.send_on_link(link, Message::End(End::Behind));
                 return false;
             }
             match feed.stage {
-                Stage::AwaitsCommit if self.tree.index >= feed.sent => {
+                Stage::AwaitsCommit if self.tree.index() >= feed.sent => {
                     feed.stage = Stage::Copies;
-                    self.link_messages.push((link, Message::Copy));
+                    self.outbox.send_on_link(link, Message::Copy);
                 }
                 Stage::AwaitsCommit | Stage::Copies => {}
                 Stage::Follows => self.feed(link, feed, heartbeat.as_ref()),
@@ -231,7 +231,7 @@ impl<T: Caller> Node<T> {
     fn feed(&mut self, link: u64, feed: &mut Feed, heartbeat: Option<&Heartbeat>) {
         let applied = self.view.applied();
         let bytes_max = self.config.append_bytes_max();
-        let mut send = |message| self.link_messages.push((link, message));
+        let mut send = |message| self.outbox.send_on_link(link, message);
         if let Some(heartbeat) = heartbeat {
             send(Message::Heartbeat(Heartbeat {
                 comparisons: feed.comparisons,
@@ -261,9 +261,7 @@ impl<T: Caller> Node<T> {
             return None;
         }
         let mut heartbeat = self.view.source_heartbeat().unwrap_or_else(|| {
-            let age =
-                |(id, since_ms): &(u64, u64)| (*id, self.clock.now_ms.saturating_sub(*since_ms));
-            let connected_ms = self.connected.iter().flatten().map(age).collect();
+            let connected_ms = self.connections.ages_ms(self.now_ms).collect();
             Heartbeat { applied: self.view.applied(), connected_ms, ..Heartbeat::default() }
         });
         heartbeat.path.push(self.config.id);

@@ -78,7 +78,7 @@ impl<T: Caller> Node<T> {
     /// Makes a replica follow the source behind this link. The previous link must be closed.
     pub fn follow(&mut self, link: u64) {
         if let Some(follower) = &mut self.follower {
-            follower.source = Some(Source { link, since_ms: self.clock.now_ms, ..<_>::default() });
+            follower.source = Some(Source { link, since_ms: self.now_ms, ..<_>::default() });
         }
     }
 
@@ -179,7 +179,7 @@ impl<T: Caller> Node<T> {
     /// whose links are all slow makes progress.
     pub(crate) fn leave_stalled_source(&mut self) {
         if let Some(Follower { source: Some(source), .. }) = &self.follower
-            && source.since_ms + self.config.request_timeout_ms <= self.clock.now_ms
+            && source.since_ms + self.config.request_timeout_ms <= self.now_ms
             && (source.has_sent_entries || !source.is_receiving)
         {
             self.end_link(source.link, "no read index within the request timeout".into());
@@ -195,7 +195,7 @@ impl<T: Caller> Node<T> {
             return;
         };
         let link = source.link;
-        let now_ms = self.clock.now_ms;
+        let now_ms = self.now_ms;
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
                 let entries = wire::to_peer(message).entries;
@@ -207,14 +207,16 @@ impl<T: Caller> Node<T> {
             }
             _ => None,
         });
-        self.link_messages.extend(translated.map(|message| (link, message)));
+        for message in translated {
+            self.outbox.send_on_link(link, message);
+        }
     }
 
     pub(super) fn report_to_source(&mut self) {
         // Back pressure: the source's window stays full while the B+tree is behind.
         let has_room = self.follower.is_some() && self.has_room_for(self.applier.tail());
         let Some(Follower { source: Some(source), .. }) = &mut self.follower else { return };
-        let time_ms = self.clock.now_ms;
+        let time_ms = self.now_ms;
         let applied = self.view.applied();
         let index = if has_room { applied } else { source.acknowledged };
         let Unacknowledged { ticks, messages, bytes } = source.unacknowledged;
@@ -233,6 +235,6 @@ impl<T: Caller> Node<T> {
             }
             _ => return,
         };
-        self.link_messages.push((source.link, message));
+        self.outbox.send_on_link(source.link, message);
     }
 }

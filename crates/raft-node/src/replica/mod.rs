@@ -37,14 +37,14 @@ impl<T: Caller> Node<T> {
 
     /// Reports that a link is closed. An unknown link number is ignored.
     pub fn link_closed(&mut self, link: u64) {
-        self.feeds.close(link, self.clock.now_ms);
+        self.feeds.close(link, self.now_ms);
         self.reads.forget_replica(link);
         self.source_closed(link);
     }
 
     fn end_link(&mut self, link: u64, why: End) {
         self.link_closed(link);
-        self.link_messages.push((link, Message::End(why)));
+        self.outbox.send_on_link(link, Message::End(why));
     }
 
     /// Adds the messages for the source and for read replicas to `out`, at the end of a turn.
@@ -52,6 +52,6 @@ impl<T: Caller> Node<T> {
         self.report_to_source();
         self.dismiss_replicas_if_disk_hangs();
         self.feed_replicas();
-        out.links.append(&mut self.link_messages);
+        self.outbox.flush_links(out);
     }
 }

@@ -139,7 +139,7 @@ fn i21736_a_learner_that_is_updated_stays_a_learner() {
     world.put("a", 3);
     world.wait(5000);
     assert_eq!([1, 2, 3].map(|n| world.outcome(n)), [Some(Ok(())); 3]);
-    assert!(world.node.is_sole_voter());
+    assert!(world.node.membership.is_sole_voter());
     world.put("b", 4);
     world.wait(200);
     assert_eq!(world.outcome(4), Some(Ok(())));
@@ -347,7 +347,10 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
         world.sync();
         world.turn();
         assert_eq!(world.outcome(1), Some(Ok(())));
-        assert!(world.node.written.commit < world.node.view().applied(), "it is noted already");
+        assert!(
+            world.node.wal.durable_commit() < world.node.view().applied(),
+            "it is noted already"
+        );
         let forced = Recovery { force_new_cluster: true, ..recovery() };
         let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
         alone.wait(1000);

@@ -32,7 +32,10 @@ fn a_start_loads_only_the_newest_applied_entries_and_all_others() {
     let mut again = limited(world.disk.crash(Crash::KeepAll));
     let held = again.node.raft.log().bytes();
     assert!(held > 5 * VALUE && held < 9 * VALUE, "{held} bytes are held");
-    assert!(again.node.tree.bytes_since > 20 * VALUE, "all count for the next raft snapshot");
+    assert!(
+        again.node.tree.bytes_since_snapshot() > 20 * VALUE,
+        "all count for the next raft snapshot"
+    );
     again.settle();
     assert_eq!(again.revision(), 21);
 }

@@ -73,5 +73,5 @@ fn a_start_finds_the_requests_of_etcd_3_5() {
     cluster.members[2].settle();
     let again = World::start(cluster.members[2].disk.crash(Crash::KeepAll), &recovery_of(2));
     assert!(again.node.view().applied() >= old);
-    assert_eq!(again.node.tree.old_request, old);
+    assert_eq!(again.node.tree.old_request(), old);
 }

@@ -223,7 +223,7 @@ fn an_expired_lease_goes_before_the_writes_that_fill_the_leaders_window() {
     }
     let leader = &cluster.members[0].node;
     assert!(!leader.takes_proposals() && leader.proposals.len() > 1);
-    assert!(leader.proposals[0].is_leaders_own());
+    assert!(leader.proposals.begins_with_leaders_own());
     cluster.wait(1000, &[0, 1, 2]);
     assert!(!cluster.members[0].node.state().lessor().exists(7));
 }

@@ -52,7 +52,7 @@ fn a_cluster_without_writes_remembers_nothing() {
     assert_eq!(cluster.members[1].answers.len(), 20);
     for member in &mut cluster.members {
         let next = member.node.raft.take_ready().number;
-        assert_eq!(next, member.node.written.persisted_ready + 1);
+        assert_eq!(next, member.node.wal.persisted_ready() + 1);
     }
 }
 
