@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::clock::Jump;
+use crate::format::Jump;
 use crate::format::{self, Fingerprint, Manifest};
 use crate::{Base, Codec, Error, Mark, Segment, Store, Timeline, Trial};
 

@@ -1,9 +1,8 @@
 //! Detects jumps of the uploaders' wall clocks, and splits a timeline into the periods between the
 //! jumps.
 
-use serde::{Deserialize, Serialize};
-
 use crate::Mark;
+use crate::format::Jump;
 
 /// A change of the wall clock must exceed this to count as a jump.
 pub(crate) const JUMP_MIN_MS: u64 = 1000;
@@ -12,18 +11,6 @@ pub(crate) const JUMP_MIN_MS: u64 = 1000;
 pub(crate) const DELAY_MAX_MS: u64 = 60_000;
 /// The maximum number of clock jumps in a segment header.
 const JUMPS_MAX: usize = 32;
-
-/// A jump of the wall clock between two consecutive marks (timestamped log positions).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Jump {
-    /// The last mark before the jump.
-    pub before: Mark,
-    /// The wall-clock time of the first mark after the jump.
-    pub after_ms: u64,
-    /// How far the clock was set forward, or back if negative. 0 if the apparent jump may only be
-    /// due to a lagging uploader that timestamped the earlier entries late.
-    pub by_ms: i64,
-}
 
 /// A mark (a timestamped log position) that this process recorded, with its monotonic time.
 #[derive(Clone, Copy, Debug)]

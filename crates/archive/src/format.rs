@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::Findings;
-use crate::clock::Jump;
 
 /// The version of the format. A timeline has one version for all of its objects.
 pub(crate) const VERSION: u32 = 1;
@@ -29,6 +28,18 @@ pub struct Mark {
     pub revision: i64,
     /// Milliseconds since 1970, by the uploader's clock.
     pub time_ms: u64,
+}
+
+/// A jump of the wall clock between two consecutive marks (timestamped log positions).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Jump {
+    /// The last mark before the jump.
+    pub before: Mark,
+    /// The wall-clock time of the first mark after the jump.
+    pub after_ms: u64,
+    /// How far the clock was set forward, or back if negative. 0 if the apparent jump may only be
+    /// due to a lagging uploader that timestamped the earlier entries late.
+    pub by_ms: i64,
 }
 
 /// Identifies a raft log by a hash of its last entries. The cluster ID is not enough, because it

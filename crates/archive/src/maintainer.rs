@@ -12,6 +12,7 @@ use etch_mutant::mutant;
 use self::listing::Listing;
 use crate::ages::Ages;
 use crate::format::Manifest;
+use crate::member::RELIST_MS;
 use crate::prune::Pruning;
 use crate::{
     Archive, End, Error, Member, Note, Operation, Scope, Settings, Shared, Step, Timeline, Trial,
@@ -23,7 +24,6 @@ const TAKEOVER_MS: u64 = 1_800_000;
 /// How often the bases and trial results are listed again while work seems due. `RELIST_MS` applies
 /// otherwise.
 const DUE_RELIST_MS: u64 = 10_000;
-pub(crate) const RELIST_MS: u64 = 600_000;
 const PRUNE_INTERVAL_MS: u64 = 3_600_000;
 /// A failed trial restore is retried on a new base after the verify interval divided by this
 /// number.

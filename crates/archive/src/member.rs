@@ -13,9 +13,10 @@ use etch_state::StateConfig;
 use etch_state::raise::LastRaise;
 
 use crate::clock::{JUMP_MIN_MS, Reading};
-use crate::maintainer::RELIST_MS;
 use crate::{Base, End, Error, Mark, Timeline, Trial};
 
+/// How often the maintainer lists the bases and trial results again while no work seems due.
+pub(crate) const RELIST_MS: u64 = 600_000;
 /// The maximum number of marks waiting for upload. At the limit, every second mark is dropped.
 const MARKS_MAX: usize = 1 << 16;
 /// If more than this time passes between two calls of `Shared::mark`, the process is assumed to

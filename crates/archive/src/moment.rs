@@ -4,7 +4,7 @@ use etch_mutant::mutant;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::restore::Origin;
+use crate::origin::Origin;
 use crate::{Archive, Base, End, Error, Findings, Mark, Reason, Timeline, Timelines};
 
 /// After a gap, a member that has not yet seen the new timeline can keep writing to the old one.

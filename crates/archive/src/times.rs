@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use etch_mutant::mutant;
 
-use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Jump, Period, periods};
+use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Period, periods};
 use crate::format::Header;
+use crate::format::Jump;
 use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
 
 /// A candidate for the state at the requested time.

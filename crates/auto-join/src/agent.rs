@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use crate::damage::Repair;
-use crate::join::Absence;
+use crate::absence::{Absence, Repair};
 use crate::{CallError, Ended, Machine, MemberStatus, ReasonKind, Report, State, Survey};
 
 /// The pause between two rounds of the main loop after a state change. While nothing changes, the

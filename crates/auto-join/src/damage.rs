@@ -6,6 +6,7 @@
 
 use etch_mutant::mutant;
 
+use crate::absence::Repair;
 use crate::agent::{Agent, Wait};
 use crate::survey::label;
 use crate::{Answer, Ended, Machine, MemberStatus, Mode, Roster, Row, State, Survey, majority};
@@ -62,13 +63,6 @@ pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Ro
         (!row.is_learner && row.id != us.id).then_some((last_index, row))
     });
     voters.max_by_key(|(last_index, row)| (*last_index, row.id)).map(|(_, row)| row)
-}
-
-/// A pending repair of the running member.
-pub(crate) struct Repair {
-    pub why: String,
-    /// When the backoff ends.
-    pub from: u64,
 }
 
 impl<M: Machine> Agent<'_, M> {

@@ -6,46 +6,13 @@
 
 use etch_mutant::mutant;
 
+use crate::absence::Absence;
 use crate::agent::{Agent, Wait};
 use crate::survey::{label, labels};
 use crate::{CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
 
 const OUTLIVED_RECOVERY: &str = "had a quorum while another member recovered the cluster, and may have writes that the \
     recovered one lacks. To keep them, stop it and run `etchutl salvage` on its data directory. It joins after a restart";
-
-/// Why no member runs.
-pub(crate) enum Absence {
-    Empty,
-    /// The member's data is damaged. The repair must not begin before `until`.
-    Damaged {
-        why: String,
-        until: u64,
-    },
-    /// The member was removed, and must not rejoin before `until`.
-    Removed {
-        until: u64,
-    },
-}
-
-impl Absence {
-    pub fn state(&self) -> State {
-        match self {
-            Self::Empty => State::Joining,
-            Self::Damaged { .. } => State::Damaged,
-            Self::Removed { .. } => State::Removed,
-        }
-    }
-
-    /// Builds the reason to report from `wait` and, for a damaged member, the description of the
-    /// damage.
-    pub fn explain(&self, wait: Option<String>) -> Option<String> {
-        match (self, wait) {
-            (Self::Damaged { why, .. }, Some(wait)) => Some(format!("{wait}; the damage: {why}")),
-            (Self::Damaged { why, .. }, None) => Some(why.clone()),
-            (_, wait) => wait,
-        }
-    }
-}
 
 impl<M: Machine> Agent<'_, M> {
     /// Waits until this process has joined, created or recovered a cluster, and returns how to

@@ -15,6 +15,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
+mod absence;
 mod address;
 mod admit;
 mod agent;
@@ -41,15 +42,14 @@ pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};
 pub use health::{Evidence, Judgment, judge};
 pub use machine::{
-    Added, CallError, Command, CommandError, Ended, Machine, Report, Roster, Settings, Start,
-    Stored,
+    Added, CallError, Command, CommandError, Ended, Machine, Report, Settings, Start, Stored,
 };
 pub use recover::{Plan, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
     RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
-pub use survey::{Answer, Survey};
+pub use survey::{Answer, Roster, Survey};
 
 /// Returns the entries of `list` that are not voters among `rows`.
 fn without_vote<'a>(list: &'a List, rows: &'a [Row]) -> impl Iterator<Item = &'a Entry> {

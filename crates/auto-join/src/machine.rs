@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use etch_state::members::StoredMember;
 
-use crate::{Answer, Integrity, List, MemberStatus, ReasonKind, Row, State};
+use crate::{Answer, Integrity, List, MemberStatus, ReasonKind, Roster, Row, State};
 
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,15 +116,6 @@ pub enum Ended {
     Displaced,
     /// Any other failure, which replacing the data would not fix. The process exits.
     Failed(String),
-}
-
-/// The members of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
-    /// The cluster's id.
-    pub cluster: u64,
-    /// The cluster's members.
-    pub members: Vec<Row>,
 }
 
 /// The answer to `MemberAdd`.

@@ -2,7 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{List, MemberStatus, Mode, Roster, Row, Status};
+use crate::{List, MemberStatus, Mode, Row, Status};
+
+/// The members of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The cluster's members.
+    pub members: Vec<Row>,
+}
 
 /// The answer of one peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]

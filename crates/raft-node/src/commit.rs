@@ -72,4 +72,18 @@ impl<T: Caller> Node<T> {
             out.notes.push(Note::SnapshotSaved(saved.index));
         }
     }
+
+    /// Whether a request in etcd 3.5's format was applied after this index, and the cluster version
+    /// is above 3.5. See [`crate::old_requests`].
+    fn has_old_requests_after(&self, index: u64) -> bool {
+        let is_later = self.tree.old_request() > index;
+        is_later && self.state.members().storage_version().is_some()
+    }
+
+    /// The index up to which the log in memory must be dropped to remove the requests in etcd 3.5's
+    /// format. A member that needs those entries gets a snapshot.
+    pub(crate) fn unreadable_in_memory(&self) -> u64 {
+        let has_some = self.has_old_requests_after(self.raft.log().compacted());
+        if has_some { self.tree.old_request() } else { 0 }
+    }
 }

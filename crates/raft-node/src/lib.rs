@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod apply;
+mod caller;
 mod commit;
 pub mod comparison;
 mod config;
@@ -50,12 +51,12 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
+pub use caller::Caller;
 pub use config::Config;
 pub use job::{Done, Job};
 pub use memory::MemoryShares;
 pub use node::Node;
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
-pub use proposals::Caller;
 pub use recover::{
     DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
     SnapshotFile, data_nearby,

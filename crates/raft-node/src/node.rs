@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use etch_api::Error;
+use etch_api::pb::raftpb;
 use etch_mutant::mutant;
 use etch_state::{SharedState, State};
 use raft::eraftpb::Message;
@@ -13,7 +14,6 @@ use crate::consensus::Raft;
 use crate::install::Installing;
 use crate::membership::{Resignation, last_removal};
 use crate::memory::MemoryShares;
-use crate::old_requests;
 use crate::parts::{
     Applier, Backlog, Connections, Deferred, Leadership, LeaseChanges, Membership, Outbox,
     ProposalQueue, Timers, TreeCommits, VersionPublisher, WalWrites,
@@ -28,7 +28,9 @@ use crate::policy::snapshot_backoff::SnapshotBackoff;
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::replica::{Feeds, Follower};
+use crate::status::RaftStatus;
 use crate::view::{Position, View};
+use crate::{convert, old_requests};
 
 /// One member of a cluster. `T` is the driver's [`Caller`].
 ///
@@ -172,6 +174,17 @@ impl<T: Caller> Node<T> {
     /// The parts of the replicated state that other threads may read.
     pub fn state(&self) -> &SharedState {
         &self.state
+    }
+
+    /// An entry in the WAL's format, if it is still in memory. Entries that the last turn has
+    /// applied are always available.
+    pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
+        self.raft.entry(index).as_ref().map(convert::entry_to_wal)
+    }
+
+    /// Raft's state now.
+    pub fn raft_status(&self) -> RaftStatus {
+        self.raft.status()
     }
 
     /// Begins a linearizable read. The caller is answered when all writes that were acknowledged before this call are

@@ -11,6 +11,7 @@ use etch_mutant::mutant;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message};
 
+use crate::Caller;
 use crate::convert;
 use crate::node::Node;
 use crate::observer;
@@ -18,13 +19,6 @@ use crate::parts::{Backlog, Origin, Queued};
 use crate::tuning::{
     BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
 };
-
-/// The driver's handle for a call that waits for the node.
-pub trait Caller {
-    /// Whether the call was canceled, or its deadline has passed. Its proposal must not leave this member then: the
-    /// client may have written a newer value meanwhile.
-    fn has_ended(&self) -> bool;
-}
 
 impl<T: Caller> Node<T> {
     /// Proposes a request, given as its kind and its encoded body. A later turn gives the caller its result or an

@@ -1,11 +1,5 @@
 //! Raft's internal state, for debugging.
 
-use etch_api::pb::raftpb;
-
-use crate::Caller;
-use crate::convert;
-use crate::node::Node;
-
 /// Raft's state at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
@@ -40,17 +34,4 @@ pub struct Progress {
     pub next: u64,
     /// The member's replication state, as etcd names it.
     pub state: String,
-}
-
-impl<T: Caller> Node<T> {
-    /// An entry in the WAL's format, if it is still in memory. Entries that the last turn has
-    /// applied are always available.
-    pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
-        self.raft.entry(index).as_ref().map(convert::entry_to_wal)
-    }
-
-    /// Raft's state now.
-    pub fn raft_status(&self) -> RaftStatus {
-        self.raft.status()
-    }
 }

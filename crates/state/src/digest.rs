@@ -9,11 +9,12 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use etch_api::pb::etcdserverpb::AlarmType;
-use rapidhash::v3::rapidhash_v3;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::View;
 use crate::lease::Lessor;
+pub use crate::row_hash::RowName;
+use crate::row_hash::hash_row;
 use crate::shared::Tables;
 
 /// How many of the newest digests are kept, and how many checkpoints.
@@ -37,45 +38,6 @@ pub struct Digest {
     pub users: u64,
     /// The hash of the voter and learner ids, and of the alarms.
     pub members: u64,
-}
-
-/// The hash of a row with at most eight fields.
-pub(crate) fn hash_row(texts: &[&[u8]], numbers: &[u64]) -> u64 {
-    let fields = texts.iter().map(|text| rapidhash_v3(text)).chain(numbers.iter().copied());
-    let mut words = [[0; 8]; 8];
-    words.iter_mut().zip(fields).for_each(|(word, field)| *word = field.to_le_bytes());
-    rapidhash_v3(words[..texts.len() + numbers.len()].as_flattened())
-}
-
-/// What a row of the users' or the leases' digest describes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RowName {
-    /// That authentication is on, and the auth revision.
-    AuthRevision,
-    /// That a user exists, and whether the user has a password.
-    User(String),
-    /// The roles of a user.
-    RolesOf(String),
-    /// That a role exists.
-    Role(String),
-    /// The permissions of a role.
-    PermissionsOf(String),
-    /// A lease and its TTL.
-    Lease(i64),
-}
-
-impl RowName {
-    /// A hash of the name. It is the same for both rows of a user or a role.
-    pub fn hash(&self) -> u64 {
-        match self {
-            Self::AuthRevision => 0,
-            Self::User(name) | Self::RolesOf(name) => hash_row(&[b"user", name.as_bytes()], &[]),
-            Self::Role(name) | Self::PermissionsOf(name) => {
-                hash_row(&[b"role", name.as_bytes()], &[])
-            }
-            Self::Lease(id) => hash_row(&[], &[*id as u64]),
-        }
-    }
 }
 
 /// The rows of the users' and the leases' digests, with their hashes. It reads all leases, so do not

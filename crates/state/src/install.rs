@@ -9,8 +9,9 @@ use etch_disk::fs::Disk;
 
 use crate::lease::Lessor;
 use crate::members::Members;
+use crate::meta::damaged;
 use crate::mvcc;
-use crate::state::{Content, State, StateConfig, damaged};
+use crate::state::{Content, State, StateConfig};
 
 /// A database that another member sent, checked and loaded beside the running state.
 pub struct Incoming {

@@ -19,8 +19,8 @@ use sha1::{Digest, Sha1};
 pub use self::admission::Admission;
 pub use self::stored::StoredMember;
 use crate::configuration::Difference;
+use crate::meta::damaged;
 use crate::raise::LastRaise;
-use crate::state::damaged;
 use crate::version::Version;
 
 /// One member, in the form in which etcd keeps it as JSON: in the `members` bucket, in the context of a

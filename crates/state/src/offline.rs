@@ -14,10 +14,10 @@ use sha2::{Digest as _, Sha256};
 
 pub use crate::auth::enable_root;
 use crate::members::{Member, key_of};
-use crate::mvcc::{self, Revision};
-use crate::state::{
+use crate::meta::{
     CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, damaged, number,
 };
+use crate::mvcc::{self, Revision};
 use crate::version::Version;
 
 /// Changes the data to that of a new cluster with these members and none removed. The log begins

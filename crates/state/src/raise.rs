@@ -10,9 +10,9 @@ use etch_disk::backend::{Batch, Bucket, Snapshot};
 use etch_mutant::mutant;
 use serde::{Deserialize, Serialize};
 
+use crate::meta::damaged;
 use crate::mvcc::Revision;
 use crate::offline;
-use crate::state::damaged;
 
 /// The raise if the clock cannot be used. Older releases always raise the revision by this amount.
 pub const FIXED_RAISE: i64 = 1_000_000_000;

@@ -13,7 +13,6 @@ use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
 use etch_disk::fs::Disk;
 use etch_mutant::mutant;
-use serde::Serialize;
 
 use crate::alarm::Alarms;
 use crate::apply::{Applied, Applying, Effect, decode};
@@ -23,12 +22,16 @@ use crate::digest::Recorder;
 use crate::entry::Entry;
 use crate::lease::{Lessor, LessorConfig};
 use crate::members::Members;
+use crate::meta::{
+    CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, check_version, conf_state_json, damaged,
+    number,
+};
 use crate::mvcc::index::PREFETCHED;
 use crate::mvcc::{self, Event, Rows, Step, Store, Writer};
 use crate::quota::Quota;
 use crate::raise::LastRaise;
 use crate::shared::{Flags, SharedState, Tables};
-use crate::version::{ETCD, Version, too_new};
+use crate::version::too_new;
 use crate::watch::Hub;
 use crate::work;
 
@@ -77,21 +80,6 @@ impl Deref for State {
     fn deref(&self) -> &SharedState {
         &self.shared
     }
-}
-
-pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
-pub(crate) const TERM: &[u8] = b"term";
-pub(crate) const CONF_STATE: &[u8] = b"confState";
-pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
-
-/// Raft's configuration, in the JSON of the `meta` bucket.
-#[derive(Serialize)]
-struct ConfStateRow {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    voters: Vec<u64>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    learners: Vec<u64>,
-    auto_leave: bool,
 }
 
 /// The loaded content of a committed file.
@@ -493,59 +481,4 @@ fn load_leases(
         lessor.attach_key(*lease, key);
     }
     Ok(lessor)
-}
-
-/// Raft's configuration as the `meta` bucket has it. The ids come in any order and are written sorted, as etcd does:
-/// else members with the same data would differ in the hash of the whole file.
-pub(crate) fn conf_state_json(voters: &[u64], learners: &[u64]) -> Bytes {
-    let sorted = |ids: &[u64]| {
-        let mut ids = ids.to_vec();
-        ids.sort_unstable();
-        ids
-    };
-    let row =
-        ConfStateRow { voters: sorted(voters), learners: sorted(learners), auto_leave: false };
-    serde_json::to_vec(&row).expect("plain data").into()
-}
-
-/// A number of the `meta` bucket; 0 if it is not there.
-pub(crate) fn number(snapshot: &Snapshot, key: &[u8]) -> io::Result<u64> {
-    match snapshot.get(Bucket::Meta, key)? {
-        None => Ok(0),
-        Some(value) => value.try_into().map(u64::from_be_bytes).map_err(|_| {
-            damaged(format!("`{}` in the meta bucket is not a number", key.escape_ascii()))
-        }),
-    }
-}
-
-/// Rejects a file with a newer storage version, which may hold data that this release does not
-/// understand.
-fn check_version(snapshot: &Snapshot) -> io::Result<()> {
-    let Some(value) = snapshot.get(Bucket::Meta, STORAGE_VERSION)? else { return Ok(()) };
-    let text = String::from_utf8_lossy(value);
-    let version: Version =
-        text.parse().map_err(|()| damaged(format!("`{text}` is not a storage version")))?;
-    if version > ETCD.cluster() {
-        return Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("the data is of storage version {version}, newer than {}", ETCD.cluster()),
-        ));
-    }
-    Ok(())
-}
-
-pub(crate) fn damaged(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_configuration_is_written_in_one_order() {
-        let json = conf_state_json(&[9, 2, 5], &[8, 1]);
-        assert_eq!(&json[..], br#"{"voters":[2,5,9],"learners":[1,8],"auto_leave":false}"#);
-        assert_eq!(&conf_state_json(&[7], &[])[..], br#"{"voters":[7],"auto_leave":false}"#);
-    }
 }

@@ -3,7 +3,7 @@
 use etch_state::raise::LastRaise;
 
 use super::timeline::{Knowledge, Obstacle};
-use crate::restore::Origin;
+use crate::origin::Origin;
 use crate::{Reason, Settings, Timeline};
 
 impl Knowledge {

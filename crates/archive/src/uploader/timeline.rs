@@ -8,7 +8,7 @@ use etch_mutant::mutant;
 
 use super::Uploader;
 use crate::format::{Fingerprint, VERSION};
-use crate::restore::Origin;
+use crate::origin::Origin;
 use crate::{End, Error, Mark, Member, Note, Reason, Timeline, Timelines};
 
 /// How long a member whose WAL does not reach back to the end of the archive waits for another

@@ -23,6 +23,8 @@ mod image;
 #[cfg(test)]
 mod tests;
 
+pub use image::Crash;
+
 use cache::{Cache, MemMapping};
 use image::{Coin, Image};
 
@@ -34,20 +36,6 @@ const ROOT: Id = 0;
 
 /// The sector size: the unit that a device writes atomically.
 const SECTOR: u64 = 512;
-
-/// Which unsynced changes a simulated crash loses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Crash {
-    /// All unsynced changes are lost, as in a power failure before any writeback.
-    LoseAll,
-    /// Nothing is lost, as when only the process is killed.
-    KeepAll,
-    /// Each sector, file length and directory change is kept or lost at random, determined by this
-    /// seed.
-    Seed(u64),
-    /// Of the changes that [`MemDisk::unsynced`] counts, change `i` is kept only if bit `i` is set.
-    Subset(u64),
-}
 
 /// An injected fault, which makes one future disk call fail.
 #[derive(Clone, Copy, Debug)]

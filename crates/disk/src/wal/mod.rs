@@ -370,7 +370,12 @@ impl Wal {
             return Ok(());
         }
         let end = self.tail_bytes();
-        let zeros = self.zero_fill.after_write(self.buf.len(), end, &self.options);
+        let zeros = self.zero_fill.after_write(
+            self.buf.len(),
+            end,
+            self.options.fill,
+            self.options.segment_bytes,
+        );
         let Held { name, file } = self.tail();
         let write = || {
             let whole = self.buf.len().saturating_sub(end as usize % PAGE);

@@ -4,9 +4,7 @@
 //! system's journal. Later small writes into zeroed blocks avoid that wait. See
 //! `docs/internals/format.md`.
 
-use super::Options;
-
-/// The default of [`Options::fill`].
+/// The default of [`Options::fill`](super::Options::fill).
 pub(super) const FILL_BYTES: u64 = 256 << 10;
 /// Larger writes are not padded, because the journal's cost is small compared with theirs.
 const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
@@ -25,7 +23,14 @@ pub(super) struct ZeroFill {
 
 impl ZeroFill {
     /// Records a write of `len` bytes that ends at offset `end`. Returns the offset up to which zeros must follow it.
-    pub fn after_write(&mut self, len: usize, end: u64, options: &Options) -> Option<u64> {
+    /// `fill` and `segment_bytes` are the options of the WAL.
+    pub fn after_write(
+        &mut self,
+        len: usize,
+        end: u64,
+        fill: u64,
+        segment_bytes: u64,
+    ) -> Option<u64> {
         if len > SMALL_WRITE_MAX_BYTES {
             self.backoff = BACKOFF_WRITES;
             return None;
@@ -34,12 +39,12 @@ impl ZeroFill {
             self.backoff -= 1;
             return None;
         }
-        if options.fill == 0 || end <= self.filled_to {
+        if fill == 0 || end <= self.filled_to {
             return None;
         }
         // Stay within the preallocated size, so that padding cannot fail on a full disk while the
         // records still fit.
-        self.filled_to = end.next_multiple_of(options.fill).min(options.segment_bytes);
+        self.filled_to = end.next_multiple_of(fill).min(segment_bytes);
         (self.filled_to > end).then_some(self.filled_to)
     }
 }

@@ -16,8 +16,8 @@ use prost::Message;
 
 use super::ranges::Ranges;
 use super::{ROOT, Who};
-use crate::digest::{RowName, hash_row};
-use crate::state::damaged;
+use crate::meta::damaged;
+use crate::row_hash::{RowName, hash_row};
 
 pub(super) const ENABLED: &[u8] = b"authEnabled";
 pub(super) const REVISION: &[u8] = b"authRevision";

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etch_mutant::mutant;
 
 use super::deadline::Deadline;
-use crate::digest::hash_row;
+use crate::row_hash::hash_row;
 
 pub(super) const SHARDS: usize = 64;
 /// Shorter TTLs are hashed as this many seconds, because they may differ between members: each

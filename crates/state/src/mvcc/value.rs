@@ -58,7 +58,7 @@ impl<'a> KeyValue<'a> {
             return 0;
         }
         let numbers = [self.created, self.modified, self.version, self.lease].map(|n| n as u64);
-        crate::digest::hash_row(&[self.key, self.value], &numbers) as u32
+        crate::row_hash::hash_row(&[self.key, self.value], &numbers) as u32
     }
 
     /// Length of the encoding.

@@ -5,7 +5,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use super::Crash;
+/// Which unsynced changes a simulated crash loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Crash {
+    /// All unsynced changes are lost, as in a power failure before any writeback.
+    LoseAll,
+    /// Nothing is lost, as when only the process is killed.
+    KeepAll,
+    /// Each sector, file length and directory change is kept or lost at random, determined by this
+    /// seed.
+    Seed(u64),
+    /// Of the changes that [`MemDisk::unsynced`](super::MemDisk::unsynced) counts, change `i` is kept only if bit `i` is set.
+    Subset(u64),
+}
 
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
