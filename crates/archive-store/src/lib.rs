@@ -102,7 +102,7 @@ impl Access {
             }
             (path, false) => {
                 let text = fs::read_to_string(path).map_err(|why| anyhow!(os_error_text(&why)));
-                text.and_then(|text| Codec::parse(&text).map_err(anyhow::Error::msg))
+                text.and_then(|text| Codec::parse(&text))
                     .map_err(|why| anyhow!("--archive-key-file: {path}: {why}"))?
             }
         };

@@ -4,22 +4,32 @@ use std::path::Path;
 use std::{fmt, io};
 
 /// An error from an archive operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The store is down, slow or full, or the request has failed otherwise. A retry may succeed.
+    #[error("the archive's store fails: {0}")]
     Store(String),
     /// The store denies access, as with status 403. The object may be intact, so this error is no
     /// evidence of damage. A restore uses other objects if it can.
+    #[error("the archive's store fails: {0}")]
     Denied(String),
     /// The encryption key is wrong or missing.
+    #[error("{0}")]
     Key(String),
     /// An object is missing, truncated or altered.
+    #[error("{0}")]
     Damaged(String),
     /// The request cannot be fulfilled, for example a restore to a time that was not archived.
+    #[error("{0}")]
     Refused(String),
+    /// The requested time matches more than one state, because the uploader's clock has jumped.
+    #[error("{0}")]
+    Ambiguous(String),
     /// A local file cannot be read or written.
+    #[error("{0}")]
     Local(String),
     /// The caller has asked to stop.
+    #[error("interrupted")]
     Interrupted,
 }
 
@@ -37,6 +47,11 @@ impl Error {
 
     pub(crate) fn local(path: &Path) -> impl Fn(io::Error) -> Self {
         move |error| Self::Local(format!("{}: {error}", path.display()))
+    }
+
+    /// Converts the error of a check of the [`Member`](crate::Member).
+    pub(crate) fn of_member(error: anyhow::Error) -> Self {
+        Self::Local(error.to_string())
     }
 
     pub(crate) fn damaged(name: &str, why: impl fmt::Display) -> Self {
@@ -57,17 +72,3 @@ impl Error {
         self.is_unreadable() || matches!(self, Self::Denied(_))
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Store(why) | Self::Denied(why) => write!(f, "the archive's store fails: {why}"),
-            Self::Key(why) | Self::Damaged(why) | Self::Refused(why) | Self::Local(why) => {
-                f.write_str(why)
-            }
-            Self::Interrupted => f.write_str("interrupted"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}

@@ -1,5 +1,6 @@
 //! The names and contents of the archive's objects. See docs/internals/format.md.
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, EntryType};
 use prost::Message as _;
@@ -312,26 +313,27 @@ impl Segment {
     }
 
     /// Parses a decompressed segment, and checks that its entries match its header.
-    pub fn decode(mut bytes: Bytes) -> Result<Self, String> {
-        let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
-        let header: Header =
-            serde_json::from_slice(&bytes.split_to(end + 1)).map_err(|why| why.to_string())?;
+    pub fn decode(mut bytes: Bytes) -> anyhow::Result<Self> {
+        let end = bytes
+            .iter()
+            .position(|byte| *byte == b'\n')
+            .ok_or_else(|| anyhow!("it has no header"))?;
+        let header: Header = serde_json::from_slice(&bytes.split_to(end + 1))?;
         let mut entries = Vec::new();
         while !bytes.is_empty() {
-            let entry =
-                Entry::decode_length_delimited(&mut bytes).map_err(|why| why.to_string())?;
+            let entry = Entry::decode_length_delimited(&mut bytes)?;
             if header.first.checked_add(entries.len() as u64) != Some(entry.index()) {
-                return Err(format!("the entry {} is out of order", entry.index()));
+                bail!("the entry {} is out of order", entry.index());
             }
             entries.push(entry);
         }
-        let last = entries.last().ok_or("it has no entry")?.index();
+        let last = entries.last().ok_or_else(|| anyhow!("it has no entry"))?.index();
         let marks = &header.marks;
         let is_marked = marks.is_sorted_by(|a, b| a.index < b.index)
             && marks.first().is_some_and(|mark| mark.index >= header.first)
             && marks.last().is_some_and(|mark| mark.index == last);
         if !is_marked || header.previous.after(&entries) != header.fingerprint {
-            return Err("its entries do not match its header".into());
+            bail!("its entries do not match its header");
         }
         Ok(Self { header, entries })
     }

@@ -235,7 +235,7 @@ impl Maintainer {
     }
 
     fn begin_base(&mut self, member: &dyn Member, current: &(Timeline, End)) -> Result<(), Error> {
-        member.check_data().and_then(|()| member.check_room(None)).map_err(Error::Local)?;
+        member.check_data().and_then(|()| member.check_room(None)).map_err(Error::of_member)?;
         // Commit a no-op entry, so that the new base has a higher index than the previous base and
         // sorts after it regardless of the clock. The entry also gives an idle timeline a fresh
         // last segment.
@@ -260,7 +260,7 @@ impl Maintainer {
     ) -> Result<(), Error> {
         if let Err(why) = member.check_data() {
             self.pending = None;
-            return Err(Error::Local(why));
+            return Err(Error::of_member(why));
         }
         let mut reached = end.mark.index;
         mutant!(BaseBeforeItsEntries, reached = u64::MAX);
@@ -281,7 +281,7 @@ impl Maintainer {
         let manifests =
             plan.bases().iter().filter_map(|base| self.archive.manifest(timeline, base).ok());
         let largest = manifests.map(|manifest| manifest.size).max().unwrap_or(0);
-        member.check_room(Some(largest)).map_err(Error::Local)?;
+        member.check_room(Some(largest)).map_err(Error::of_member)?;
         let at = Workspace {
             disk: self.settings.disk.clone(),
             path: self.settings.work_dir.join("tmp.archive-trial"),

@@ -82,7 +82,7 @@ pub trait Member {
     /// Returns whether this is the only member of the cluster.
     fn is_alone(&self) -> bool;
     /// Returns an error if the member's data is damaged or differs from the other members' data.
-    fn check_data(&self) -> Result<(), String>;
+    fn check_data(&self) -> anyhow::Result<()>;
     /// Returns whether the member's data was damaged at any time since the last call.
     fn was_damaged(&self) -> bool;
     /// Returns whether this member's data differs from the data of a majority of the voters.
@@ -94,7 +94,7 @@ pub trait Member {
     fn database(&self) -> Option<Snapshot>;
     /// Checks that the disk is not nearly full. A trial restore passes the size of its largest base
     /// as `trial_bytes`, to check for that much disk space and for enough memory for the keys.
-    fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String>;
+    fn check_room(&self, trial_bytes: Option<u64>) -> anyhow::Result<()>;
     /// Returns whether the member is shutting down, so that long operations must stop.
     fn is_stopping(&self) -> bool;
     /// Reports an event to the log and the metrics.

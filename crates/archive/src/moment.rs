@@ -1,5 +1,6 @@
 //! Parses moments (points in history to restore), and finds the timeline and bases for a moment.
 
+use anyhow::anyhow;
 use etch_mutant::mutant;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -24,9 +25,9 @@ pub enum Moment {
 
 impl Moment {
     /// Reads `latest`, `rev:N`, a time with a zone, or a duration before `now_ms` such as `-10m`.
-    pub fn parse(text: &str, now_ms: u64) -> Result<Self, String> {
+    pub fn parse(text: &str, now_ms: u64) -> anyhow::Result<Self> {
         let invalid = || {
-            format!(
+            anyhow!(
                 "{text:?} is not a moment: give latest, rev:N, a time such as 2026-12-27T10:51:00Z, or -10m"
             )
         };
@@ -50,7 +51,7 @@ impl Moment {
             (time.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0)
         };
         match time_ms > now_ms {
-            true => Err(format!("{text} is in the future: it is {} now", format_time(now_ms))),
+            true => Err(anyhow!("{text} is in the future: it is {} now", format_time(now_ms))),
             false => Ok(Self::Time(time_ms)),
         }
     }
@@ -436,11 +437,19 @@ mod tests {
             ("2026-12-27T11:51:00+0100", Moment::Time(now - 500)),
             ("2026-12-27T11:51:00+01:00", Moment::Time(now - 500)),
         ] {
-            assert_eq!(Moment::parse(text, now), Ok(moment));
+            assert_eq!(Moment::parse(text, now).unwrap(), moment);
         }
         for text in ["", "rev:0", "rev:x", "10m", "-10", "2026-12-27T10:51:00", "7"] {
-            assert!(Moment::parse(text, now).unwrap_err().contains("is not a moment"), "{text}");
+            assert!(
+                Moment::parse(text, now).unwrap_err().to_string().contains("is not a moment"),
+                "{text}"
+            );
         }
-        assert!(Moment::parse("2026-12-27T10:52:00Z", now).unwrap_err().contains("in the future"));
+        assert!(
+            Moment::parse("2026-12-27T10:52:00Z", now)
+                .unwrap_err()
+                .to_string()
+                .contains("in the future")
+        );
     }
 }

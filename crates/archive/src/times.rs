@@ -71,7 +71,7 @@ impl Archive {
         let lines = choices.iter().map(|Choice { range, mark, reason, .. }| {
             format!("\n  rev:{} --timeline {}: {reason}", mark.revision, range.timeline.number)
         });
-        Err(Error::Refused(format!(
+        Err(Error::Ambiguous(format!(
             "{} is ambiguous by the uploader's clock; give a revision, which `etch archive diff` helps to choose:{}",
             format_time(time_ms),
             lines.collect::<String>()
@@ -223,7 +223,7 @@ fn check_order(mut times: impl Iterator<Item = u64>, time_ms: u64) -> Result<(),
     });
     back.map_or(Ok(()), |back| {
         let [time, from, to] = [time_ms, highest, back].map(format_time);
-        Err(Error::Refused(format!(
+        Err(Error::Ambiguous(format!(
             "{time} is ambiguous, since the uploader's clock went back from {from} to {to}; give a revision"
         )))
     })

@@ -188,9 +188,10 @@ impl<'a> Run<'a> {
                 replay = self.load_newest(&bases[floor..at])?;
             }
             if let Some(running) = &mut replay
-                && let Err(why) =
+                && let Err(error) =
                     self.reads.check(running.run(Until::Index(base.index), self.watcher))?
             {
+                let why = error.to_string();
                 self.findings.holes.push(Hole { to: *base, why: why.clone() });
                 // Do not fail again for a hole that the last trial reported: this base was taken to
                 // get past it.
@@ -216,7 +217,12 @@ impl<'a> Run<'a> {
         replay.is_strict = true;
         let end = self.archive.end(timeline);
         let ran = end.and_then(|end| replay.run(Until::Index(end.mark.index), self.watcher));
-        Ok(self.reads.check(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
+        Ok(self
+            .reads
+            .check(ran)?
+            .map_err(|error| self.fail(true, error.to_string()))
+            .ok()
+            .map(|()| replay.mark()))
     }
 
     /// Returns whether the replayed state matches the digest in the manifest of `base`. A mismatch
@@ -320,9 +326,9 @@ impl<'a> Run<'a> {
         base: &Base,
         read: Result<T, Error>,
     ) -> Result<Option<T>, Error> {
-        let read = self.reads.check(read)?.map_err(|why| {
+        let read = self.reads.check(read)?.map_err(|error| {
             let is_new = self.findings.damaged.insert(*base) && !self.findings.lost.contains(base);
-            self.fail(is_new || self.plan.bases.last() == Some(base), why);
+            self.fail(is_new || self.plan.bases.last() == Some(base), error.to_string());
         });
         Ok(read.ok())
     }
@@ -350,12 +356,12 @@ struct Reads {
 impl Reads {
     /// Moves an "unreadable object" error, which fails the trial, into the inner result. Other
     /// errors stay in the outer result, and abort the trial without a verdict.
-    fn check<T>(&self, result: Result<T, Error>) -> Result<Result<T, String>, Error> {
+    fn check<T>(&self, result: Result<T, Error>) -> Result<Result<T, Error>, Error> {
         if matches!(result, Err(Error::Key(_))) {
             self.lacks_key.set(true);
         }
         match result {
-            Err(error) if error.is_unreadable() => Ok(Err(error.to_string())),
+            Err(error) if error.is_unreadable() => Ok(Err(error)),
             other => other.map(Ok),
         }
     }

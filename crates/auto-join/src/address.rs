@@ -77,7 +77,7 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Checks that this process answers at its peer URL. Otherwise a copy of the flags on another machine, or a typing
     /// error, would change the membership.
-    pub fn check_own_url(&self, survey: &Survey) -> Result<(), String> {
+    pub fn check_own_url(&self, survey: &Survey) -> anyhow::Result<()> {
         let url = &self.machine.settings().url;
         Answer::check_own(survey.answers.get(url), url, self.machine.instance())
     }

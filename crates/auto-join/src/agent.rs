@@ -26,9 +26,9 @@ const OBSERVER_REJOIN_DELAY_MS: u64 = 600_000;
 /// longer than a reboot takes.
 const SILENCE_TIMEOUT_MS: u64 = 300_000;
 
-/// Runs the membership loop until a fatal error occurs, and returns the error message. To stop the
+/// Runs the membership loop until a fatal error occurs, and returns that error. To stop the
 /// loop, drop the future.
-pub async fn run(machine: &impl Machine) -> String {
+pub async fn run(machine: &impl Machine) -> anyhow::Error {
     let mut agent = Agent {
         machine,
         last: Report::default(),
@@ -78,7 +78,7 @@ pub(crate) struct Agent<'a, M> {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    async fn live(&mut self) -> Result<Infallible, String> {
+    async fn live(&mut self) -> anyhow::Result<Infallible> {
         let is_empty = self.machine.is_empty();
         let mut start =
             if is_empty { self.join(Absence::Empty).await? } else { self.admit().await };
@@ -86,7 +86,7 @@ impl<M: Machine> Agent<'_, M> {
             let ended = self.serve(start).await;
             let now = self.machine.now_ms();
             let absence = match (ended, self.repair.take()) {
-                (Ended::Failed(why), _) => return Err(why),
+                (Ended::Failed(why), _) => anyhow::bail!(why),
                 (Ended::Displaced, _) => {
                     self.report(State::Starting, None, false);
                     self.machine.stop().await;
@@ -219,5 +219,17 @@ impl Wait {
 impl From<String> for Wait {
     fn from(reason: String) -> Self {
         Self { reason, kind: ReasonKind::Other, is_denied: false }
+    }
+}
+
+impl From<&str> for Wait {
+    fn from(reason: &str) -> Self {
+        reason.to_owned().into()
+    }
+}
+
+impl From<anyhow::Error> for Wait {
+    fn from(error: anyhow::Error) -> Self {
+        error.to_string().into()
     }
 }

@@ -91,7 +91,7 @@ impl<M: Machine> Agent<'_, M> {
 
     async fn resign(&self, us: &MemberStatus, survey: &Survey, from: u64) -> Result<(), Wait> {
         if us.leader == us.id {
-            return Err("hands over its leadership".to_owned().into());
+            return Err("hands over its leadership".into());
         }
         // Ask the cluster for the member table: the local table is outdated if the damage keeps
         // this member from applying entries.
@@ -99,9 +99,7 @@ impl<M: Machine> Agent<'_, M> {
         let roster = self.roster(survey, us.cluster, &via).await?;
         let Some(own) = roster.members.iter().find(|row| row.id == us.id) else { return Ok(()) };
         let Some(waited) = self.machine.now_ms().checked_sub(from) else {
-            return Err("was repaired a short time ago, and backs off; check its disk"
-                .to_owned()
-                .into());
+            return Err("was repaired a short time ago, and backs off; check its disk".into());
         };
         if !own.is_learner {
             check_quorum_without(us.id, survey, &roster)?;
@@ -118,19 +116,19 @@ impl<M: Machine> Agent<'_, M> {
     }
 }
 
-fn check_quorum_without(us: u64, survey: &Survey, roster: &Roster) -> Result<(), String> {
+fn check_quorum_without(us: u64, survey: &Survey, roster: &Roster) -> Result<(), Wait> {
     let others = roster.members.iter().filter(|row| !row.is_learner && row.id != us);
     let (up, down): (Vec<_>, Vec<_>) = others.partition(|row| survey.may_run(roster.cluster, row));
     if up.len() >= majority(up.len() + down.len()) {
         return Ok(());
     }
     let down: Vec<String> = down.into_iter().map(label).collect();
-    Err(format!("the quorum needs its vote until {} is back", down.join(" or ")))
+    Err(format!("the quorum needs its vote until {} is back", down.join(" or ")).into())
 }
 
 /// Fails if another member must be repaired first. Members that are still joining go first, and
 /// then damaged members in the order of their IDs.
-fn check_turn(us: u64, survey: &Survey) -> Result<(), String> {
+fn check_turn(us: u64, survey: &Survey) -> Result<(), Wait> {
     let goes_first = |url: &&String| {
         let managed = survey
             .status(url)
@@ -143,5 +141,5 @@ fn check_turn(us: u64, survey: &Survey) -> Result<(), String> {
         })
     };
     let first = survey.answers.keys().find(goes_first);
-    first.map_or(Ok(()), |url| Err(format!("waits until {} has its data", survey.name(url))))
+    first.map_or(Ok(()), |url| Err(format!("waits until {} has its data", survey.name(url)).into()))
 }

@@ -4,31 +4,23 @@
 //! creates a cluster only on the operator's command, and only if every listed member reports an
 //! empty data directory.
 
-use std::fmt;
-
 use etch_mutant::mutant;
 
 use crate::agent::Agent;
 use crate::{Answer, CommandError, Entry, Machine, Mode, State, Survey};
 
 /// Why `cluster init` must not create a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FoundingError {
     /// A listed member runs in the cluster with this id.
+    #[error("cluster {0:x} exists already")]
     Exists(u64),
     /// A member does not answer or is still starting. A retry may succeed.
+    #[error("{0}")]
     NotYet(String),
     /// The operator must change something.
+    #[error("{0}")]
     Refused(String),
-}
-
-impl fmt::Display for FoundingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Exists(cluster) => write!(f, "cluster {cluster:x} exists already"),
-            Self::NotYet(why) | Self::Refused(why) => f.write_str(why),
-        }
-    }
 }
 
 impl From<FoundingError> for CommandError {

@@ -22,11 +22,19 @@ pub(crate) enum Claim {
 }
 
 /// Why a member does not start.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
 pub(crate) struct Objection {
     pub why: String,
     /// Whether the objection persists even after the peer that caused it has stopped.
     pub is_final: bool,
+}
+
+impl Objection {
+    /// Creates an objection that lasts only as long as the peers report what has caused it.
+    fn temporary(why: impl Into<String>) -> Self {
+        Self { why: why.into(), is_final: false }
+    }
 }
 
 impl MemberStatus {
@@ -81,7 +89,6 @@ impl Check<'_> {
     /// Checks whether the stored member may start, and returns whether its peer URL has changed.
     pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
         let us = &stored.member;
-        let passing = |why| Objection { why, is_final: false };
         // Search the peers' member tables too. The local table lacks a member that has just joined,
         // and any `member update` made while the member was stopped.
         let rows = || {
@@ -89,18 +96,18 @@ impl Check<'_> {
         };
         let row = rows().find(|row| row.peer_urls.contains(&self.own.url)).or(rows().next());
         let claim = match claim(us, row, self.own, &self.survey.list) {
-            Claim::Refused(why) => return Err(passing(why)),
+            Claim::Refused(why) => return Err(Objection::temporary(why)),
             claim => claim,
         };
         self.no_twin(us, row, &claim)?;
-        self.not_moved_away(us).map_err(passing)?;
-        self.not_displaced(us).map_err(passing)?;
+        self.not_moved_away(us)?;
+        self.not_displaced(us)?;
         if us.is_sole_voter() {
             mutant!(SoleVoterStartsUnchecked, return Ok(claim));
-            self.no_other_history(stored, &claim).map_err(passing)?;
-            self.has_evidence(stored, &claim).map_err(passing)?;
+            self.no_other_history(stored, &claim)?;
+            self.has_evidence(stored, &claim)?;
         } else if claim == Claim::Moved {
-            self.list_is_of_cluster(us).map_err(passing)?;
+            self.list_is_of_cluster(us)?;
         }
         Ok(claim)
     }
@@ -137,7 +144,7 @@ impl Check<'_> {
     /// A data directory at a new URL may be a volume of another cluster, or a copy made for
     /// testing. Its member would dial the stored peer URLs, and replace the original member in that
     /// cluster.
-    fn list_is_of_cluster(&self, us: &MemberStatus) -> Result<(), String> {
+    fn list_is_of_cluster(&self, us: &MemberStatus) -> Result<(), Objection> {
         let list = &self.survey.list;
         let clusters = self.others().filter_map(|(url, answer)| Some((url, cluster_of(answer)?)));
         let (listed, unlisted): (Vec<_>, Vec<_>) = clusters.partition(|(url, _)| list.has_url(url));
@@ -150,27 +157,29 @@ impl Check<'_> {
         if let Some((url, _)) =
             unlisted.iter().find(|(url, id)| *id == us.cluster && self.is_stranger(url))
         {
-            return Err(format!(
+            return Err(Objection::temporary(format!(
                 "its data directory is of the cluster at {url}, which is not listed, and does not list this member. Check \
                  the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
-            ));
+            )));
         }
         // The lists may have changed on all members before the first one restarts.
         if self.survey.managed_voters(us.cluster).any(|(_, s, _)| s.list.has_url(&self.own.url)) {
             return Ok(());
         }
         if list.entries().len() < us.voters().count() {
-            return Err("all URLs of its cluster are new, and the list lacks some of its voters, which it would still dial. \
-                To move a cluster, list all of them; for a copy, use `etchctl cluster init --snapshot`".into());
+            return Err(Objection::temporary(
+                "all URLs of its cluster are new, and the list lacks some of its voters, which it would still dial. \
+                To move a cluster, list all of them; for a copy, use `etchctl cluster init --snapshot`",
+            ));
         }
         if !listed.is_empty() {
             return Ok(());
         }
         match self.untold().join(", ").as_str() {
             "" => Ok(()),
-            names => Err(format!(
+            names => Err(Objection::temporary(format!(
                 "all URLs of its cluster are new, so it waits for answers from {names}"
-            )),
+            ))),
         }
     }
 
@@ -204,7 +213,7 @@ impl Check<'_> {
 
     /// Fails if the member has moved to another URL and this data directory is an old copy. This
     /// happens when the old machine comes back with the old list.
-    fn not_moved_away(&self, us: &MemberStatus) -> Result<(), String> {
+    fn not_moved_away(&self, us: &MemberStatus) -> Result<(), Objection> {
         for (url, status, them) in self.survey.managed_voters(us.cluster) {
             let Some(row) = them.members.iter().find(|row| row.id == us.id) else { continue };
             if them.applied > us.last_index
@@ -212,11 +221,11 @@ impl Check<'_> {
                 && !row.peer_urls.contains(&self.own.url)
                 && !status.list.has_url(&self.own.url)
             {
-                return Err(format!(
+                return Err(Objection::temporary(format!(
                     "its data directory is an old copy: according to {}, this member has moved to {}",
                     self.survey.name(url),
                     row.peer_urls.join(",")
-                ));
+                )));
             }
         }
         Ok(())
@@ -224,7 +233,7 @@ impl Check<'_> {
 
     /// Fails if the leader of another cluster, or of a diverged copy of this cluster, expects this
     /// process as a member. A wrong auto-join list alone does not stop a member.
-    pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), String> {
+    pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), Objection> {
         let listed = |cluster: u64| {
             let answers = self.others().filter(|(url, _)| self.survey.list.has_url(url));
             answers.filter(|(_, answer)| cluster_of(answer) == Some(cluster)).count()
@@ -255,7 +264,7 @@ impl Check<'_> {
     ///
     /// A sole voter knows the whole history of its cluster: every other voter that the cluster ever
     /// had is recorded as removed, and no member has applied more entries.
-    fn no_other_history(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
+    fn no_other_history(&self, stored: &Stored, ours: &Claim) -> Result<(), Objection> {
         let us = &stored.member;
         let is_unknown =
             |row: &Row| !row.is_learner && row.id != us.id && !stored.removed.contains(&row.id);
@@ -290,7 +299,7 @@ impl Check<'_> {
     /// A sole voter accepts writes without any other member, so it must not start merely because
     /// its peers are unreachable. A recovered cluster is exempt, because the operator has confirmed
     /// that the other members are off.
-    fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
+    fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), Objection> {
         let entries = self.survey.list.entries();
         let silent = self.untold();
         // The count also includes restores by older releases and by `etcdutl`. Unlike a recovery, a
@@ -300,14 +309,14 @@ impl Check<'_> {
         if silent.is_empty() || *ours == Claim::Own && (has_majority || was_recovered) {
             return Ok(());
         }
-        Err(format!(
+        Err(Objection::temporary(format!(
             "is the only voter in its data, and waits to hear that there is no other cluster on {}; start them, or \
              take them out of the list if they have never run",
             silent.join(", ")
-        ))
+        )))
     }
 
-    fn other_history(&self, us: &MemberStatus, url: &str, cluster: u64) -> String {
+    fn other_history(&self, us: &MemberStatus, url: &str, cluster: u64) -> Objection {
         let name = self.survey.name(url);
         let what = match cluster == us.cluster {
             true => {
@@ -318,7 +327,9 @@ impl Check<'_> {
                 us.cluster
             ),
         };
-        format!("{what}. Check the list. Then decide whose data is not wanted; {MOVE_AWAY}")
+        Objection::temporary(format!(
+            "{what}. Check the list. Then decide whose data is not wanted; {MOVE_AWAY}"
+        ))
     }
 }
 

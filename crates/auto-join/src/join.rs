@@ -20,7 +20,7 @@ impl<M: Machine> Agent<'_, M> {
     ///
     /// # Errors
     /// The data directory cannot be changed.
-    pub async fn join(&mut self, mut absence: Absence) -> Result<Start, String> {
+    pub async fn join(&mut self, mut absence: Absence) -> anyhow::Result<Start> {
         loop {
             let survey = self.survey_with(self.machine.probers()).await;
             if matches!(absence, Absence::Removed { .. }) && self.has_outlived_recovery(&survey) {
@@ -85,9 +85,7 @@ impl<M: Machine> Agent<'_, M> {
         self.check_listed(survey, &roster)?;
         let is_damaged = |row: &Row| survey.is_damaged(row);
         if !matches!(absence, Absence::Empty) && via.iter().all(is_damaged) {
-            return Err("keeps its data, since all voters that answer are damaged"
-                .to_owned()
-                .into());
+            return Err("keeps its data, since all voters that answer are damaged".into());
         }
         self.machine.check_room(survey.database_bytes(cluster)).await?;
         // Remove the old member by ID, never by name. Do not reuse its ID either: the old member
@@ -147,13 +145,9 @@ impl<M: Machine> Agent<'_, M> {
         match absence {
             _ if machine.now_ms() >= until || is_recovering => Ok(cluster),
             Absence::Removed { .. } => {
-                Err("was removed, and joins again after a delay unless it is stopped"
-                    .to_owned()
-                    .into())
+                Err("was removed, and joins again after a delay unless it is stopped".into())
             }
-            _ => Err("was repaired a short time ago, and backs off; check its disk"
-                .to_owned()
-                .into()),
+            _ => Err("was repaired a short time ago, and backs off; check its disk".into()),
         }
     }
 
@@ -188,7 +182,7 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Checks that the cluster expects this member. Every voter with `--auto-join` must list this
     /// member. If there is no such voter, this member's own list must contain all voters.
-    pub fn check_listed(&self, survey: &Survey, roster: &Roster) -> Result<(), String> {
+    pub fn check_listed(&self, survey: &Survey, roster: &Roster) -> Result<(), Wait> {
         let settings = self.machine.settings();
         if settings.is_observer {
             return Ok(());
@@ -198,7 +192,9 @@ impl<M: Machine> Agent<'_, M> {
             if !status.list.has_url(&settings.url) {
                 let name = survey.name(url);
                 let list = &status.list;
-                return Err(format!("the lists differ: that of {name} lacks this member ({list})"));
+                return Err(
+                    format!("the lists differ: that of {name} lacks this member ({list})").into()
+                );
             }
             is_expected = true;
         }
@@ -210,7 +206,8 @@ impl<M: Machine> Agent<'_, M> {
                 "cluster {:x} may be a foreign one: the list lacks its voter {}",
                 roster.cluster,
                 stranger.listed()
-            )),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
@@ -285,7 +282,7 @@ impl<M: Machine> Agent<'_, M> {
         }
         let names = labels(learners);
         match names.as_slice() {
-            [] => "another learner has just joined".to_owned().into(),
+            [] => "another learner has just joined".into(),
             _ => format!("the learner's place is taken by {}", names.join(", ")).into(),
         }
     }
@@ -293,7 +290,7 @@ impl<M: Machine> Agent<'_, M> {
 
 fn no_cluster(survey: &Survey, is_observer: bool) -> Wait {
     match crate::check_founding(survey) {
-        _ if is_observer => "no listed member runs in a cluster".to_owned().into(),
+        _ if is_observer => "no listed member runs in a cluster".into(),
         Ok(_) => Wait::for_init(),
         Err(why) => format!("has found no cluster: {why}").into(),
     }

@@ -15,10 +15,10 @@ const UNLISTED_TIMEOUT_MS: u64 = 30_000;
 
 impl<M: Machine> Agent<'_, M> {
     /// Fails until the member `id` has been unlisted for `UNLISTED_TIMEOUT_MS`.
-    pub fn check_has_lasted(&self, id: u64, name: &str) -> Result<(), String> {
+    pub fn check_has_lasted(&self, id: u64, name: &str) -> Result<(), Wait> {
         mutant!(ShortListActsAtOnce, return Ok(()));
         if self.unlisted.elapsed(id, self.machine.now_ms()) < UNLISTED_TIMEOUT_MS {
-            return Err(format!("{name} is not listed, and leaves if that lasts for 30 s"));
+            return Err(format!("{name} is not listed, and leaves if that lasts for 30 s").into());
         }
         Ok(())
     }
@@ -31,7 +31,7 @@ impl<M: Machine> Agent<'_, M> {
         &mut self,
         survey: &Survey,
         us: &MemberStatus,
-    ) -> Result<(), String> {
+    ) -> Result<(), Wait> {
         let lists: Vec<&List> =
             survey.managed_voters(us.cluster).map(|(_, s, _)| &s.list).collect();
         let is_wanted = |row: &&Row| {
@@ -54,7 +54,8 @@ impl<M: Machine> Agent<'_, M> {
                     "{} is not listed, and leaves once {} votes",
                     label(row),
                     entry.name
-                ));
+                )
+                .into());
             }
             self.check_has_lasted(row.id, &label(row))?;
             row
@@ -68,7 +69,7 @@ impl<M: Machine> Agent<'_, M> {
         let wanted = others.iter().filter(|row| is_wanted(row)).count();
         let up = others.iter().filter(|row| survey.may_run(us.cluster, row)).count();
         if up < majority(others.len()) || others.iter().filter(stays).count() < majority(wanted) {
-            return Err(format!("{} is not listed, but the quorum needs it", label(leaving)));
+            return Err(format!("{} is not listed, but the quorum needs it", label(leaving)).into());
         }
         if leaving.id == us.leader {
             if let Some(to) = others.iter().find(stays).filter(|_| leaving.id == us.id) {
@@ -86,13 +87,13 @@ impl<M: Machine> Agent<'_, M> {
         let mut via = survey.callable(us.cluster);
         via.retain(|row| row.id != leaving.id);
         // Confirm the voters with a linearizable read, because the local member table may be stale.
-        let roster = self.roster(survey, us.cluster, &via).await.map_err(|wait| wait.reason)?;
+        let roster = self.roster(survey, us.cluster, &via).await?;
         let voters = roster.members.iter().filter(|row| !row.is_learner);
         if !same(voters, us.voters()) {
             return Ok(());
         }
         let what = format!("remove {}, which is not listed", label(leaving));
-        self.machine.remove(&via, leaving.id).await.map_err(|e| Wait::failed(&what, e).reason)
+        self.machine.remove(&via, leaving.id).await.map_err(|error| Wait::failed(&what, error))
     }
 }
 
@@ -120,12 +121,13 @@ fn explain(
     us: &MemberStatus,
     running: &[&Row],
     silent: &[&Row],
-) -> Result<(), String> {
+) -> Result<(), Wait> {
     if let Some(row) = silent.first() {
         return Err(format!(
             "{} is not listed, and is removed after 5 minutes of silence",
             label(row)
-        ));
+        )
+        .into());
     }
     // A single wrong list must not remove healthy members that run without `--auto-join`, and so
     // have no list of their own to contradict it.
@@ -133,11 +135,13 @@ fn explain(
         return Err(format!(
             "{} is not listed, but runs without --auto-join; list it or stop it",
             label(row)
-        ));
+        )
+        .into());
     }
     match us.voters().find(|row| !is_listed(survey, &survey.list, row)) {
         Some(row) => {
-            Err(format!("the lists differ: {} is not in this one, but in another", label(row)))
+            Err(format!("the lists differ: {} is not in this one, but in another", label(row))
+                .into())
         }
         None => Ok(()),
     }

@@ -44,7 +44,7 @@ pub use health::{Evidence, Judgment, judge};
 pub use machine::{
     Added, CallError, Command, CommandError, Ended, Machine, Report, Settings, Start, Stored,
 };
-pub use recover::{Plan, plan_recovery};
+pub use recover::{Plan, PlanError, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
     RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,

@@ -52,9 +52,21 @@ impl CommandError {
     }
 }
 
-impl<T: Into<String>> From<T> for CommandError {
-    fn from(why: T) -> Self {
-        Self { why: why.into(), is_temporary: false }
+impl From<String> for CommandError {
+    fn from(why: String) -> Self {
+        Self { why, is_temporary: false }
+    }
+}
+
+impl From<&str> for CommandError {
+    fn from(why: &str) -> Self {
+        why.to_owned().into()
+    }
+}
+
+impl From<anyhow::Error> for CommandError {
+    fn from(error: anyhow::Error) -> Self {
+        error.to_string().into()
     }
 }
 
@@ -188,14 +200,14 @@ pub trait Machine {
     /// must not be running.
     async fn stored(&self) -> Option<Stored>;
     /// Tests whether the directory can take a new member with a database of this size, beside its present data.
-    async fn check_room(&self, database_bytes: u64) -> Result<(), String>;
+    async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()>;
     /// Writes a single-member cluster with a random cluster token into the empty data directory,
     /// using the options of the last [`Command::Init`].
     async fn found(&self) -> Result<(), CommandError>;
     /// Renames the member's data to `member.old`, which leaves the directory empty.
-    async fn set_aside(&self) -> Result<(), String>;
+    async fn set_aside(&self) -> anyhow::Result<()>;
     /// Makes the stopped member the only one of its cluster, provided that its log ends at this term and index.
-    async fn recover(&self, last: (u64, u64)) -> Result<(), String>;
+    async fn recover(&self, last: (u64, u64)) -> anyhow::Result<()>;
 
     /// Starts the member. It does not wait for a quorum.
     async fn start(&self, start: Start) -> Result<(), Ended>;

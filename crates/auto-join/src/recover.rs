@@ -31,11 +31,28 @@ pub struct Plan {
     pub code: String,
 }
 
+/// Why the cluster cannot be recovered now.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// The most advanced survivor is not a listed member with `--auto-join`.
+    #[error(
+        "{name} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
+             to do without its last writes"
+    )]
+    NotManaged {
+        /// The name of that survivor.
+        name: String,
+    },
+    /// Any other cause, with the message for the operator.
+    #[error("{0}")]
+    Refused(String),
+}
+
 /// Chooses the intact survivor with the most advanced log, as an election would.
 ///
 /// # Errors
 /// The cluster needs no recovery, or the survivors cannot be compared.
-pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
+pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
     check_comparable(survey)?;
     let survivors = survivors(survey);
     let survivors = || survivors.iter().copied();
@@ -56,23 +73,20 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     });
     mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
-        return Err(
-            "no member that answers has data; list removed members that still have some, or restore a backup with \
-             `cluster init --snapshot`"
-                .into(),
-        );
+        return Err(PlanError::Refused("no member that answers has data; list removed members that still have some, or restore a backup with \
+             `cluster init --snapshot`".into()));
     };
     let (up, lost): (Vec<_>, Vec<_>) =
         chosen.voters().partition(|row| survey.may_run(chosen.cluster, row));
     if survivors().any(|(.., member)| member.cluster != chosen.cluster) {
-        return Err("the removed members have data of different clusters; stop those whose data is not wanted".into());
+        return Err(PlanError::Refused("the removed members have data of different clusters; stop those whose data is not wanted".into()));
     }
     if up.len() >= majority(up.len() + lost.len()) {
         let up = labels(up);
-        return Err(format!(
+        return Err(PlanError::Refused(format!(
             "{} have their data and are a majority: they elect a leader once they reach each other",
             up.join(", ")
-        ));
+        )));
     }
     check_trusted(
         survey.name(url),
@@ -80,11 +94,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         &survivors().map(|(.., member)| member).collect::<Vec<_>>(),
     )?;
     if status.mode != Mode::AutoJoin || !status.list.has_url(url) {
-        return Err(format!(
-            "{} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
-             to do without its last writes",
-            survey.name(url)
-        ));
+        return Err(PlanError::NotManaged { name: survey.name(url).into() });
     }
     let positions: BTreeSet<[u64; 4]> =
         survivors().map(|(.., m)| [m.cluster, m.id, m.last_term, m.last_index]).collect();
@@ -110,23 +120,23 @@ fn check_trusted(
     name: &str,
     chosen: &MemberStatus,
     survivors: &[&MemberStatus],
-) -> Result<(), String> {
+) -> Result<(), PlanError> {
     if chosen.is_outvoted() {
-        return Err(format!(
+        return Err(PlanError::Refused(format!(
             "a majority of the voters had other data than {name}, and no survivor is intact; restore a backup, or \
              delete its file member/outvoted and restart it to use its data all the same"
-        ));
+        )));
     }
     if survivors.iter().all(|member| member.damage().is_some() || member.is_outvoted()) {
-        return Err(format!(
+        return Err(PlanError::Refused(format!(
             "all survivors are damaged, and no member could join them; restore a backup, or stop {name} and save its \
              intact keys with `etchutl salvage`"
-        ));
+        )));
     }
     if survivors.iter().filter(|member| member.is_in_doubt() && !member.is_outvoted()).count() > 1
         && chosen.is_in_doubt()
     {
-        return Err("the survivors have different data, and their logs name the keys; stop all but one that is right".into());
+        return Err(PlanError::Refused("the survivors have different data, and their logs name the keys; stop all but one that is right".into()));
     }
     Ok(())
 }
@@ -147,30 +157,33 @@ fn survivors<'s>(survey: &'s Survey) -> Vec<(&'s str, &'s Status, &'s MemberStat
     all.iter().copied().filter(counts).collect()
 }
 
-fn check_comparable(survey: &Survey) -> Result<(), String> {
+fn check_comparable(survey: &Survey) -> Result<(), PlanError> {
     // Consider only voters: a learner keeps reporting a leader that is gone.
     if let Some((url, ..)) = survey.running().find(|(.., m)| m.is_voter() && m.leader != 0) {
-        return Err(format!("{} has a leader, so the quorum is not lost", survey.name(url)));
+        return Err(PlanError::Refused(format!(
+            "{} has a leader, so the quorum is not lost",
+            survey.name(url)
+        )));
     }
     if let Some(why) = survey.held() {
-        return Err(why);
+        return Err(PlanError::Refused(why));
     }
     let clusters: BTreeSet<u64> = survey.running().map(|(.., member)| member.cluster).collect();
     if clusters.len() > 1 {
         let unlisted = || "a member that is not listed is in another cluster".into();
-        return Err(survey.conflict().unwrap_or_else(unlisted));
+        return Err(PlanError::Refused(survey.conflict().unwrap_or_else(unlisted)));
     }
     for (url, answer) in &survey.answers {
         let name = survey.name(url);
         match answer {
             Answer::Etcd(_) => {
-                return Err(format!(
+                return Err(PlanError::Refused(format!(
                     "{name} runs etcd, which does not tell where its log ends; start etch with --auto-join on its \
                      data directory"
-                ));
+                )));
             }
             Answer::Etch(status) if status.state == State::Starting && status.member.is_none() => {
-                return Err(format!("{name} still reads its data"));
+                return Err(PlanError::Refused(format!("{name} still reads its data")));
             }
             Answer::Etch(_) | Answer::Silent(_) => {}
         }
@@ -185,13 +198,14 @@ impl<M: Machine> Agent<'_, M> {
         let us = self.stored.clone().or_else(|| self.machine.member().ok()).map(|member| member.id);
         let plan = plan_recovery(&self.survey().await).and_then(|plan| {
             let is_confirmed = plan.code == code && Some(plan.id) == us;
-            let changed = || "the survivors differ from those that were confirmed".to_owned();
+            let changed =
+                || PlanError::Refused("the survivors differ from those that were confirmed".into());
             is_confirmed.then_some(plan).ok_or_else(changed)
         });
         let plan = match plan {
             Ok(plan) => plan,
             Err(why) => {
-                self.machine.answer(Err(why.into()));
+                self.machine.answer(Err(why.to_string().into()));
                 return false;
             }
         };

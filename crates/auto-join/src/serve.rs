@@ -200,7 +200,8 @@ impl<M: Machine> Agent<'_, M> {
         self.repeat_lost_update(&survey, us).await;
         let founding =
             self.is_founding.then(|| format!("waits for {} to join", missing.join(", ")));
-        let reason = self.remove_unlisted(&survey, us).await.err().or(founding);
+        let reason =
+            self.remove_unlisted(&survey, us).await.err().map(|wait| wait.reason).or(founding);
         self.report(State::Voter, self.changed_entry().or(reason), !self.is_founding);
         Ok(())
     }

@@ -293,10 +293,10 @@ pub struct InitQuery {
 impl InitQuery {
     /// Parses a query string. An unknown parameter is an error, because ignoring it could create a
     /// cluster without data that the operator asked for.
-    pub fn parse(query: &str) -> Result<Self, String> {
+    pub fn parse(query: &str) -> anyhow::Result<Self> {
         let mut parsed = Self::default();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let unknown = || format!("unknown query {pair:?}");
+            let unknown = || anyhow::anyhow!("unknown query {pair:?}");
             match pair.split_once('=').ok_or_else(unknown)? {
                 ("enable-auth", "true") => parsed.enables_auth = true,
                 ("empty", "true") => parsed.is_empty = true,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::anyhow;
+
 use crate::{List, MemberStatus, Mode, Row, Status};
 
 /// The members of a cluster.
@@ -32,11 +34,11 @@ impl Answer {
 
     /// Checks that `answer`, received from a process's own peer URL, carries that process's
     /// `instance` ID.
-    pub fn check_own(answer: Option<&Self>, url: &str, instance: u64) -> Result<(), String> {
+    pub fn check_own(answer: Option<&Self>, url: &str, instance: u64) -> anyhow::Result<()> {
         match answer {
             Some(Self::Etch(status)) if status.instance == instance => Ok(()),
-            Some(Self::Silent(why)) => Err(format!("cannot reach its own peer URL: {why}")),
-            _ => Err(format!("another process answers at its peer URL {url}")),
+            Some(Self::Silent(why)) => Err(anyhow!("cannot reach its own peer URL: {why}")),
+            _ => Err(anyhow!("another process answers at its peer URL {url}")),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the checks that need no `Machine`. The simulator tests the membership loop.
 
+use crate::identity::Objection;
 use crate::{
     Answer, Entry, FoundingError, Integrity, List, MemberStatus, Mode, Roster, Row, State, Status,
     Survey, check_founding, plan_recovery, substitute,
@@ -141,7 +142,7 @@ fn recovery_is_refused_unless_the_quorum_is_lost_and_all_survivors_compare() {
         (Status { mode: Mode::Observer, ..a() }, silent(), "restart it with --auto-join"),
         (empty("a"), silent(), "no member that answers has data"),
     ] {
-        let why = plan_recovery(&survey([etch(a), b, silent()])).unwrap_err();
+        let why = plan_recovery(&survey([etch(a), b, silent()])).unwrap_err().to_string();
         assert!(why.contains(cause), "{why}");
     }
 }
@@ -186,7 +187,7 @@ fn recovery_passes_over_a_damaged_survivor() {
     let chosen = plan(damaged(of_four("a", 20)), of_four("b", 10)).unwrap();
     assert_eq!((chosen.id, chosen.passed_over), (id("b"), vec![("a".into(), 20)]));
     assert_ne!(chosen.code, plan(of_four("a", 20), of_four("b", 10)).unwrap().code);
-    let why = plan(damaged(of_four("a", 20)), damaged(of_four("b", 10))).unwrap_err();
+    let why = plan(damaged(of_four("a", 20)), damaged(of_four("b", 10))).unwrap_err().to_string();
     assert!(why.contains("all survivors are damaged"), "{why}");
 }
 
@@ -209,8 +210,10 @@ fn recovery_does_not_choose_between_different_data() {
     let plan =
         |is_outvoted, b| plan_recovery(&survey([differs("a", 20, is_outvoted), b, silent()]));
     assert_eq!(plan(true, differs("b", 10, false)).unwrap().id, id("b"));
-    assert!(plan(false, differs("b", 10, false)).unwrap_err().contains("different data"));
-    assert!(plan(true, silent()).unwrap_err().contains("other data than a"));
+    assert!(
+        plan(false, differs("b", 10, false)).unwrap_err().to_string().contains("different data")
+    );
+    assert!(plan(true, silent()).unwrap_err().to_string().contains("other data than a"));
 }
 
 /// The data of a member: its revision, and its recoveries if the release sends them.
@@ -226,20 +229,20 @@ fn having(status: Status, (revision, recoveries): Data) -> Status {
 }
 
 /// Checks whether `a` may start as a sole voter that has removed `b` and `c`.
-fn start_alone(data: Data, b: Answer) -> Result<(), String> {
+fn start_alone(data: Data, b: Answer) -> Result<(), Objection> {
     let mut member = having(voter("a", 2, 9), data).member.unwrap();
     member.members.truncate(1);
     let stored = crate::Stored { member, removed: [id("b"), id("c")].into() };
     let own = crate::Settings { name: "a".into(), url: url("a"), is_observer: false };
     let survey = survey([etch(empty("a")), b, silent()]);
     let check = crate::identity::Check { own: &own, instance: id("a"), survey: &survey };
-    check.start(&stored).map(drop).map_err(|objection| objection.why)
+    check.start(&stored).map(drop)
 }
 
 #[test]
 fn only_a_recovered_sole_voter_starts_beside_silent_peers() {
     assert_eq!(start_alone((9, Some(1)), silent()), Ok(()));
-    let why = start_alone((5 * BILLION, Some(0)), silent()).unwrap_err();
+    let why = start_alone((5 * BILLION, Some(0)), silent()).unwrap_err().why;
     assert!(why.contains("waits to hear"), "{why}");
 }
 

@@ -135,7 +135,7 @@ pub struct MemberParts {
 }
 
 /// Decides whether a member may be forced into a new cluster. It gets the members that would be removed.
-type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> Result<(), String>;
+type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> anyhow::Result<()>;
 
 impl Recovery {
     /// Default settings for these directories: a cluster of one, without a quota or a memory limit.
@@ -504,7 +504,7 @@ impl Recovery {
             let uncommitted = last.saturating_sub(commit);
             let known = (commit, hard_state.term());
             let (from, removed) = self.force_alone(&state, identity.member, known, &mut entries)?;
-            may_force(identity, &removed).map_err(RecoverError::Refused)?;
+            may_force(identity, &removed).map_err(|e| RecoverError::Refused(e.to_string()))?;
             commit = entries.last().map_or(commit, raftpb::Entry::index);
             forced = Some(Forced { wal_commit: durable_commit, commit, uncommitted, removed });
             let term = entries.last().map_or(0, raftpb::Entry::term).max(hard_state.term());

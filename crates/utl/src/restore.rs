@@ -227,11 +227,10 @@ impl Restore {
         let target = disk.open(db, Open::Create)?;
         let mut progress = Progress::new("restoring", Some(len));
         digest::read(source, &self.source, !self.skip_hash_check, |at, piece| {
-            target.write_at(piece, at).map_err(|e| go::io_error("write", db, &e))?;
+            target.write_at(piece, at).map_err(|e| anyhow!(go::io_error("write", db, &e)))?;
             progress.add(piece.len() as u64);
             Ok(())
-        })
-        .map_err(anyhow::Error::msg)?;
+        })?;
         target.sync().map_err(|e| anyhow!(go::io_error("sync", db, &e)))
     }
 

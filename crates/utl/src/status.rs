@@ -35,7 +35,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = format!("snapshot file integrity check failed. 1 errors found.\n{why}");
         Failure::new(exit::ERROR, why)
     };
-    if !digest::check(file.as_ref(), path).map_err(damaged)? {
+    if !digest::check(file.as_ref(), path).map_err(|e| damaged(e.to_string()))? {
         let what = "the file has no checksum: it is a copied database, or a truncated snapshot";
         log::warn("utl/status.rs", what, &[("path", serde_json::json!(path))]);
     }

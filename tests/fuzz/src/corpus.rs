@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
+
 use crate::mutate::{self, Chance};
 use crate::{Target, memory};
 
@@ -34,7 +36,7 @@ pub struct Failure {
     /// The input.
     pub input: Vec<u8>,
     /// What went wrong.
-    pub why: String,
+    pub why: anyhow::Error,
 }
 
 /// The directory of this crate.
@@ -77,20 +79,22 @@ fn record_panics() {
 }
 
 /// Runs one input. An error says what went wrong.
-pub fn one(target: &Target, input: &[u8]) -> Result<(), String> {
+pub fn one(target: &Target, input: &[u8]) -> anyhow::Result<()> {
     record_panics();
     let before = memory::begin();
     let began = Instant::now();
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(input)));
     let held = memory::peak().saturating_sub(before);
     let took = began.elapsed();
-    PANIC.take().map_or(Ok(()), Err)?;
-    outcome.map_err(|_| "another thread panicked")?;
+    if let Some(panic) = PANIC.take() {
+        bail!(panic);
+    }
+    outcome.map_err(|_| anyhow!("another thread panicked"))?;
     if held > target.memory + TIMES * input.len() {
-        return Err(format!("{held} bytes of memory for {} bytes of input", input.len()));
+        bail!("{held} bytes of memory for {} bytes of input", input.len());
     }
     if took > SLOW {
-        return Err(format!("{took:?} for {} bytes of input", input.len()));
+        bail!("{took:?} for {} bytes of input", input.len());
     }
     Ok(())
 }
@@ -98,7 +102,7 @@ pub fn one(target: &Target, input: &[u8]) -> Result<(), String> {
 /// Goes through the corpus, and then through what is made from it. Answers how many inputs there were.
 pub fn run(target: &Target, plan: Plan) -> Result<u64, Failure> {
     let told = |input: &[u8], why| Failure { input: input.to_vec(), why };
-    let corpus = load(target).map_err(|e| told(&[], format!("the corpus: {e}")))?;
+    let corpus = load(target).map_err(|e| told(&[], anyhow!("the corpus: {e}")))?;
     for input in &corpus {
         one(target, input).map_err(|why| told(input, why))?;
     }

@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use etch_fuzz::corpus::{self, Plan};
 use etch_fuzz::memory::Counting;
 use etch_fuzz::{TARGETS, Target, on_large_stack, target};
@@ -50,14 +51,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn read_arguments() -> Result<Asked, String> {
+fn read_arguments() -> anyhow::Result<Asked> {
     let plan = Plan { time: Duration::from_secs(3), inputs: u64::MAX, seed: 1 };
     let mut asked = Asked { plan, targets: Vec::new(), files: Vec::new() };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
-        let mut number = || -> Result<u64, String> {
+        let mut number = || -> anyhow::Result<u64> {
             let text = args.next().unwrap_or_default();
-            text.parse().map_err(|_| format!("{arg} takes a number\n"))
+            text.parse().map_err(|_| anyhow!("{arg} takes a number\n"))
         };
         match arg.as_str() {
             "--seconds" => asked.plan.time = Duration::from_secs(number()?),
@@ -67,9 +68,9 @@ fn read_arguments() -> Result<Asked, String> {
                 let name = args.next().unwrap_or_default();
                 let names: Vec<&str> = TARGETS.iter().map(|t| t.name).collect();
                 let none = format!("no such target; there are {}\n", names.join(", "));
-                asked.targets.push(target(&name).ok_or(none)?);
+                asked.targets.push(target(&name).ok_or_else(|| anyhow!(none))?);
             }
-            other if other.starts_with('-') => return Err(String::new()),
+            other if other.starts_with('-') => bail!(""),
             file => asked.files.push(file.into()),
         }
     }
@@ -79,7 +80,7 @@ fn read_arguments() -> Result<Asked, String> {
     Ok(asked)
 }
 
-fn fuzz(asked: &Asked) -> Result<(), String> {
+fn fuzz(asked: &Asked) -> anyhow::Result<()> {
     for target in &asked.targets {
         let began = Instant::now();
         match corpus::run(target, asked.plan) {
@@ -87,22 +88,22 @@ fn fuzz(asked: &Asked) -> Result<(), String> {
                 println!("fuzz: {}: {count} inputs in {:.1?}", target.name, began.elapsed())
             }
             Err(failure) => {
-                let path = corpus::keep(target, &failure.input).map_err(|e| e.to_string())?;
+                let path = corpus::keep(target, &failure.input)?;
                 let why = failure.why;
                 let bytes = failure.input.len();
                 let path = path.display();
-                return Err(format!("{}: {why}\n  {bytes} bytes, kept in {path}", target.name));
+                bail!("{}: {why}\n  {bytes} bytes, kept in {path}", target.name);
             }
         }
     }
     Ok(())
 }
 
-fn replay(asked: &Asked) -> Result<(), String> {
-    let [target] = asked.targets[..] else { return Err("files are for one target".into()) };
+fn replay(asked: &Asked) -> anyhow::Result<()> {
+    let [target] = asked.targets[..] else { bail!("files are for one target") };
     for file in &asked.files {
-        let input = std::fs::read(file).map_err(|e| format!("{file}: {e}"))?;
-        corpus::one(target, &input).map_err(|why| format!("{file}: {why}"))?;
+        let input = std::fs::read(file).map_err(|e| anyhow!("{file}: {e}"))?;
+        corpus::one(target, &input).map_err(|why| anyhow!("{file}: {why}"))?;
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ fn a_panic_and_a_glutton_are_found() {
     };
     let plan = Plan { time: Duration::from_secs(10), inputs: 10_000, seed: 1 };
     let failure = corpus::run(&panics, plan).expect_err("an input of three bytes is soon made");
-    assert!(failure.input.len() >= 3 && failure.why.contains("too long"));
+    assert!(failure.input.len() >= 3 && failure.why.to_string().contains("too long"));
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_panic_in_a_task_is_found() {
         let _ = runtime.block_on(runtime.spawn(async { panic!("in a task") }));
     };
     let target = etch_fuzz::Target { name: "task", run, seeds: Vec::new, memory: 1 << 20 };
-    assert!(corpus::one(&target, &[]).is_err_and(|why| why.contains("in a task")));
+    assert!(corpus::one(&target, &[]).is_err_and(|why| why.to_string().contains("in a task")));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use anyhow::{anyhow, bail};
 use etch_sim::params::Options;
 use etch_sim::run::{Report, fingerprint, run};
 use etch_sim::shrink::shrink;
@@ -72,7 +73,7 @@ fn main() -> ExitCode {
     if arguments.alone { one(&arguments) } else { many(&arguments) }
 }
 
-fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, String> {
+fn parse(mut words: impl Iterator<Item = String>) -> anyhow::Result<Option<Arguments>> {
     let mut out = Arguments {
         first: 1,
         seeds: 100,
@@ -84,7 +85,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
         base: Options::new(0),
     };
     while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or(format!("{word} wants a value"));
+        let mut value = || words.next().ok_or_else(|| anyhow!("{word} wants a value"));
         match word.as_str() {
             "--seeds" => out.seeds = number(&value()?)?,
             "--first" => out.first = number(&value()?)?,
@@ -103,17 +104,17 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
             "--journal" => out.base.journal = true,
             "--history" => out.history = true,
             "--help" | "-h" => return Ok(None),
-            other => return Err(format!("unknown option `{other}`")),
+            other => bail!("unknown option `{other}`"),
         }
     }
     Ok(Some(out))
 }
 
-fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("`{text}` is not a number"))
+fn number(text: &str) -> anyhow::Result<u64> {
+    text.parse().map_err(|_| anyhow!("`{text}` is not a number"))
 }
 
-fn list(text: &str) -> Result<Vec<usize>, String> {
+fn list(text: &str) -> anyhow::Result<Vec<usize>> {
     if text == "none" {
         return Ok(Vec::new());
     }

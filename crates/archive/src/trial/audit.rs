@@ -27,11 +27,11 @@ impl Run<'_> {
         for (from, to) in manifests.iter().zip(manifests.iter().skip(1)) {
             let is_known = known.iter().any(|hole| from.base < hole.to && hole.to <= to.base);
             let checked = self.check_segments(from, to, is_known || sample == Some(from.base));
-            if let Err(why) = self.reads.check(checked)? {
+            if let Err(error) = self.reads.check(checked)? {
                 let first = from.base.revision;
                 let last = to.base.revision;
                 let why = format!(
-                    "not all moments from rev:{first} to rev:{last} can be restored: {why}"
+                    "not all moments from rev:{first} to rev:{last} can be restored: {error}"
                 );
                 holes.push(Hole { to: to.base, why });
             }
@@ -60,7 +60,7 @@ impl Run<'_> {
                 Some(parent) => self
                     .reads
                     .check(self.check_ancestor(parent, child))?
-                    .unwrap_or_else(|why| vec![why]),
+                    .unwrap_or_else(|error| vec![error.to_string()]),
                 None => vec!["it has vanished".into()],
             };
             holes.extend(found.iter().map(|why| format!("in its ancestor {number}: {why}")));
@@ -121,10 +121,10 @@ impl Run<'_> {
                 }
                 Ok(())
             });
-            if let Err(why) = self.reads.check(checked)? {
+            if let Err(error) = self.reads.check(checked)? {
                 self.findings.lost.insert(*base);
                 self.findings.damaged.remove(base);
-                self.fail(!is_known, why);
+                self.fail(!is_known, error.to_string());
             }
         }
         Ok(manifests)

@@ -26,7 +26,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let survey = peers.survey().map_err(Attempt::give_up)?;
     let plan = plan_recovery(&survey);
     print(survivors(&survey, plan.as_ref().ok()).as_bytes())?;
-    let plan = plan.map_err(unchanged)?;
+    let plan = plan.map_err(|why| unchanged(why.to_string()))?;
     let name = survey.name(&plan.url);
     print(consequences(&survey, &plan).as_bytes())?;
     if let Some(advice) = archive::advice(&peers, &survey, &plan) {

@@ -123,7 +123,7 @@ impl<'a> Startup<'a> {
         }
         let may_force = |identity: Identity, others: &[MemberRow]| {
             let client = Client::new(self.dialer.clone());
-            join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
+            join::check_no_leader(self.config, &client, identity.cluster, others, self.log).map_err(anyhow::Error::msg)
         };
         self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
     }

@@ -157,7 +157,7 @@ fn copy_snapshot(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), RecoverE
     let mut written = Ok(());
     let verified = digest::read(source.as_ref(), from, true, |offset, piece| {
         written = target.write_at(piece, offset);
-        written.as_ref().copied().map_err(io::Error::to_string)
+        written.as_ref().copied().map_err(|error| anyhow::anyhow!("{error}"))
     });
     written.map_err(at(to))?;
     verified.map_err(unusable)?;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use etch_disk::fs::File;
 use sha2::{Digest as _, Sha256};
 
@@ -23,10 +24,10 @@ pub fn split(len: u64) -> (u64, bool) {
 ///
 /// # Errors
 /// The digest is wrong, or the file's length is neither that of a snapshot nor that of a database.
-pub fn check(source: &dyn File, path: &Path) -> Result<bool, String> {
-    let (len, has_digest) = split(source.len().map_err(|e| e.to_string())?);
+pub fn check(source: &dyn File, path: &Path) -> anyhow::Result<bool> {
+    let (len, has_digest) = split(source.len()?);
     if len % SECTOR != 0 {
-        return Err(format!("{} is truncated: no snapshot has {len} bytes", path.display()));
+        bail!("{} is truncated: no snapshot has {len} bytes", path.display());
     }
     if has_digest {
         read(source, path, true, |_, _| Ok(()))?;
@@ -35,14 +36,14 @@ pub fn check(source: &dyn File, path: &Path) -> Result<bool, String> {
 }
 
 /// Turns a database file into a snapshot by appending its SHA-256, and syncs the file.
-pub fn append(file: &dyn File, path: &Path) -> Result<(), String> {
+pub fn append(file: &dyn File, path: &Path) -> anyhow::Result<()> {
     let mut sum = Sha256::new();
     read(file, path, false, |_, piece| {
         sum.update(piece);
         Ok(())
     })?;
     let written = file.len().and_then(|len| file.write_at(&sum.finalize(), len));
-    written.and_then(|()| file.sync()).map_err(|e| e.to_string())
+    Ok(written.and_then(|()| file.sync())?)
 }
 
 /// Passes the database to `take` in chunks, each with its offset. With `is_checked` the trailing
@@ -54,17 +55,17 @@ pub fn read(
     source: &dyn File,
     path: &Path,
     is_checked: bool,
-    mut take: impl FnMut(u64, &[u8]) -> Result<(), String>,
-) -> Result<(), String> {
-    let (len, _) = split(source.len().map_err(|e| e.to_string())?);
+    mut take: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let (len, _) = split(source.len()?);
     let mut sum = is_checked.then(Sha256::new);
     let mut at = 0;
     let mut piece = vec![0; PIECE];
     while at < len {
         let want = PIECE.min(usize::try_from(len - at).unwrap_or(PIECE));
-        let got = source.read_at(&mut piece[..want], at).map_err(|e| e.to_string())?;
+        let got = source.read_at(&mut piece[..want], at)?;
         if got == 0 {
-            return Err(format!("{} ends while it is read", path.display()));
+            bail!("{} ends while it is read", path.display());
         }
         if let Some(sum) = &mut sum {
             sum.update(&piece[..got]);
@@ -74,12 +75,12 @@ pub fn read(
     }
     let Some(sum) = sum else { return Ok(()) };
     let mut want = [0; DIGEST as usize];
-    source.read_at(&mut want, len).map_err(|e| e.to_string())?;
+    source.read_at(&mut want, len)?;
     let got: [u8; DIGEST as usize] = sum.finalize().into();
     if want == got {
         return Ok(());
     }
-    Err(format!("expected sha256 {}, got {}", numbers(&want), numbers(&got)))
+    Err(anyhow!("expected sha256 {}, got {}", numbers(&want), numbers(&got)))
 }
 
 /// Bytes as Go prints a list of numbers.

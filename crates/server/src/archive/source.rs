@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_archive::{Error, Note, Operation, Reason, Timeline, Trial};
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_member::Member;
@@ -101,12 +102,12 @@ impl etch_archive::Member for Source<'_> {
         self.member().is_some_and(|member| member.members().len() == 1)
     }
 
-    fn check_data(&self) -> Result<(), String> {
+    fn check_data(&self) -> anyhow::Result<()> {
         let Some(member) = self.member() else { return Ok(()) };
         let integrity = member.integrity();
         let doubt = integrity.difference.as_ref().filter(|_| !integrity.has_majority);
         match integrity.damage.as_ref().or(doubt) {
-            Some(why) => Err(format!("this member takes no base: {why}")),
+            Some(why) => Err(anyhow!("this member takes no base: {why}")),
             None => Ok(()),
         }
     }
@@ -125,13 +126,13 @@ impl etch_archive::Member for Source<'_> {
             .map(|member| member.backend.snapshot())
     }
 
-    fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String> {
+    fn check_room(&self, trial_bytes: Option<u64>) -> anyhow::Result<()> {
         let Some(server) = self.context.server.upgrade() else { return Ok(()) };
         let member = &server.member;
         let store = &server.member.store;
         let Some(trial_bytes) = trial_bytes else {
             let why = || {
-                format!(
+                anyhow!(
                     "{} has no room for a compressed copy of the database",
                     member.snap_dir.display()
                 )
@@ -142,7 +143,7 @@ impl etch_archive::Member for Source<'_> {
         let largest = own.max(trial_bytes);
         let size = largest + largest / 2;
         if !has_room(&member.snap_dir, size) {
-            return Err(format!(
+            return Err(anyhow!(
                 "{} has no room for {} more",
                 member.snap_dir.display(),
                 etch_gotext::size(size)
@@ -159,7 +160,7 @@ impl etch_archive::Member for Source<'_> {
         }
         let available = memory::available(self.context.memory_limit);
         if available > 0 && server.memory.used() + needed > available / 4 * 3 {
-            return Err(format!(
+            return Err(anyhow!(
                 "a trial restore needs about {} of memory, which this member cannot spare; run `etch archive verify` on \
                  another machine, and give --archive-verify-interval=0",
                 etch_gotext::size(needed)

@@ -127,7 +127,7 @@ async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
 
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
-    let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(bad)?;
+    let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(|why| bad(why.to_string()))?;
     let root_password = match query.enables_auth {
         false => None,
         true => {
@@ -142,7 +142,7 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     let moment = moment
         .map(|text| etch_archive::Moment::parse(&text, etch_member::clock::unix_ms()))
         .transpose()
-        .map_err(bad)?;
+        .map_err(|why| bad(why.to_string()))?;
     if moment.is_some() && !join.config.archive.has_url() {
         return Err(bad("--from-archive needs --archive-url on the members".into()));
     }

@@ -126,7 +126,7 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
         let finding = Finding::new("no-digest", what, action);
         out.push(finding.on(targets, |_| Some((Severity::Warning, "a restore refuses it"))));
     } else if let Err(why) = digest::read(file.as_ref(), path, true, |_, _| Ok(())) {
-        let finding = Finding::new("wrong-digest", why, "take another snapshot");
+        let finding = Finding::new("wrong-digest", why.to_string(), "take another snapshot");
         out.push(finding.on(targets, |_| Some((Severity::Error, "a restore refuses it"))));
     }
 }

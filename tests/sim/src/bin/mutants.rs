@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use anyhow::{anyhow, bail};
 use etch_mutant::Mutant;
 use etch_sim::params::Options;
 use etch_sim::run::{Report, run};
@@ -178,11 +179,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, String> {
+fn parse(mut words: impl Iterator<Item = String>) -> anyhow::Result<Option<Arguments>> {
     let mut out =
         Arguments { only: None, seed: None, most: 300, least: 6, ms: 15_000, tests: false };
     while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or(format!("{word} wants a value"));
+        let mut value = || words.next().ok_or_else(|| anyhow!("{word} wants a value"));
         match word.as_str() {
             "--only" => out.only = Some(named(&value()?)?),
             "--seed" => out.seed = Some(number(&value()?)?),
@@ -191,19 +192,19 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
             "--ms" => out.ms = number(&value()?)?,
             "--tests" => out.tests = true,
             "--help" | "-h" => return Ok(None),
-            other => return Err(format!("unknown option `{other}`")),
+            other => bail!("unknown option `{other}`"),
         }
     }
     Ok(Some(out))
 }
 
-fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("`{text}` is not a number"))
+fn number(text: &str) -> anyhow::Result<u64> {
+    text.parse().map_err(|_| anyhow!("`{text}` is not a number"))
 }
 
-fn named(text: &str) -> Result<Mutant, String> {
+fn named(text: &str) -> anyhow::Result<Mutant> {
     let named = Mutant::ALL.iter().find(|mutant| mutant.name() == text);
-    named.copied().ok_or(format!("no bug is called `{text}`"))
+    named.copied().ok_or_else(|| anyhow!("no bug is called `{text}`"))
 }
 
 /// Runs one seed, with or without the mutant.

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use anyhow::bail;
 use bytes::Bytes;
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::raftpb;
@@ -101,10 +102,10 @@ impl World {
         member: usize,
         index: u64,
         entry: &Entry,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let is_new = index > self.record(member).last() && !entry.is_change;
         if is_new && body(&entry.data).is_some_and(|put| self.withdrawn.contains(&put)) {
-            return Err(format!("entry {index} left its member after its call had ended"));
+            bail!("entry {index} left its member after its call had ended");
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use anyhow::bail;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::RequestKind;
@@ -18,7 +19,7 @@ use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
 use etch_raft_node::comparison::{Judge, Origin};
 use etch_raft_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
-use etch_raft_node::{Config, Job, Node, Recovered, Recovery, View};
+use etch_raft_node::{Config, Job, Node, RecoverError, Recovered, Recovery, View};
 use etch_state::Reply;
 use etch_state::auth::CachedView;
 use etch_state::members::{Member as Row, cluster_id};
@@ -336,13 +337,14 @@ impl World {
         let door: Arc<dyn Disk> = Arc::new(m.disk.clone());
         match self.recovery(member).open(&door) {
             Ok(recovered) => self.run_process(member, recovered, door),
-            Err(error) => self.refused_start(member, &error.to_string()),
+            Err(error) => self.refused_start(member, &error),
         }
     }
 
-    fn refused_start(&mut self, member: usize, why: &str) {
+    fn refused_start(&mut self, member: usize, error: &RecoverError) {
+        let why = &error.to_string();
         self.note(|| format!("member {member} does not start: {why}"));
-        if why.contains("permanently removed") {
+        if matches!(error, RecoverError::Removed) {
             self.stats.count("starts refused for a removal");
             return self.retire(member);
         }
@@ -468,23 +470,20 @@ impl World {
         disk: &dyn Disk,
         applied: u64,
         snapshot_index: u64,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if applied > self.record(member).last() {
-            return Err(format!(
-                "the B+tree holds entries up to {applied}, which nobody has committed"
-            ));
+            bail!("the B+tree holds entries up to {applied}, which nobody has committed");
         }
         if applied < self.members[member].stopped_at {
-            return Err(format!("the B+tree ends at {applied}, before what a graceful stop left"));
+            bail!("the B+tree ends at {applied}, before what a graceful stop left");
         }
         if self.is_replica(member) {
             return Ok(());
         }
-        let text = |e: wal::WalError| e.to_string();
-        let notes = wal::valid_snapshots(disk, WAL_DIR.as_ref()).map_err(text)?;
+        let notes = wal::valid_snapshots(disk, WAL_DIR.as_ref())?;
         let at = notes.into_iter().rfind(|note| note.index() == snapshot_index);
         let at = at.unwrap_or_else(|| etch_api::pb::walpb::Snapshot::of(0, 0, None));
-        let found = wal::read(disk, WAL_DIR.as_ref(), &at).map_err(text)?;
+        let found = wal::read(disk, WAL_DIR.as_ref(), &at)?;
         let alone = self.members.len() == 1 + self.params.replicas;
         let m = &mut self.members[member];
         m.handed.replace(snapshot_index + 1, &found.entries);

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, EntryType};
 
@@ -76,14 +77,14 @@ impl Record {
 
     /// Records an applied entry. Fails if it differs from the entry recorded at `index`, or leaves
     /// a gap.
-    pub fn applied(&mut self, index: u64, entry: &Entry, now: u64) -> Result<(), String> {
+    pub fn applied(&mut self, index: u64, entry: &Entry, now: u64) -> anyhow::Result<()> {
         let at = index
             .checked_sub(self.offset + 1)
-            .ok_or_else(|| format!("entry {index} is older than its cluster"))?
+            .ok_or_else(|| anyhow!("entry {index} is older than its cluster"))?
             as usize;
         match self.entries.get(at) {
             Some((ours, _)) if ours == entry => Ok(()),
-            Some((ours, _)) => Err(format!(
+            Some((ours, _)) => Err(anyhow!(
                 "entry {index} was applied as one of term {} and now as one of term {}{}",
                 ours.term,
                 entry.term,
@@ -93,18 +94,18 @@ impl Record {
                 self.entries.push((entry.clone(), now));
                 Ok(())
             }
-            None => Err(format!("entry {index} is applied after entry {}", self.last())),
+            None => Err(anyhow!("entry {index} is applied after entry {}", self.last())),
         }
     }
 
     /// Checks that a restarted member's log has the committed entries `from..=to`.
-    pub fn check(&self, handed: &Handed, from: u64, to: u64) -> Result<(), String> {
+    pub fn check(&self, handed: &Handed, from: u64, to: u64) -> anyhow::Result<()> {
         for index in from.max(self.offset + 1)..=to.min(self.last()) {
             let (ours, _) = &self.entries[(index - self.offset) as usize - 1];
             match handed.get(index) {
                 Some(entry) if entry == ours => {}
-                Some(_) => return Err(format!("entry {index} was committed and is another now")),
-                None => return Err(format!("entry {index} was committed and is gone")),
+                Some(_) => bail!("entry {index} was committed and is another now"),
+                None => bail!("entry {index} was committed and is gone"),
             }
         }
         Ok(())

@@ -196,10 +196,10 @@ impl World {
         }
     }
 
-    pub(super) fn defragmented(&mut self, operation: usize, result: Result<(), String>) {
+    pub(super) fn defragmented(&mut self, operation: usize, result: std::io::Result<()>) {
         let outcome = match result {
             Ok(()) => Outcome::Ok(Response::Defragment),
-            Err(why) => Outcome::Refused(why),
+            Err(error) => Outcome::Refused(error.to_string()),
         };
         self.reply(operation, outcome);
     }

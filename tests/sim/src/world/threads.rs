@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_api::Error;
 use etch_disk::backend::Backend as _;
 use etch_raft_node::driver::{self, CommitStep, Committer, LogStep, TurnResult};
@@ -271,19 +272,19 @@ impl World {
     }
 
     /// A member may apply an entry that its own log does not have yet, but no entry that no log has.
-    fn note_entry(&mut self, member: usize, index: u64) -> Result<(), String> {
+    fn note_entry(&mut self, member: usize, index: u64) -> anyhow::Result<()> {
         let m = &self.members[member];
         let entry = m.process.as_ref().and_then(|process| match process.node.entry(index) {
             Some(entry) => Some(Entry::of(&entry)),
             None => process.before_snapshot.get(index).cloned(),
         });
-        let entry = entry.ok_or_else(|| format!("entry {index} is applied and gone"))?;
+        let entry = entry.ok_or_else(|| anyhow!("entry {index} is applied and gone"))?;
         if m.handed.get(index) != Some(&entry) {
             self.stats.count("entries applied ahead of the log");
             let is_logged = index <= self.record(member).last()
                 || self.members.iter().any(|other| other.handed.get(index) == Some(&entry));
             if !is_logged {
-                return Err(format!("entry {index} is applied and was never in a log"));
+                bail!("entry {index} is applied and was never in a log");
             }
         }
         self.check_not_withdrawn(member, index, &entry)?;
@@ -405,7 +406,7 @@ impl World {
             }
             Ok(_) => self.defragmented(operation, Ok(())),
             Err(_) if m.doom.is_some() => self.storage_failed(member),
-            Err(error) => self.defragmented(operation, Err(error.to_string())),
+            Err(error) => self.defragmented(operation, Err(error)),
         }
     }
 

@@ -2,13 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use anyhow::anyhow;
 use etch_mutant::Mutant;
 
 use crate::check::Tally;
 use crate::{report, rows, sequences, tail};
 
 /// The name and function of a test. Exhaustive tests run only a subset of their cases here.
-type Check = (&'static str, fn() -> Result<u64, String>);
+type Check = (&'static str, fn() -> anyhow::Result<u64>);
 
 const CHECKS: &[Check] = &[
     ("i13766", rows::i13766_the_index_and_its_data_are_of_one_moment),
@@ -50,7 +51,7 @@ fn caught(bug: Option<Mutant>, check: &Check) -> Option<String> {
     etch_mutant::set(None);
     match outcome {
         Ok(Ok(_)) => None,
-        Ok(Err(why)) => Some(why),
+        Ok(Err(why)) => Some(why.to_string()),
         Err(panic) => Some(
             panic
                 .downcast_ref::<String>()
@@ -66,7 +67,7 @@ fn each_bug_is_found() {
     for (bug, name) in BUGS {
         report(&format!("{} ({})", bug.name(), bug.what()), |_| {
             let check = CHECKS.iter().find(|c| c.0 == *name).expect("a check of that name");
-            let why = caught(Some(*bug), check).ok_or(format!("{name} does not see it"))?;
+            let why = caught(Some(*bug), check).ok_or_else(|| anyhow!("{name} does not see it"))?;
             let line: String = why.lines().next().unwrap_or_default().chars().take(150).collect();
             Ok(format!("found by {name}: {line}"))
         });

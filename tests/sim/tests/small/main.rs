@@ -21,7 +21,7 @@ use sequences::Op;
 use world::{World, wal_dir};
 
 /// Runs a test and prints a summary, bypassing the test harness's output capture.
-fn report(what: &str, run: impl FnOnce(&mut Tally) -> Result<String, String>) {
+fn report(what: &str, run: impl FnOnce(&mut Tally) -> anyhow::Result<String>) {
     let began = Instant::now();
     let mut tally = Tally::default();
     let told = run(&mut tally).unwrap_or_else(|e| panic!("{what}: {e}"));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use etch_disk::backend::{Backend, Batch, Bolt, Bucket};
 use etch_disk::fs::mem::{Crash, Fault, MemDisk};
 use etch_disk::fs::{Disk, Open};
@@ -18,27 +19,26 @@ use crate::tail;
 use crate::world::{Known, World, recovery, seen, snap_dir, wal_dir};
 
 /// How a test ends: how many cases there were, or what went wrong in one.
-type Outcome = Result<u64, String>;
+type Outcome = anyhow::Result<u64>;
 
 /// Checks that the member recovers from every recorded crash image.
-fn all_recover(world: &mut World, tally: &mut Tally) -> Result<(), String> {
+fn all_recover(world: &mut World, tally: &mut Tally) -> anyhow::Result<()> {
     world.disk.crash();
     let crashes = world.crashes();
     crashes.iter().try_for_each(|(known, disk)| tally.case(disk, known))
 }
 
 /// Checks that the database's content matches its consistent index, without replaying the WAL.
-fn of_one_moment(disk: &MemDisk, moments: &BTreeMap<u64, Seen>) -> Result<(), String> {
+fn of_one_moment(disk: &MemDisk, moments: &BTreeMap<u64, Seen>) -> anyhow::Result<()> {
     let recovery = recovery();
     let disk: Arc<dyn Disk> = Arc::new(disk.crash(Crash::KeepAll));
-    let tree = Bolt::open(disk, &snap_dir().join("db"), recovery.backend);
-    let tree = tree.map_err(|e| e.to_string())?;
-    let state = State::open(tree, &recovery.state).map_err(|e| e.to_string())?;
+    let tree = Bolt::open(disk, &snap_dir().join("db"), recovery.backend)?;
+    let state = State::open(tree, &recovery.state)?;
     let expected = moments.get(&state.index());
     if expected == Some(&seen(&state)) {
         return Ok(());
     }
-    Err(format!("index {}: {:?}, expected {expected:?}", state.index(), seen(&state)))
+    Err(anyhow!("index {}: {:?}, expected {expected:?}", state.index(), seen(&state)))
 }
 
 /// The applied index is committed atomically with its data. The power fails at each disk call of a
@@ -64,7 +64,7 @@ pub fn i13766_the_index_and_its_data_are_of_one_moment() -> Outcome {
             world.flush();
             commit = commit.or(world.take_commit());
         }
-        let mut commit = commit.ok_or("no commit is due")?;
+        let mut commit = commit.ok_or_else(|| anyhow!("no commit is due"))?;
         let disk = &world.disk.disk;
         let call = disk.calls() + call;
         disk.set_fault(Some(Fault { call, kind: ErrorKind::Other, forever: true }));
@@ -104,7 +104,7 @@ pub fn i14370_no_answer_before_the_log_is_durable() -> Outcome {
         world.flush();
         world.turn();
         if world.answered != 1 {
-            return Err("the log is durable, and nobody is answered".into());
+            bail!("the log is durable, and nobody is answered");
         }
         tally.case(&world.disk.disk.crash(Crash::LoseAll), &world.known())?;
     }
@@ -125,7 +125,7 @@ pub fn i13937_only_entries_that_change_nothing() -> Outcome {
         world.save_snapshot();
         world.save_snapshot();
         if world.node.view().snapshot_index() < before + 2 {
-            return Err("no raft snapshot was saved".into());
+            bail!("no raft snapshot was saved");
         }
         all_recover(&mut world, &mut tally)?;
     }
@@ -152,7 +152,7 @@ pub fn i14685_defragmentation_is_cut_short() -> Outcome {
                 Ok(done) if done.more => {}
                 Ok(_) => break,
                 Err(e) if e.kind() == ErrorKind::StorageFull => break,
-                Err(e) => return Err(e.to_string()),
+                Err(e) => return Err(e.into()),
             }
         }
         tally.case(&disk.crash(Crash::LoseAll), &world.known())?;
@@ -166,7 +166,7 @@ pub fn i14685_defragmentation_is_cut_short() -> Outcome {
 }
 
 /// Checks that the member starts despite temporary files from interrupted writes of etch or etcd.
-fn stale_files(base: &World, tally: &mut Tally) -> Result<(), String> {
+fn stale_files(base: &World, tally: &mut Tally) -> anyhow::Result<()> {
     let disk = base.disk.disk.crash(Crash::KeepAll);
     for path in [
         snap_dir().join("db.tmp.1234"),
@@ -177,8 +177,8 @@ fn stale_files(base: &World, tally: &mut Tally) -> Result<(), String> {
         wal_dir().join("1.tmp"),
     ] {
         if !disk.exists(&path) {
-            let file = disk.open(&path, Open::Create).map_err(|e| e.to_string())?;
-            file.write_at(b"half a file", 0).map_err(|e| e.to_string())?;
+            let file = disk.open(&path, Open::Create)?;
+            file.write_at(b"half a file", 0)?;
         }
     }
     for _ in 0..8 {
@@ -195,7 +195,7 @@ pub fn i11613_the_first_start_is_cut_short() -> Outcome {
         disk.start(Ways::Many);
         let mut world = World::open(disk, &Known::all(&Model::default()))?;
         world.disk.crash();
-        Ok::<_, String>(world.crashes())
+        anyhow::Ok(world.crashes())
     };
     for (_, left) in start(MemDisk::new())? {
         for (known, again) in start(left)? {
@@ -236,32 +236,32 @@ pub fn i14102_a_flipped_bit_in_the_log() -> Outcome {
     let disk = world.disk.disk.clone();
     let known = world.known();
     drop(world);
-    let segments = wal::segments(&disk, &wal_dir()).map_err(|e| e.to_string())?;
+    let segments = wal::segments(&disk, &wal_dir())?;
     let last = &segments[segments.len() - 1].path;
     for at in 0..end {
         let bit = 1 << (at % 8);
         let flipped = flip(&disk, last, at, bit)?;
         cases += 1;
-        refused_or_right(&flipped, &known).map_err(|e| format!("byte {at} of the log: {e}"))?;
+        refused_or_right(&flipped, &known).map_err(|e| anyhow!("byte {at} of the log: {e}"))?;
     }
     Ok(cases)
 }
 
-fn flip(disk: &MemDisk, path: &std::path::Path, at: u64, bit: u8) -> Result<MemDisk, String> {
+fn flip(disk: &MemDisk, path: &std::path::Path, at: u64, bit: u8) -> anyhow::Result<MemDisk> {
     let flipped = disk.crash(Crash::KeepAll);
-    let file = flipped.open(path, Open::Write).map_err(|e| e.to_string())?;
+    let file = flipped.open(path, Open::Write)?;
     let mut byte = [0];
-    file.read_at(&mut byte, at).map_err(|e| e.to_string())?;
-    file.write_at(&[byte[0] ^ bit], at).map_err(|e| e.to_string())?;
+    file.read_at(&mut byte, at)?;
+    file.write_at(&[byte[0] ^ bit], at)?;
     Ok(flipped)
 }
 
 /// Damage that no crash makes: a member may refuse to start, and must not serve anything wrong.
-fn refused_or_right(disk: &MemDisk, known: &Known) -> Result<(), String> {
+fn refused_or_right(disk: &MemDisk, known: &Known) -> anyhow::Result<()> {
     let door: Arc<dyn Disk> = Arc::new(disk.crash(Crash::KeepAll));
     match recovery().open(&door) {
         Err(refused) if refused.to_string().contains("/data/member/") => Ok(()),
-        Err(refused) => Err(format!("a refusal that does not say where: {refused}")),
+        Err(refused) => Err(anyhow!("a refusal that does not say where: {refused}")),
         Ok(_) => recovers(disk, known, false),
     }
 }
@@ -285,7 +285,7 @@ pub fn i14140_unflushed_data_is_lost_again_and_again() -> Outcome {
         world.write_log();
         let how = if round % 2 == 0 { Crash::LoseAll } else { Crash::Seed(round.into()) };
         let left = world.disk.disk.crash(how);
-        world = world.restart(left).map_err(|e| format!("round {round}: {e}"))?;
+        world = world.restart(left).map_err(|e| anyhow!("round {round}: {e}"))?;
     }
     Ok(60)
 }
@@ -321,19 +321,18 @@ pub fn i17780_the_revision_does_not_fall() -> Outcome {
 
 /// Checks recovery from a database as etcd up to 3.5 leaves it. The tombstone at the compacted
 /// revision is gone, so only the compaction metadata records the newest revision.
-fn without_tombstone(world: &World) -> Result<(), String> {
+fn without_tombstone(world: &World) -> anyhow::Result<()> {
     let left = world.disk.disk.crash(Crash::KeepAll);
     let known = world.known();
     let door: Arc<dyn Disk> = Arc::new(left.clone());
-    let tree = Bolt::open(door, &snap_dir().join("db"), recovery().backend);
-    let tree = tree.map_err(|e| e.to_string())?;
+    let tree = Bolt::open(door, &snap_dir().join("db"), recovery().backend)?;
     let row = Revision::new(known.revision, 0).encode_tombstone();
-    if tree.snapshot().get(Bucket::Key, &row).map_err(|e| e.to_string())?.is_none() {
-        return Err("there is no tombstone to take away".into());
+    if tree.snapshot().get(Bucket::Key, &row)?.is_none() {
+        bail!("there is no tombstone to take away");
     }
     let mut batch = Batch::new();
     batch.delete(Bucket::Key, row);
-    tree.commit(&mut batch).map_err(|e| e.to_string())?;
+    tree.commit(&mut batch)?;
     drop(tree);
     recovers(&left, &known, true)
 }

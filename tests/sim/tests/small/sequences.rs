@@ -1,6 +1,7 @@
 //! Every sequence of at most three storage operations, with a crash at each flush: most faults of
 //! storage show in that few.
 
+use anyhow::anyhow;
 use etch_disk::fs::mem::Crash;
 
 use crate::check::Tally;
@@ -63,7 +64,7 @@ fn put(key: &'static str, byte: u8, len: usize) -> Request {
 }
 
 /// Runs one operation. `at`, its position in the sequence, makes its values distinct.
-pub fn run(mut world: World, op: Op, at: u8) -> Result<World, String> {
+pub fn run(mut world: World, op: Op, at: u8) -> anyhow::Result<World> {
     let revision = world.model().revision;
     match op {
         Op::Put => world.ask(put("a", at, 10)),
@@ -110,7 +111,7 @@ pub fn run(mut world: World, op: Op, at: u8) -> Result<World, String> {
 
 /// Does a sequence of operations, the last one with a crash at each of its flushes: a crash in an earlier one is
 /// the case of a shorter sequence.
-fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> Result<(), String> {
+fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> anyhow::Result<()> {
     let disk = Watched::new(base.disk.disk.crash(Crash::KeepAll));
     let mut world = World::open(disk, &Known::all(base.model()))?;
     let (last, before) = ops.split_last().expect("a sequence has an operation");
@@ -127,14 +128,14 @@ fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> Result<(), String> {
 }
 
 /// Every sequence of up to `longest` operations.
-pub fn all(longest: usize, tally: &mut Tally) -> Result<u64, String> {
+pub fn all(longest: usize, tally: &mut Tally) -> anyhow::Result<u64> {
     let base = World::new();
     let mut ops = vec![0];
     let mut sequences = 0;
     // Enumerate the sequences like an odometer: [0], [1], ..., [0, 0], [0, 1], ...
     while ops.len() <= longest {
         let named: Vec<Op> = ops.iter().map(|i| OPS[*i]).collect();
-        sequence(&base, &named, tally).map_err(|e| format!("{named:?}: {e}"))?;
+        sequence(&base, &named, tally).map_err(|e| anyhow!("{named:?}: {e}"))?;
         sequences += 1;
         match ops.iter().rposition(|i| i + 1 < OPS.len()) {
             Some(at) => {

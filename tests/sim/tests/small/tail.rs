@@ -1,6 +1,7 @@
 //! The tail of the log: cut at each byte, and with every subset of its sectors that are not
 //! flushed. Over twenty workloads.
 
+use anyhow::{anyhow, bail};
 use etch_disk::fs::mem::{Crash, MemDisk};
 use etch_disk::fs::{Disk, Open};
 use etch_disk::wal;
@@ -81,7 +82,7 @@ fn more(number: usize, requests: &[Request], sectors: usize) -> Vec<Request> {
 }
 
 /// The power fails with the whole workload written and not flushed: each sector came through or did not.
-pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
+pub fn subsets(number: usize, tally: &mut Tally) -> anyhow::Result<u64> {
     let first = requests(&begin(), number);
     let mut more = more(number, &first, UNITS - number % 4);
     let (world, units) = loop {
@@ -94,24 +95,24 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
         if units <= UNITS {
             break (world, units);
         }
-        more.pop().ok_or(format!("workload {number}: {units} units"))?;
+        more.pop().ok_or_else(|| anyhow!("workload {number}: {units} units"))?;
     };
     let disk = &world.disk.disk;
     let known = world.known();
     if units < 3 || known.models.len() != first.len() + more.len() + 1 {
-        return Err(format!("workload {number}: {units} units, {} requests", known.models.len()));
+        bail!("workload {number}: {units} units, {} requests", known.models.len());
     }
     for subset in 0..1u64 << units {
         tally
             .case(&disk.crash(Crash::Subset(subset)), &known)
-            .map_err(|e| format!("workload {number}, subset {subset:b} of {units}: {e}"))?;
+            .map_err(|e| anyhow!("workload {number}, subset {subset:b} of {units}: {e}"))?;
     }
     Ok(1 << units)
 }
 
 /// Truncates the WAL at each byte of a workload, and checks that all requests before the cut
 /// survive.
-pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
+pub fn cuts(number: usize, tally: &mut Tally) -> anyhow::Result<u64> {
     let mut world = begin();
     // Where each request's write ends.
     let seq = world.log.wal().tail_seq();
@@ -121,10 +122,10 @@ pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
         ends.push(world.log.wal().tail_bytes());
     }
     if world.log.wal().tail_seq() != seq {
-        return Err(format!("workload {number} does not lie in one segment"));
+        bail!("workload {number} does not lie in one segment");
     }
     let end = ends[ends.len() - 1];
-    let name = wal::segments(&world.disk.disk, &wal_dir()).map_err(|e| e.to_string())?;
+    let name = wal::segments(&world.disk.disk, &wal_dir())?;
     let path = &name[name.len() - 1].path;
     let left = |change: &dyn Fn(&dyn etch_disk::fs::File)| -> MemDisk {
         let disk = world.disk.disk.crash(Crash::KeepAll);
@@ -138,12 +139,12 @@ pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
     };
     for cut in ends[0]..=end {
         let disk = left(&|file| file.set_len(cut).expect("there is room"));
-        let told = |e| format!("workload {number}, cut at {cut}: {e}");
+        let told = |e| anyhow!("workload {number}, cut at {cut}: {e}");
         tally.case(&disk, &known(cut)).map_err(told)?;
     }
     for sector in ends[0].div_ceil(512)..end.div_ceil(512) {
         let at = sector * 512;
-        let told = |e| format!("workload {number}, zeros at {at}: {e}");
+        let told = |e| anyhow!("workload {number}, zeros at {at}: {e}");
         let one = left(&|file| file.write_at(&[0; 512], at).expect("there is room"));
         tally.case(&one, &known(at)).map_err(told)?;
         let rest = vec![0; (SEGMENT - at) as usize];

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
@@ -122,10 +123,9 @@ fn config(id: u64) -> Config {
 impl World {
     /// Starts a member on `disk`, and runs it until it is leader. Fails if it cannot start, or its
     /// state contradicts `known`.
-    pub fn open(disk: Watched, known: &Known) -> Result<World, String> {
+    pub fn open(disk: Watched, known: &Known) -> anyhow::Result<World> {
         let door: Arc<dyn Disk> = Arc::new(disk.clone());
-        let Recovered { identity, member, wal, backend, .. } =
-            recovery().open(&door).map_err(|e| e.to_string())?;
+        let Recovered { identity, member, wal, backend, .. } = recovery().open(&door)?;
         // Advance the start time, so that request IDs increase across restarts.
         let start_ms = 1_000_000 + disk.disk.calls() * 1000;
         let snapshots = Snapshotter::new(door, &snap_dir());
@@ -155,27 +155,27 @@ impl World {
                 return world.compare(known);
             }
         }
-        Err("the member does not become leader".into())
+        Err(anyhow!("the member does not become leader"))
     }
 
     /// Finds the valid state in `known` that the member recovered to, and continues from that
     /// state.
-    fn compare(mut self, known: &Known) -> Result<World, String> {
+    fn compare(mut self, known: &Known) -> anyhow::Result<World> {
         self.collect();
         let revision = self.node.state().store().revision();
         if revision < known.revision {
-            return Err(format!("the revision fell from {} to {revision}", known.revision));
+            bail!("the revision fell from {} to {revision}", known.revision);
         }
         let seen = self.seen();
         let found = known.models.iter().position(|m| m.seen() == seen);
         let Some(found) = found else {
             let last = known.models.len() - 1;
-            return Err(format!(
+            bail!(
                 "neither what was acknowledged nor anything up to what was asked:\n  found: {seen:?}\n  \
                  acknowledged: {:?}\n  asked: {:?}",
                 known.models[0].seen(),
                 known.models[last].seen()
-            ));
+            );
         };
         self.models = vec![known.models[found].clone()];
         Ok(self)
@@ -204,7 +204,7 @@ impl World {
     }
 
     /// The process ends; the member starts again on what is left.
-    pub fn restart(mut self, left: MemDisk) -> Result<World, String> {
+    pub fn restart(mut self, left: MemDisk) -> anyhow::Result<World> {
         let known = self.known();
         let crashed = self.crashes();
         let disk = Watched::new(left);

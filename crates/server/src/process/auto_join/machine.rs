@@ -84,7 +84,7 @@ impl Role for Process {
             std::future::pending().await
         };
         tokio::select! {
-            why = etch_auto_join::run(self) => why,
+            why = etch_auto_join::run(self) => why.to_string(),
             why = beside => why,
         }
     }
@@ -218,9 +218,9 @@ impl Machine for Process {
         Arc::clone(&self.directory).stored().await
     }
 
-    async fn check_room(&self, database_bytes: u64) -> Result<(), String> {
+    async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()> {
         let join = Arc::clone(&self.join);
-        blocking(move || room::check(&join.config, database_bytes)).await
+        blocking(move || room::check(&join.config, database_bytes)).await.map_err(anyhow::Error::msg)
     }
 
     async fn found(&self) -> Result<(), CommandError> {
@@ -242,12 +242,12 @@ impl Machine for Process {
         Ok(())
     }
 
-    async fn set_aside(&self) -> Result<(), String> {
-        Arc::clone(&self.directory).set_aside().await
+    async fn set_aside(&self) -> anyhow::Result<()> {
+        Arc::clone(&self.directory).set_aside().await.map_err(anyhow::Error::msg)
     }
 
-    async fn recover(&self, last: (u64, u64)) -> Result<(), String> {
-        Arc::clone(&self.directory).recover(last).await
+    async fn recover(&self, last: (u64, u64)) -> anyhow::Result<()> {
+        Arc::clone(&self.directory).recover(last).await.map_err(anyhow::Error::msg)
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {

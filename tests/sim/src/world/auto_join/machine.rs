@@ -1,6 +1,7 @@
 //! The simulator's [`Machine`]. Each call takes time, and a fault may come before and after each
 //! one that changes something.
 
+use anyhow::anyhow;
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
@@ -121,7 +122,7 @@ impl Machine for Simulated {
     }
 
     fn answer(&self, result: Result<(), CommandError>) {
-        self.agent(|agent| agent.answer = Some(result.map_err(|error| error.why)));
+        self.agent(|agent| agent.answer = Some(result));
     }
 
     async fn probe(&self, urls: &[String]) -> Vec<Answer> {
@@ -171,9 +172,9 @@ impl Machine for Simulated {
         self.sim.world().directory().inspect(&disk).map(Stored::from)
     }
 
-    async fn check_room(&self, _: u64) -> Result<(), String> {
+    async fn check_room(&self, _: u64) -> anyhow::Result<()> {
         let is_full = self.sim.with(|w| !w.healed && w.rng.chance(50));
-        if is_full { Err("has no room".into()) } else { Ok(()) }
+        if is_full { Err(anyhow!("has no room")) } else { Ok(()) }
     }
 
     async fn found(&self) -> Result<(), CommandError> {
@@ -194,17 +195,17 @@ impl Machine for Simulated {
         self.on_disk("clusters founded", found).await.map_err(|error| error.to_string().into())
     }
 
-    async fn set_aside(&self) -> Result<(), String> {
+    async fn set_aside(&self) -> anyhow::Result<()> {
         let set_aside = |w: &mut World| {
             w.check_set_aside(self.host);
             w.directory().set_aside(&w.members[self.host].disk)?;
             w.read_directory(self.host);
             Ok(())
         };
-        self.on_disk("directories set aside", set_aside).await.map_err(|error| error.to_string())
+        Ok(self.on_disk("directories set aside", set_aside).await?)
     }
 
-    async fn recover(&self, last: (u64, u64)) -> Result<(), String> {
+    async fn recover(&self, last: (u64, u64)) -> anyhow::Result<()> {
         let Settings { name, url, .. } = &self.settings;
         let new_member = Row::new(name, std::slice::from_ref(url), "", None);
         let recover = |w: &mut World| {
@@ -212,7 +213,7 @@ impl Machine for Simulated {
                 .recover_alone(&w.disk(self.host), last, w.unix_ms())
                 .map(drop)
         };
-        self.on_disk("clusters recovered", recover).await.map_err(|error| error.to_string())
+        Ok(self.on_disk("clusters recovered", recover).await?)
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {

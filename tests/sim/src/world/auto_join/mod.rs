@@ -17,7 +17,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::Message;
-use etch_auto_join::{Command, Ended, Entry, Integrity, List, MemberStatus, Report, Row};
+use etch_auto_join::{
+    Command, CommandError, Ended, Entry, Integrity, List, MemberStatus, Report, Row,
+};
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
 use etch_raft_node::{Identity, Note};
@@ -152,7 +154,7 @@ struct Agent {
     report: Report,
     /// The operator's next command, and the answer to the last.
     command: Option<Command>,
-    answer: Option<Result<(), String>>,
+    answer: Option<Result<(), CommandError>>,
     /// Why the member has ended by itself.
     ended: Option<Ended>,
     /// The IDs and URLs of peers that are dialed at a different URL than the membership records.

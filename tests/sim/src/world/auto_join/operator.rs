@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use etch_auto_join::{Command, State, Survey, plan_recovery};
+use etch_auto_join::{Command, PlanError, State, Survey, plan_recovery};
 
 use super::tasks::Sim;
 use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, mistakes};
@@ -164,7 +164,7 @@ async fn recover(sim: &Sim) {
         Err(why) => sim.with(|w| {
             w.note_on(OPERATOR, || format!("does not recover: {why}"));
             // Wiping the observer is one of the two remedies that the error suggests.
-            if why.starts_with("observer is the most advanced") {
+            if matches!(&why, PlanError::NotManaged { name } if name == NAMES[OBSERVER]) {
                 w.wipe(OBSERVER);
             }
         }),

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use etch_archive::{Archive, Base, Error, Moment, Range, Replay, Step, Workspace};
 use etch_disk::fs::MemDisk;
 use etch_state::offline;
@@ -73,7 +74,7 @@ pub async fn check_at_the_end(sim: &Sim) {
     }
     let reach = async || {
         let why = "the archive does not reach the live state";
-        until(sim, |w| w.is_archived().then_some(()).ok_or(why.into())).await
+        until(sim, |w| w.is_archived().then_some(()).ok_or_else(|| anyhow!(why))).await
     };
     if reach().await && sim.world().backup().mishaps.has_slow_uploader {
         mishaps::slow_down_uploader(sim).await;
@@ -87,11 +88,11 @@ pub async fn check_at_the_end(sim: &Sim) {
 }
 
 /// Returns whether `check` has passed in time. Otherwise its error is a violation.
-async fn until(sim: &Sim, mut check: impl FnMut(&mut World) -> Result<(), String>) -> bool {
+async fn until(sim: &Sim, mut check: impl FnMut(&mut World) -> anyhow::Result<()>) -> bool {
     let deadline = sim.world().now_ms() + CATCH_UP_MS;
     while let Err(why) = sim.with(&mut check) {
         if sim.world().now_ms() > deadline {
-            sim.world().violation(why);
+            sim.world().violation(why.to_string());
             return false;
         }
         sim.sleep(1000).await;
@@ -173,7 +174,7 @@ impl World {
     }
 
     /// Members report holes only if objects have vanished, and do if that has cost a revision within the retention.
-    fn check_reported(&mut self) -> Result<(), String> {
+    fn check_reported(&mut self) -> anyhow::Result<()> {
         let figures = self.archive_figures();
         let limit_ms = self.retention_limit_ms();
         let archive = self.backup().archive();
@@ -183,7 +184,11 @@ impl World {
             figures.iter().map(|(_, figures)| figures).max_by_key(|f| (f.archived, f.is_uploader));
         let Some(newest) = newest else { return Ok(()) };
         if !mishaps.has_lost {
-            return if newest.holes == 0 { Ok(()) } else { Err("a false alarm of a hole".into()) };
+            return if newest.holes == 0 {
+                Ok(())
+            } else {
+                Err(anyhow!("a false alarm of a hole"))
+            };
         }
         if newest.holes + newest.foreign_timelines > 0 {
             self.stats.count("archive: holes reported");
@@ -202,7 +207,7 @@ impl World {
             let offered = restored.range(..=end.map_or(i64::MAX, |range| range.last().revision));
             for (revision, _) in offered.filter(|(_, written_ms)| **written_ms > limit_ms) {
                 restores(&archive, Moment::Revision(*revision), *number).map_err(|why| {
-                    format!(
+                    anyhow!(
                         "nothing reports that rev:{revision} of timeline {number} is lost: {why}"
                     )
                 })?;
@@ -231,7 +236,7 @@ impl World {
         if !self.backup().mishaps.has_lost
             && let Err(why) = self.check_retention(&archive, &ranges)
         {
-            self.violation(why);
+            self.violation(why.to_string());
         }
     }
 
@@ -240,12 +245,12 @@ impl World {
         archive: &Archive,
         range: &Range,
         is_thorough: bool,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let timeline = &range.timeline;
         let last = range.last();
         let has_lost = self.backup().mishaps.has_lost;
         if !has_lost {
-            range.end.as_ref().map_err(Error::to_string)?;
+            range.end.as_ref().map_err(Error::clone)?;
         }
         let oldest = oldest_base(archive, range).revision;
         let checked =
@@ -268,10 +273,10 @@ impl World {
             let state = match state {
                 Ok(state) => replay.insert(state),
                 Err(Error::Damaged(_)) if has_lost => continue,
-                Err(error) => return Err(format!("rev:{revision} is not restored: {error}")),
+                Err(error) => bail!("rev:{revision} is not restored: {error}"),
             };
             if state.mark().revision != revision {
-                return Err(format!("rev:{revision} is restored as rev:{}", state.mark().revision));
+                bail!("rev:{revision} is restored as rev:{}", state.mark().revision);
             }
             self.backup().wrong.check(archive, timeline, state.base())?;
             let written_ms = self.first_seen(timeline.cluster, state)?;
@@ -284,7 +289,7 @@ impl World {
 
     /// Checks a restore to a random time. The result must have no later write, and all writes
     /// archived by then, unless the restore refuses or warns.
-    fn check_time(&mut self, archive: &Archive, range: &Range) -> Result<(), String> {
+    fn check_time(&mut self, archive: &Archive, range: &Range) -> anyhow::Result<()> {
         let now_ms = self.now_ms();
         let Backup { epoch_ms, rng, mishaps, .. } = self.backup();
         let has_excuse = mishaps.has_jumps || mishaps.has_lost;
@@ -310,12 +315,12 @@ impl World {
         let (state, timeline) = match restored {
             Ok(_) if has_warned && has_excuse => return Ok(()),
             Ok(restored) => restored,
-            Err(Error::Refused(why)) if why.contains("is ambiguous") => {
+            Err(Error::Ambiguous(_)) => {
                 self.stats.count("archive: ambiguous times");
                 return Ok(());
             }
             Err(_) if has_excuse => return Ok(()),
-            Err(error) => return Err(format!("the time {time_ms} is not restored: {error}")),
+            Err(error) => bail!("the time {time_ms} is not restored: {error}"),
         };
         self.stats.count("archive: times restored");
         self.backup().wrong.check(archive, &timeline, state.base())?;
@@ -324,9 +329,9 @@ impl World {
         // The timestamps of two uploaders can overlap by a second.
         match archived.range(..time_ms - 1000).next_back() {
             _ if written_ms > time_ms => {
-                Err(format!("the time {time_ms} has a write of {written_ms}"))
+                Err(anyhow!("the time {time_ms} has a write of {written_ms}"))
             }
-            Some((at_ms, revision)) if *revision > state.mark().revision => Err(format!(
+            Some((at_ms, revision)) if *revision > state.mark().revision => Err(anyhow!(
                 "the time {time_ms} lacks rev:{revision}, which was archived by {at_ms}"
             )),
             _ => Ok(()),
@@ -334,29 +339,28 @@ impl World {
     }
 
     /// When a live member first had these keys.
-    fn first_seen(&mut self, cluster: u64, state: &Replay<'_>) -> Result<u64, String> {
+    fn first_seen(&mut self, cluster: u64, state: &Replay<'_>) -> anyhow::Result<u64> {
         let revision = state.mark().revision;
         let mut sum = 0u32;
-        let read = offline::live_keys(&state.database(), &mut |kv| {
+        offline::live_keys(&state.database(), &mut |kv| {
             sum = sum.wrapping_add(checksum(
                 kv.key,
                 kv.value,
                 [kv.created, kv.modified, kv.version, kv.lease],
             ));
             Ok(())
-        });
-        read.map_err(|error| error.to_string())?;
+        })?;
         let seen = self.backup().seen.live.get(&(cluster, revision, sum));
-        seen.copied().ok_or_else(|| format!("rev:{revision} has keys that no member has had"))
+        seen.copied().ok_or_else(|| anyhow!("rev:{revision} has keys that no member has had"))
     }
 
-    fn check_retention(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), String> {
+    fn check_retention(&mut self, archive: &Archive, ranges: &[Range]) -> anyhow::Result<()> {
         let limit = self.retention_limit_ms();
         let Backup { seen, bucket, .. } = self.backup();
         if let Some(lost) =
             seen.foreign.0.iter().find(|name| !bucket.objects.0.borrow().contains_key(*name))
         {
-            return Err(format!("{lost} of another cluster is deleted"));
+            bail!("{lost} of another cluster is deleted");
         }
         for (number, restored) in &seen.restored {
             let range = ranges.iter().find(|range| range.timeline.number == *number);
@@ -366,14 +370,14 @@ impl World {
             if let Some((revision, _)) =
                 restored.iter().find(|(r, written_ms)| **written_ms > limit && is_lost(r))
             {
-                return Err(format!("rev:{revision} of timeline {number} is pruned too early"));
+                bail!("rev:{revision} of timeline {number} is pruned too early");
             }
         }
         let verified = ranges.iter().rfind(|range| is_verified(archive, range));
         let verified = verified.map_or(0, |range| range.timeline.number);
         match std::mem::replace(&mut seen.verified, verified) {
             before if before > verified => {
-                Err(format!("the last verified base of timeline {before} is pruned"))
+                Err(anyhow!("the last verified base of timeline {before} is pruned"))
             }
             _ => Ok(()),
         }

@@ -125,7 +125,7 @@ impl Member for Restored {
         true
     }
 
-    fn check_data(&self) -> Result<(), String> {
+    fn check_data(&self) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -145,7 +145,7 @@ impl Member for Restored {
         Some(self.database.clone())
     }
 
-    fn check_room(&self, _: Option<u64>) -> Result<(), String> {
+    fn check_room(&self, _: Option<u64>) -> anyhow::Result<()> {
         Ok(())
     }
 

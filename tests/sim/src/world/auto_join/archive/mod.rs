@@ -275,7 +275,7 @@ impl Member for Source {
         Some(self.sim.world().maybe_wrong(self.host, id, database))
     }
 
-    fn check_data(&self) -> Result<(), String> {
+    fn check_data(&self) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -287,7 +287,7 @@ impl Member for Source {
         !self.is_alone()
     }
 
-    fn check_room(&self, _: Option<u64>) -> Result<(), String> {
+    fn check_room(&self, _: Option<u64>) -> anyhow::Result<()> {
         Ok(())
     }
 

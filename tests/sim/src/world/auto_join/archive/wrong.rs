@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use etch_api::pb::authpb::Role;
 use etch_archive::{Archive, Base, Findings, Timeline};
 use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Options, Snapshot};
@@ -37,16 +38,16 @@ impl Wrong {
     }
 
     /// Checks the findings of a timeline, and the base from which a restore has begun.
-    pub fn check(&self, archive: &Archive, timeline: &Timeline, used: Base) -> Result<(), String> {
+    pub fn check(&self, archive: &Archive, timeline: &Timeline, used: Base) -> anyhow::Result<()> {
         let findings = findings(archive, timeline);
         if self.is_unfounded(timeline) {
             Ok(())
         } else if let Some(good) = findings.good.filter(|good| self.has(good)) {
-            Err(format!("the wrong {good:?} is verified"))
+            Err(anyhow!("the wrong {good:?} is verified"))
         } else if let Some(base) = findings.disputed().filter(|base| !self.has(base)) {
-            Err(format!("the right {base:?} is disputed"))
+            Err(anyhow!("the right {base:?} is disputed"))
         } else if self.has(&used) && findings.is_suspect(&used) {
-            Err(format!("the suspect {used:?} is restored"))
+            Err(anyhow!("the suspect {used:?} is restored"))
         } else {
             Ok(())
         }
