@@ -60,9 +60,13 @@ impl Pruning<'_> {
         let mut child = None::<&Timeline>;
         for timeline in timelines.lineage(own) {
             let range @ Range { bases, end, .. } = &self.archive.range(timeline)?;
-            if child.map_or(bases.is_empty(), |child| !child.owns_parent || range.outlives(child))
-                || matches!(end, Err(Error::Key(_)))
-            {
+            let is_prunable = match child {
+                None => !bases.is_empty(),
+                // An ancestor that another cluster has written, or still writes, is not ours to prune.
+                Some(child) => child.owns_parent && !range.outlives(child),
+            };
+            let lacks_key = matches!(end, Err(Error::Key(_)));
+            if !is_prunable || lacks_key {
                 break;
             }
             // Prune nothing on a doubt about the timeline's end or about its last good base.

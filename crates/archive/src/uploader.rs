@@ -167,8 +167,10 @@ impl Uploader {
         let patience = self.settings.interval_ms + TAKEOVER_MS;
         let mut may_contest = now >= self.next_contest_ms;
         mutant!(SlowUploaderKept, may_contest = false);
-        self.shared.waiting_since_ms().is_some_and(|since| since + patience <= now)
-            && (may_contest || self.shared.figures().archived == before)
+        let is_overdue =
+            self.shared.waiting_since_ms().is_some_and(|since| since + patience <= now);
+        let is_uploader_stuck = || self.shared.figures().archived == before;
+        is_overdue && (may_contest || is_uploader_stuck())
     }
 
     fn is_uploader(&self) -> bool {

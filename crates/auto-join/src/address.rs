@@ -53,19 +53,14 @@ impl<M: Machine> Agent<'_, M> {
     pub async fn repeat_lost_update(&self, survey: &Survey, us: &MemberStatus) {
         for (_, status, them) in survey.managed_voters(us.cluster) {
             let has_url = |table: &MemberStatus| {
-                Some(
-                    table
-                        .members
-                        .iter()
-                        .find(|row| row.id == them.id)?
-                        .peer_urls
-                        .contains(&status.url),
-                )
+                let row = table.members.iter().find(|row| row.id == them.id)?;
+                Some(row.peer_urls.contains(&status.url))
             };
+            let lacks_update = has_url(them) == Some(true) && has_url(us) == Some(false);
             let still_lacks =
                 |now: MemberStatus| now.applied >= them.applied && has_url(&now) == Some(false);
             if them.applied >= us.applied
-                && (has_url(them), has_url(us)) == (Some(true), Some(false))
+                && lacks_update
                 && self.machine.is_up_to_date().await
                 && self.machine.member().is_ok_and(still_lacks)
             {

@@ -105,7 +105,8 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Removed, None) if !self.has_taken_part => Absence::Removed { until: now },
                 (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
-            (self.is_founding, self.is_recovering) = (false, false);
+            self.is_founding = false;
+            self.is_recovering = false;
             self.report(absence.state(), absence.explain(None), false);
             self.machine.stop().await;
             self.stored = self.machine.stored().await.map(|stored| stored.member);

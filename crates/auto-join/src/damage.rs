@@ -48,14 +48,12 @@ pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Ro
         mutant!(LastCopyGivenUp, return true);
         member.damage().is_none() && !member.is_in_doubt()
     };
+    let is_current = |member: &MemberStatus| member.leader != 0 && member.last_index >= us.applied;
     let voters = survey.answers.iter().filter_map(|(url, answer)| {
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;
         let (row, last_index) = match answer {
             Answer::Etch(status) => {
-                let member = status
-                    .member
-                    .as_ref()
-                    .filter(|m| m.leader != 0 && m.last_index >= us.applied && is_intact(m))?;
+                let member = status.member.as_ref().filter(|m| is_current(m) && is_intact(m))?;
                 (rows.iter().find(|row| row.id == member.id)?, member.last_index)
             }
             _ => (rows.iter().find(|row| row.peer_urls.contains(url))?, 0),
@@ -135,7 +133,9 @@ fn check_turn(us: u64, survey: &Survey) -> Result<(), Wait> {
             .filter(|status| status.mode == Mode::AutoJoin && survey.list.has_url(url));
         managed.is_some_and(|status| match &status.member {
             Some(other) => {
-                other.id != us && (!other.is_voter() || other.damage().is_some() && other.id < us)
+                let is_joining = !other.is_voter();
+                let is_repaired_first = other.damage().is_some() && other.id < us;
+                other.id != us && (is_joining || is_repaired_first)
             }
             None => true,
         })

@@ -6,7 +6,9 @@
 use etch_mutant::mutant;
 
 use crate::survey::label;
-use crate::{Answer, List, MemberStatus, Mode, Row, Settings, State, Stored, Survey, majority};
+use crate::{
+    Answer, List, MemberStatus, Mode, Row, Settings, State, Status, Stored, Survey, majority,
+};
 
 const MOVE_AWAY: &str = "stop it, move `member` out of its data directory, and start it again";
 
@@ -52,11 +54,12 @@ impl MemberStatus {
 /// has the old name or URL.
 pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: &List) -> Claim {
     let Some(row) = row.filter(|row| !row.peer_urls.contains(&own.url)) else { return Claim::Own };
-    let is_listed = list.has_any_url(&row.peer_urls)
-        || list.entries().iter().any(|entry| entry.name == row.name);
-    let mut is_foreign = match own.is_observer {
-        true => row.name != own.name || !row.is_learner,
-        false => row.name != own.name && is_listed,
+    let has_other_name = row.name != own.name;
+    let is_listed = list.has_any_url(&row.peer_urls) || list.entries().iter().any(|entry| entry.name == row.name);
+    let mut is_foreign = if own.is_observer {
+        has_other_name || !row.is_learner
+    } else {
+        has_other_name && is_listed
     };
     mutant!(ForeignDirectoryUsed, is_foreign = false);
     if is_foreign {
@@ -89,12 +92,7 @@ impl Check<'_> {
     /// Checks whether the stored member may start, and returns whether its peer URL has changed.
     pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
         let us = &stored.member;
-        // Search the peers' member tables too. The local table lacks a member that has just joined,
-        // and any `member update` made while the member was stopped.
-        let rows = || {
-            us.row().into_iter().chain(self.survey.rows(us.cluster).filter(|row| row.id == us.id))
-        };
-        let row = rows().find(|row| row.peer_urls.contains(&self.own.url)).or(rows().next());
+        let row = self.find_row(us);
         let claim = match claim(us, row, self.own, &self.survey.list) {
             Claim::Refused(why) => return Err(Objection::temporary(why)),
             claim => claim,
@@ -112,6 +110,32 @@ impl Check<'_> {
         Ok(claim)
     }
 
+    /// Returns the stored member's row, and prefers a row that has this process's peer URL.
+    ///
+    /// The peers' member tables are searched too. The local table lacks a member that has just
+    /// joined, and any `member update` made while the member was stopped.
+    fn find_row<'r>(&'r self, us: &'r MemberStatus) -> Option<&'r Row> {
+        let in_peer_tables = self.survey.rows(us.cluster).filter(|row| row.id == us.id);
+        let rows: Vec<&Row> = us.row().into_iter().chain(in_peer_tables).collect();
+        rows.iter().find(|row| self.has_own_url(row)).or(rows.first()).copied()
+    }
+
+    /// Returns `true` if `row` has this process's peer URL.
+    fn has_own_url(&self, row: &Row) -> bool {
+        row.peer_urls.contains(&self.own.url)
+    }
+
+    /// Returns `true` if the auto-join list of the peer with `status` has this process's peer URL.
+    fn is_listed_by(&self, status: &Status) -> bool {
+        status.list.has_url(&self.own.url)
+    }
+
+    /// Returns the answers of the other processes that are in this process's auto-join list.
+    fn listed_others(&self) -> impl Iterator<Item = (&String, &Answer)> {
+        self.others().filter(|(url, _)| self.survey.list.has_url(url))
+    }
+
+    /// Returns the answers of all processes except this one, with their URLs.
     fn others(&self) -> impl Iterator<Item = (&String, &Answer)> {
         let is_us = |answer: &Answer| answer.status().is_some_and(|s| s.instance == self.instance);
         self.survey.answers.iter().filter(move |(_, answer)| !is_us(answer))
@@ -122,18 +146,19 @@ impl Check<'_> {
     fn no_twin(&self, us: &MemberStatus, row: Option<&Row>, ours: &Claim) -> Result<(), Objection> {
         let is_same = |them: &MemberStatus| (them.cluster, them.id) == (us.cluster, us.id);
         for (url, answer) in self.others() {
-            let runs = match answer {
+            let is_running = match answer {
                 Answer::Etcd(roster) => {
                     roster.cluster == us.cluster && row.is_some_and(|r| r.peer_urls.contains(url))
                 }
                 _ => answer.member().is_some_and(is_same),
             };
-            if runs || competitor(answer, ours).is_some_and(is_same) {
+            let is_starting = || competitor(answer, ours).is_some_and(is_same);
+            if is_running || is_starting() {
                 let why = format!(
                     "the process at {url} has member {:x} too; if this one is the copy, {MOVE_AWAY}",
                     us.id
                 );
-                return Err(Objection { why, is_final: runs });
+                return Err(Objection { why, is_final: is_running });
             }
         }
         Ok(())
@@ -151,19 +176,20 @@ impl Check<'_> {
         if let Some((url, cluster)) = listed.iter().find(|(_, cluster)| *cluster != us.cluster) {
             return Err(self.other_history(us, url, *cluster));
         }
-        if us.members.iter().any(|row| row.id != us.id && has_address(list, row)) {
+        let lists_stored_peer =
+            us.members.iter().any(|row| row.id != us.id && has_address(list, row));
+        if lists_stored_peer {
             return Ok(());
         }
-        if let Some((url, _)) =
-            unlisted.iter().find(|(url, id)| *id == us.cluster && self.is_stranger(url))
-        {
+        let mut in_our_cluster = unlisted.iter().filter(|(_, cluster)| *cluster == us.cluster);
+        if let Some((url, _)) = in_our_cluster.find(|(url, _)| self.is_stranger(url)) {
             return Err(Objection::temporary(format!(
                 "its data directory is of the cluster at {url}, which is not listed, and does not list this member. Check \
                  the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
             )));
         }
         // The lists may have changed on all members before the first one restarts.
-        if self.survey.managed_voters(us.cluster).any(|(_, s, _)| s.list.has_url(&self.own.url)) {
+        if self.survey.managed_voters(us.cluster).any(|(_, status, _)| self.is_listed_by(status)) {
             return Ok(());
         }
         if list.entries().len() < us.voters().count() {
@@ -175,7 +201,7 @@ impl Check<'_> {
         if !listed.is_empty() {
             return Ok(());
         }
-        match self.untold().join(", ").as_str() {
+        match self.unreported().join(", ").as_str() {
             "" => Ok(()),
             names => Err(Objection::temporary(format!(
                 "all URLs of its cluster are new, so it waits for answers from {names}"
@@ -186,29 +212,27 @@ impl Check<'_> {
     /// Returns `true` if the process at the unlisted `url` is a voter that does not list this
     /// process, and is not itself listed under another spelling of its URL.
     fn is_stranger(&self, url: &str) -> bool {
-        let mut listed = self
-            .others()
-            .filter(|(url, _)| self.survey.list.has_url(url))
-            .map(|(_, answer)| answer);
+        let mut listed = self.listed_others().map(|(_, answer)| answer);
         let Some(status) = self.survey.status(url) else {
+            // etcd has no instance ID, so any listed etcd may be the same process.
             return !listed.any(|answer| matches!(answer, Answer::Etcd(_)));
         };
-        status.member.as_ref().is_some_and(MemberStatus::is_voter)
-            && !status.list.has_url(&self.own.url)
-            && !listed
-                .filter_map(Answer::status)
-                .any(|s| (s.instance, &s.name) == (status.instance, &status.name))
+        let is_voter = status.member.as_ref().is_some_and(MemberStatus::is_voter);
+        let is_same_process =
+            |other: &Status| other.instance == status.instance && other.name == status.name;
+        let is_listed_otherwise = listed.filter_map(Answer::status).any(is_same_process);
+        is_voter && !self.is_listed_by(status) && !is_listed_otherwise
     }
 
     /// Returns the names of the other listed members that have not reported what data they have.
-    fn untold(&self) -> Vec<&str> {
-        let has_told = |url| match self.survey.answers.get(url) {
+    fn unreported(&self) -> Vec<&str> {
+        let has_reported = |url| match self.survey.answers.get(url) {
             None | Some(Answer::Silent(_)) => false,
             Some(Answer::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
             Some(Answer::Etcd(_)) => true,
         };
         let others = self.survey.list.entries().iter().filter(|entry| entry.url != self.own.url);
-        others.filter(|entry| !has_told(&entry.url)).map(|entry| entry.name.as_str()).collect()
+        others.filter(|entry| !has_reported(&entry.url)).map(|entry| entry.name.as_str()).collect()
     }
 
     /// Fails if the member has moved to another URL and this data directory is an old copy. This
@@ -216,11 +240,10 @@ impl Check<'_> {
     fn not_moved_away(&self, us: &MemberStatus) -> Result<(), Objection> {
         for (url, status, them) in self.survey.managed_voters(us.cluster) {
             let Some(row) = them.members.iter().find(|row| row.id == us.id) else { continue };
-            if them.applied > us.last_index
-                && us.row().is_some_and(|stored| stored.peer_urls != row.peer_urls)
-                && !row.peer_urls.contains(&self.own.url)
-                && !status.list.has_url(&self.own.url)
-            {
+            let is_peer_ahead = them.applied > us.last_index;
+            let has_new_urls = us.row().is_some_and(|stored| stored.peer_urls != row.peer_urls);
+            let is_expected_here = self.has_own_url(row) || self.is_listed_by(status);
+            if is_peer_ahead && has_new_urls && !is_expected_here {
                 return Err(Objection::temporary(format!(
                     "its data directory is an old copy: according to {}, this member has moved to {}",
                     self.survey.name(url),
@@ -234,30 +257,37 @@ impl Check<'_> {
     /// Fails if the leader of another cluster, or of a diverged copy of this cluster, expects this
     /// process as a member. A wrong auto-join list alone does not stop a member.
     pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), Objection> {
-        let listed = |cluster: u64| {
-            let answers = self.others().filter(|(url, _)| self.survey.list.has_url(url));
-            answers.filter(|(_, answer)| cluster_of(answer) == Some(cluster)).count()
-        };
-        for (url, status, them) in self.survey.running().filter(|(.., them)| them.leader == them.id)
-        {
-            let has_our_url = them.members.iter().any(|row| row.peer_urls.contains(&self.own.url));
-            let expects_us = has_our_url
-                || status.list.has_url(&self.own.url)
-                    && (!them.is_sole_voter() || them.cluster == us.cluster);
-            let prevails = match them.cluster == us.cluster {
-                // A sole voter and a leader that does not know it are two histories of one cluster.
-                // The sole voter continues only if the operator has chosen it in a later recovery.
-                true => {
-                    let lacks_us = them.members.iter().all(|row| row.id != us.id);
-                    us.is_sole_voter() && lacks_us && !us.was_recovered_after(them)
-                }
-                false => listed(them.cluster) > listed(us.cluster),
-            };
-            if expects_us && prevails {
-                return Err(self.other_history(us, url, them.cluster));
+        let leaders = self.survey.running().filter(|(.., them)| them.leader == them.id);
+        for (url, status, leader) in leaders {
+            if self.is_expected_by(us, status, leader) && self.must_yield_to(us, leader) {
+                return Err(self.other_history(us, url, leader.cluster));
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if `leader`, whose process has `status`, expects this process as a member.
+    /// The list of another cluster's sole voter is not enough for that.
+    fn is_expected_by(&self, us: &MemberStatus, status: &Status, leader: &MemberStatus) -> bool {
+        let is_in_table = leader.members.iter().any(|row| self.has_own_url(row));
+        let is_foreign_sole_voter = leader.is_sole_voter() && leader.cluster != us.cluster;
+        is_in_table || self.is_listed_by(status) && !is_foreign_sole_voter
+    }
+
+    /// Returns `true` if the data of `leader` contradicts the stored member, and takes precedence.
+    fn must_yield_to(&self, us: &MemberStatus, leader: &MemberStatus) -> bool {
+        if leader.cluster != us.cluster {
+            return self.count_listed_in(leader.cluster) > self.count_listed_in(us.cluster);
+        }
+        // A sole voter and a leader that does not know it are two histories of one cluster. The
+        // sole voter continues only if the operator has chosen it in a later recovery.
+        let is_unknown_to_leader = leader.members.iter().all(|row| row.id != us.id);
+        us.is_sole_voter() && is_unknown_to_leader && !us.was_recovered_after(leader)
+    }
+
+    /// Counts the other listed processes that have a member of `cluster`.
+    fn count_listed_in(&self, cluster: u64) -> usize {
+        self.listed_others().filter(|(_, answer)| cluster_of(answer) == Some(cluster)).count()
     }
 
     /// Fails if a peer has data that cannot come from this sole voter's log.
@@ -266,26 +296,14 @@ impl Check<'_> {
     /// had is recorded as removed, and no member has applied more entries.
     fn no_other_history(&self, stored: &Stored, ours: &Claim) -> Result<(), Objection> {
         let us = &stored.member;
-        let is_unknown =
-            |row: &Row| !row.is_learner && row.id != us.id && !stored.removed.contains(&row.id);
         for (url, answer) in self.others() {
             let them = answer.member().or_else(|| competitor(answer, ours));
             let table = them.map(|them| (them.cluster, &them.members[..])).or(answer.table());
             let Some((cluster, rows)) = table else { continue };
-            let differs = match them {
-                _ if cluster != us.cluster => self.survey.list.has_url(url),
-                // The cluster was recovered without this data, so this data is given up.
-                Some(them) if them.was_recovered_after(us) => true,
-                // The peer's data predates this member's recovery, and the peer will replace it.
-                Some(them) if us.was_recovered_after(them) => false,
-                // Two sole voters: each has recovered the cluster on its own.
-                Some(them) if them.is_sole_voter() => true,
-                Some(them)
-                    if them.applied > us.last_index && !stored.removed.contains(&them.id) =>
-                {
-                    true
-                }
-                _ => rows.iter().any(is_unknown),
+            let differs = if cluster == us.cluster {
+                contradicts_sole_voter(stored, them, rows)
+            } else {
+                self.survey.list.has_url(url)
             };
             if differs {
                 return Err(self.other_history(us, url, cluster));
@@ -301,12 +319,14 @@ impl Check<'_> {
     /// that the other members are off.
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), Objection> {
         let entries = self.survey.list.entries();
-        let silent = self.untold();
+        let silent = self.unreported();
         // The count also includes restores by older releases and by `etcdutl`. Unlike a recovery, a
         // restore leaves no removed members.
         let was_recovered = stored.member.was_recovered() && !stored.removed.is_empty();
         let has_majority = entries.len() - silent.len() >= majority(entries.len());
-        if silent.is_empty() || *ours == Claim::Own && (has_majority || was_recovered) {
+        // A member at a new URL must hear from all listed members.
+        let may_ignore_silent = *ours == Claim::Own && (has_majority || was_recovered);
+        if silent.is_empty() || may_ignore_silent {
             return Ok(());
         }
         Err(Objection::temporary(format!(
@@ -333,6 +353,30 @@ impl Check<'_> {
     }
 }
 
+/// Returns `true` if a peer in the same cluster has data that cannot come from the log of the
+/// `stored` sole voter. `rows` is the peer's member table. `peer` is `None` if the peer runs etcd.
+fn contradicts_sole_voter(stored: &Stored, peer: Option<&MemberStatus>, rows: &[Row]) -> bool {
+    let us = &stored.member;
+    if let Some(peer) = peer {
+        // The cluster was recovered without this data, so this data is given up.
+        if peer.was_recovered_after(us) {
+            return true;
+        }
+        // The peer's data predates this member's recovery, and the peer will replace it.
+        if us.was_recovered_after(peer) {
+            return false;
+        }
+        let has_later_entries = peer.applied > us.last_index && !stored.removed.contains(&peer.id);
+        // If both are sole voters, each has recovered the cluster on its own.
+        if peer.is_sole_voter() || has_later_entries {
+            return true;
+        }
+    }
+    let is_unknown_voter =
+        |row: &Row| !row.is_learner && row.id != us.id && !stored.removed.contains(&row.id);
+    rows.iter().any(is_unknown_voter)
+}
+
 /// Returns `true` if an entry of `list` has the host and port of one of `row`'s peer URLs, with any
 /// scheme.
 fn has_address(list: &List, row: &Row) -> bool {
@@ -340,8 +384,10 @@ fn has_address(list: &List, row: &Row) -> bool {
     list.entries().iter().any(|entry| row.peer_urls.iter().any(|url| is_same(url, &entry.url)))
 }
 
+/// Returns the cluster of the member that a peer runs, or is waiting to start.
 fn cluster_of(answer: &Answer) -> Option<u64> {
-    answer.table().map(|(id, _)| id).or(competitor(answer, &Claim::Moved).map(|them| them.cluster))
+    let running = answer.table().map(|(cluster, _)| cluster);
+    running.or_else(|| competitor(answer, &Claim::Moved).map(|them| them.cluster))
 }
 
 /// Returns the member in the data directory of a peer that is waiting to start it, if the peer's

@@ -33,7 +33,8 @@ impl<M: Machine> Agent<'_, M> {
                 Ok((via, roster)) => {
                     if !matches!(absence, Absence::Empty) {
                         self.machine.set_aside().await?;
-                        (absence, self.stored) = (Absence::Empty, None);
+                        absence = Absence::Empty;
+                        self.stored = None;
                     }
                     match self.add(&survey, &via, &roster).await {
                         Ok(start) => return Ok(start),
@@ -228,11 +229,9 @@ impl<M: Machine> Agent<'_, M> {
         );
         // Match by ID too: a damaged data directory may have been moved here before its member
         // could update the peer URL.
-        self.stored.as_ref().is_some_and(|stored| stored.id == row.id)
-            || row
-                .peer_urls
-                .iter()
-                .any(|url| *url == self.machine.settings().url || answers_here(url))
+        let has_stored_id = self.stored.as_ref().is_some_and(|stored| stored.id == row.id);
+        let leads_here = |url: &String| *url == self.machine.settings().url || answers_here(url);
+        has_stored_id || row.peer_urls.iter().any(leads_here)
     }
 
     async fn add(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Result<Start, Wait> {

@@ -64,11 +64,13 @@ impl<M: Machine> Agent<'_, M> {
         };
         let others: Vec<&Row> = us.voters().filter(|row| row.id != leaving.id).collect();
         let stays = |row: &&&Row| survey.may_run(us.cluster, row) && is_wanted(row);
+        let up = others.iter().filter(|row| survey.may_run(us.cluster, row)).count();
+        let keeps_quorum = up >= majority(others.len());
         // Also require a running majority of the listed voters alone. Otherwise removing the last
         // unlisted voter would lose the quorum.
         let wanted = others.iter().filter(|row| is_wanted(row)).count();
-        let up = others.iter().filter(|row| survey.may_run(us.cluster, row)).count();
-        if up < majority(others.len()) || others.iter().filter(stays).count() < majority(wanted) {
+        let keeps_listed_quorum = others.iter().filter(stays).count() >= majority(wanted);
+        if !keeps_quorum || !keeps_listed_quorum {
             return Err(format!("{} is not listed, but the quorum needs it", label(leaving)).into());
         }
         if leaving.id == us.leader {
@@ -102,10 +104,10 @@ impl<M: Machine> Agent<'_, M> {
 fn is_listed(survey: &Survey, list: &List, row: &Row) -> bool {
     let has_successor = |url| {
         survey.status(url).is_some_and(|status| {
-            let is_it = status.member.as_ref().is_some_and(|member| member.id == row.id);
+            let runs_this_member = status.member.as_ref().is_some_and(|member| member.id == row.id);
             status.mode == Mode::AutoJoin
                 && !matches!(status.state, State::Starting | State::Held)
-                && !is_it
+                && !runs_this_member
         })
     };
     let has_moved_in = || survey.running().any(|(url, _, m)| m.id == row.id && list.has_url(url));
@@ -147,9 +149,11 @@ fn explain(
     }
 }
 
+/// Returns `true` if both have the same member IDs with the same peer URLs, in any order.
 fn same<'a>(a: impl Iterator<Item = &'a Row>, b: impl Iterator<Item = &'a Row>) -> bool {
     let key = |row: &'a Row| (row.id, &row.peer_urls);
-    let (mut a, mut b): (Vec<_>, Vec<_>) = (a.map(key).collect(), b.map(key).collect());
+    let mut a: Vec<_> = a.map(key).collect();
+    let mut b: Vec<_> = b.map(key).collect();
     a.sort();
     b.sort();
     a == b

@@ -49,7 +49,8 @@ impl<M: Machine> Agent<'_, M> {
     pub async fn start(&mut self, start: Start) -> Result<(), Ended> {
         self.report(State::Starting, None, false);
         self.machine.new_instance();
-        (self.has_own_url, self.had_quorum) = (false, false);
+        self.has_own_url = false;
+        self.had_quorum = false;
         self.unlisted.set(&[], 0);
         self.has_taken_part |= matches!(start, Start::Joined(_));
         self.machine.start(start).await?;
