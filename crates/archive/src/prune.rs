@@ -103,6 +103,10 @@ impl Pruning<'_> {
                     verified.filter(|base| is_expected && findings.is_usable(base)),
                 ];
                 mutant!(LogOfGoodBasePruned, starts = [bases.get(first).copied(), None]);
+                assert!(
+                    child.is_some() || starts[0].is_some(),
+                    "invariant I17: the member's own timeline is pruned completely"
+                );
                 deleted += self.prune_history(range, &Kept { first, verified, starts })?;
                 deleted += self.prune_trials(range, first, &trials, passed)?;
             }
@@ -154,6 +158,11 @@ impl Pruning<'_> {
         // A full store refuses the marker. In that case it is written after the deletions.
         let unrecorded =
             new_floor.filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
+        let mut needed_bases = kept.starts.iter().chain([&kept.verified]).flatten();
+        assert!(
+            needed_bases.all(|base| !old.contains(&base)),
+            "invariant I17: a base that is verified or needed for a restore is pruned"
+        );
         let mut deleted =
             archive.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
         deleted += archive.delete(old.iter().map(|base| timeline.database(base)).collect())?;

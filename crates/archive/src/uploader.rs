@@ -241,6 +241,14 @@ impl Uploader {
             self.next_upload_ms = began + PAUSE_MIN_MS;
             return Ok(());
         };
+        assert!(
+            entries.iter().map(Entry::index).eq(first..=last),
+            "invariant I18: the segment does not continue the timeline at entry {first}"
+        );
+        assert!(
+            last <= position.index,
+            "invariant I18: entry {last} is uploaded before it is applied"
+        );
         let Position { index, revision, .. } = position;
         let now = Reading {
             mark: Mark { index, revision, time_ms: member.unix_ms() },

@@ -13,23 +13,30 @@ impl<M: Machine> Agent<'_, M> {
     /// Waits until the member in the data directory may start. Returns at once if the directory
     /// cannot be read, because starting the member then reports the error.
     pub async fn admit(&mut self) -> Start {
-        let Some(stored) = self.machine.stored().await else { return Start::Stored };
+        if let Some(stored) = self.machine.stored().await {
+            self.wait_for_identity(&stored).await;
+        }
+        self.allow_start();
+        Start::Stored
+    }
+
+    /// Waits until the identity checks of the `stored` member pass.
+    async fn wait_for_identity(&mut self, stored: &Stored) {
         // Publish the stored member before probing the peers, so that if two processes start at the
         // same time, at least one sees the other.
         self.stored = Some(stored.member.clone());
         self.report(State::Starting, None, false);
         if !stored.member.is_sole_voter()
-            && self.check(&self.survey_majority().await).start(&stored) == Ok(Claim::Own)
+            && self.check(&self.survey_majority().await).start(stored) == Ok(Claim::Own)
         {
-            return Start::Stored;
+            return;
         }
-        while let Err(Objection { why, is_final }) = self.check_with_all(&stored).await {
+        while let Err(Objection { why, is_final }) = self.check_with_all(stored).await {
             self.hold(&why).await;
             if is_final {
                 self.hold_until_restart(&why).await;
             }
         }
-        Start::Stored
     }
 
     pub fn check<'a>(&'a self, survey: &'a Survey) -> Check<'a> {

@@ -31,6 +31,7 @@ const SILENCE_TIMEOUT_MS: u64 = 300_000;
 pub async fn run(machine: &impl Machine) -> anyhow::Error {
     let mut agent = Agent {
         machine,
+        phase: Phase::Stopped,
         last: Report::default(),
         poll_ms: POLL_MIN_MS,
         silent: Timers::default(),
@@ -48,9 +49,21 @@ pub async fn run(machine: &impl Machine) -> anyhow::Error {
     why
 }
 
+/// Whether the process runs its member, or may start it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// No member runs, and the data directory has not been checked since the last stop.
+    Stopped,
+    /// No member runs, and the member may be started once.
+    Admitted,
+    /// The member was started. It may have ended, but has not been stopped yet.
+    Started,
+}
+
 /// The in-memory state of the membership loop. None of this state is needed after a crash.
 pub(crate) struct Agent<'a, M> {
     pub machine: &'a M,
+    pub phase: Phase,
     last: Report,
     /// The pause before the next round.
     pub poll_ms: u64,
@@ -89,7 +102,7 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Failed(why), _) => anyhow::bail!(why),
                 (Ended::Displaced, _) => {
                     self.report(State::Starting, None, false);
-                    self.machine.stop().await;
+                    self.stop_member().await;
                     start = self.admit().await;
                     continue;
                 }
@@ -108,7 +121,7 @@ impl<M: Machine> Agent<'_, M> {
             self.is_founding = false;
             self.is_recovering = false;
             self.report(absence.state(), absence.explain(None), false);
-            self.machine.stop().await;
+            self.stop_member().await;
             self.stored = self.machine.stored().await.map(|stored| stored.member);
             let is_blank = matches!(absence, Absence::Removed { .. }) && self.machine.is_empty();
             start = self.join(if is_blank { Absence::Empty } else { absence }).await?;

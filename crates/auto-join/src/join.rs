@@ -32,12 +32,15 @@ impl<M: Machine> Agent<'_, M> {
             let mut wait = match self.make_room(&survey, &mut absence).await {
                 Ok((via, roster)) => {
                     if !matches!(absence, Absence::Empty) {
-                        self.machine.set_aside().await?;
+                        self.set_aside(&survey, &roster).await?;
                         absence = Absence::Empty;
                         self.stored = None;
                     }
                     match self.add(&survey, &via, &roster).await {
-                        Ok(start) => return Ok(start),
+                        Ok(start) => {
+                            self.allow_start();
+                            return Ok(start);
+                        }
                         Err(wait) => wait,
                     }
                 }
@@ -53,6 +56,7 @@ impl<M: Machine> Agent<'_, M> {
                     // disk.
                     let is_written = matches!(absence, Absence::Empty) && !self.machine.is_empty();
                     if founded.is_ok() || is_written {
+                        self.allow_start();
                         return Ok(Start::Stored);
                     }
                 }
@@ -103,7 +107,9 @@ impl<M: Machine> Agent<'_, M> {
             mutant!(OldIdTakenOver, break);
             let id = old.id;
             let what = "remove the old member with this peer URL";
-            self.machine.remove(&via, id).await.map_err(|error| Wait::failed(what, error))?;
+            self.remove_other(survey, &via, old)
+                .await
+                .map_err(|error| Wait::failed(what, error))?;
             roster.members.retain(|row| row.id != id);
         }
         Ok((via, roster))
@@ -216,7 +222,7 @@ impl<M: Machine> Agent<'_, M> {
     /// Returns `true` if one of `row`'s peer URLs leads to this process, however the URL is
     /// spelled. The URL of another list entry never counts, because an outdated DNS record can
     /// point it at this process.
-    fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
+    pub fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
         let answers_here = |url: &String| {
             !survey.list.has_url(url)
                 && survey.status(url).is_some_and(|s| s.instance == self.machine.instance())
@@ -273,9 +279,10 @@ impl<M: Machine> Agent<'_, M> {
         let silent = learners.iter().filter(|row| !survey.may_run(roster.cluster, row));
         let silent: Vec<u64> = silent.map(|row| row.id).collect();
         let silent = self.longest_silent(&silent);
+        let silent = learners.iter().find(|row| Some(row.id) == silent);
         if !self.machine.settings().is_observer
-            && let Some(id) = learners.iter().find(observes).map(|row| row.id).or(silent)
-            && let Err(error) = self.machine.remove(via, id).await
+            && let Some(row) = learners.iter().find(observes).or(silent)
+            && let Err(error) = self.remove_other(survey, via, row).await
         {
             return Wait::failed("remove the learner that is in the way", error);
         }

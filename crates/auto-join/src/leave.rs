@@ -95,7 +95,7 @@ impl<M: Machine> Agent<'_, M> {
             return Ok(());
         }
         let what = format!("remove {}, which is not listed", label(leaving));
-        self.machine.remove(&via, leaving.id).await.map_err(|error| Wait::failed(&what, error))
+        self.remove_other(survey, &via, leaving).await.map_err(|error| Wait::failed(&what, error))
     }
 }
 

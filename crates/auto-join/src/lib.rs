@@ -21,6 +21,7 @@ mod admit;
 mod agent;
 mod damage;
 mod found;
+mod guard;
 pub mod health;
 mod identity;
 mod join;

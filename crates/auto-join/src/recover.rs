@@ -210,11 +210,12 @@ impl<M: Machine> Agent<'_, M> {
             }
         };
         self.report(State::Starting, Some("recovers the cluster".into()), false);
-        self.machine.stop().await;
+        self.stop_member().await;
         let recovered = self.machine.recover(plan.last).await;
         self.is_recovering |= recovered.is_ok();
         self.machine.answer(recovered.map_err(Into::into));
         self.stored = None;
+        self.allow_start();
         true
     }
 }

@@ -53,7 +53,7 @@ impl<M: Machine> Agent<'_, M> {
         self.had_quorum = false;
         self.unlisted.set(&[], 0);
         self.has_taken_part |= matches!(start, Start::Joined(_));
-        self.machine.start(start).await?;
+        self.start_member(start).await?;
         self.stored = None;
         Ok(())
     }
