@@ -1,5 +1,5 @@
-//! The corpus in the repository, `tests/fuzz/corpus/<target>/`, and the runner over it: every input once, and then
-//! inputs made from them. Not here: how they are made.
+//! Loads a target's corpus from `tests/fuzz/corpus/<target>/`, and runs the target on each corpus
+//! input and then on mutated inputs.
 
 use std::cell::Cell;
 use std::fs;
@@ -14,28 +14,28 @@ use anyhow::{anyhow, bail};
 use crate::mutate::{self, Chance};
 use crate::{Target, memory};
 
-/// A run may hold this many times its input, beside what its target allows.
+/// A target may allocate this multiple of its input's size, in addition to [`Target::memory`].
 const TIMES: usize = 64;
-/// No input may take longer.
+/// The time limit for one input.
 const SLOW: Duration = Duration::from_secs(10);
 
-/// What a target is given.
+/// The limits and the random seed for fuzzing one target.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// For how long inputs are made; the corpus is always gone through.
+    /// The time limit for mutated inputs. The whole corpus is run regardless of this limit.
     pub time: Duration,
-    /// How many are made at the most.
+    /// The maximum number of mutated inputs.
     pub inputs: u64,
-    /// What they are made from.
+    /// The seed of the random mutations.
     pub seed: u64,
 }
 
-/// An input that a target does not stand.
+/// An input on which a target has panicked, or has exceeded its limit of memory or time.
 #[derive(Debug)]
 pub struct Failure {
-    /// The input.
+    /// The input that caused the failure.
     pub input: Vec<u8>,
-    /// What went wrong.
+    /// The panic message, or the limit that was exceeded.
     pub why: anyhow::Error,
 }
 
@@ -44,7 +44,7 @@ pub fn home() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).into()
 }
 
-/// The inputs of a target: its seeds, and the files of its directory.
+/// Returns a target's seed inputs, the empty input, and the files in its corpus directory.
 pub fn load(target: &Target) -> io::Result<Vec<Vec<u8>>> {
     let mut inputs = (target.seeds)();
     inputs.push(Vec::new());
@@ -78,7 +78,8 @@ fn record_panics() {
     PANIC.set(None);
 }
 
-/// Runs one input. An error says what went wrong.
+/// Runs the target on one input. Fails if the target panics, or exceeds its limit of memory or
+/// time.
 pub fn one(target: &Target, input: &[u8]) -> anyhow::Result<()> {
     record_panics();
     let before = memory::begin();
@@ -99,7 +100,7 @@ pub fn one(target: &Target, input: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Goes through the corpus, and then through what is made from it. Answers how many inputs there were.
+/// Runs the target on its corpus, and then on mutated inputs. Returns the number of inputs.
 pub fn run(target: &Target, plan: Plan) -> Result<u64, Failure> {
     let told = |input: &[u8], why| Failure { input: input.to_vec(), why };
     let corpus = load(target).map_err(|e| told(&[], anyhow!("the corpus: {e}")))?;
@@ -117,7 +118,7 @@ pub fn run(target: &Target, plan: Plan) -> Result<u64, Failure> {
     Ok(corpus.len() as u64 + count)
 }
 
-/// Keeps an input that a target does not stand, where the next run goes through it.
+/// Saves a failing input in the target's corpus directory, so that later runs repeat it.
 pub fn keep(target: &Target, input: &[u8]) -> io::Result<PathBuf> {
     let dir = home().join("corpus").join(target.name);
     fs::create_dir_all(&dir)?;

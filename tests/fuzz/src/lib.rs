@@ -1,9 +1,9 @@
-//! Fuzz targets for every parser of outside bytes: files, requests, log entries, flags, and connections. None
-//! may panic, hang, or use unbounded memory.
+//! Fuzz targets for every parser of untrusted bytes: files, requests, log entries, flags and
+//! connections. No parser may panic, hang, or use unbounded memory.
 //!
-//! What lives here: the targets, which `libfuzzer/` (cargo-fuzz) and the runner for a stable toolchain (`main`)
-//! share; the runner's mutations, corpus and memory limit. What does not: whether results are right, except
-//! where a parser has an inverse.
+//! Both cargo-fuzz (`libfuzzer/`) and our own runner for stable Rust (`main.rs`) use the targets.
+//! Most targets do not check the parsed result. If a parser has an encoder, its target checks the
+//! round trip.
 
 mod bytes;
 pub mod corpus;
@@ -16,17 +16,17 @@ pub use bytes::Bits;
 
 /// A parser under test.
 pub struct Target {
-    /// Its name: of its corpus' directory, and of the cargo-fuzz target.
+    /// The name of the cargo-fuzz target and of the corpus directory.
     pub name: &'static str,
-    /// Takes whatever comes; panics where something is wrong.
+    /// Runs the parser on arbitrary bytes. Panics if it finds a bug.
     pub run: fn(&[u8]),
-    /// Inputs of the right form, beside the corpus.
+    /// Returns valid inputs, which are added to the corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// What a run may take at the most, in bytes, beside a multiple of its input.
+    /// The memory limit for one input, in bytes. The runner adds a multiple of the input's size.
     pub memory: usize,
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     targets::wal::TARGET,
     targets::wal::RECORDS,
@@ -83,18 +83,19 @@ pub const TARGETS: &[Target] = &[
     targets::v2::TARGET,
 ];
 
-/// The target of a name.
+/// Returns the target with this name.
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Runs a target by its name; for cargo-fuzz.
+/// Runs the named target on one input. The cargo-fuzz targets call this function.
 pub fn run(name: &str, input: &[u8]) {
     let target = target(name).unwrap_or_else(|| panic!("no target is called {name}"));
     (target.run)(input);
 }
 
-/// Runs this where transactions as deep as they may be nested find room on the stack, as in the server.
+/// Calls `run` on a thread whose stack is large enough for the most deeply nested transaction, as
+/// in the server.
 pub fn on_large_stack(run: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(etch_state::txn::STACK);

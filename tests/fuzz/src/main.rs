@@ -1,5 +1,5 @@
-//! The runner for a stable toolchain: goes through the corpus of each target, and then through inputs made from
-//! it. Not here: the targets. `cargo xtask fuzz` calls it.
+//! The fuzzer for stable Rust, which `cargo xtask fuzz` calls. It runs each target on its corpus,
+//! and then on mutated inputs.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // A panic is told once, with its input.
+    // Silence the default panic output. The runner prints each panic together with its input.
     std::panic::set_hook(Box::new(|_| {}));
     let mut outcome = Ok(());
     on_large_stack(|| {

@@ -1,5 +1,5 @@
-//! The count of memory: an allocator that knows how much is held and how much was at the most. The one place of
-//! this crate that is not safe Rust. Not here: what is too much.
+//! An allocator that tracks the current and the peak memory usage. This is the only unsafe code in
+//! the crate.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 static HELD: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
-/// More than this at once is refused, so that a runaway ends the process and not the machine.
+/// Allocations fail when the total exceeds this size, so that a runaway target cannot exhaust the
+/// machine's memory.
 const REFUSED: usize = 2 << 30;
 
-/// Hands on to the system's allocator, and counts.
+/// A wrapper around the system allocator that counts the allocated bytes.
 pub struct Counting;
 
 impl Counting {
@@ -24,9 +25,9 @@ impl Counting {
     }
 }
 
-// SAFETY: every call is handed on to `System` with the arguments that it came with, so `System`'s contract is
-// the caller's; where nothing is to be given, null is returned, which the contract allows. The counters are
-// atomics and allocate nothing.
+// SAFETY: each call is forwarded to `System` with unchanged arguments, so the caller upholds
+// `System`'s contract. A refused allocation returns null, which the contract allows. The counters
+// are atomics, and do not allocate.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -49,14 +50,14 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// What is held now. The peak begins anew from here.
+/// Returns the number of allocated bytes, and resets the peak to that number.
 pub fn begin() -> usize {
     let held = HELD.load(Ordering::Relaxed);
     PEAK.store(held, Ordering::Relaxed);
     held
 }
 
-/// The most that was held since [`begin`].
+/// Returns the highest number of allocated bytes since the last call of [`begin`].
 pub fn peak() -> usize {
     PEAK.load(Ordering::Relaxed)
 }

@@ -1,11 +1,11 @@
-//! Inputs by chance, from others: bits, bytes, numbers, pieces. The same seed makes the same inputs. Not here:
-//! what is done with them.
+//! Creates new inputs by randomly changing the bits, bytes, numbers and slices of corpus inputs.
+//! The same seed produces the same inputs.
 
-/// Numbers by chance (splitmix64).
+/// A pseudo-random number generator (splitmix64).
 pub struct Chance(pub u64);
 
 impl Chance {
-    /// The next number.
+    /// Returns the next random number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -14,13 +14,13 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`, or 0.
+    /// Returns a random number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: usize) -> usize {
         (self.draw() % n.max(1) as u64) as usize
     }
 }
 
-/// Numbers at which parsers go wrong.
+/// Boundary values, which often expose bugs in parsers.
 const EDGES: &[u64] = &[
     0,
     1,
@@ -45,10 +45,10 @@ const EDGES: &[u64] = &[
     u64::MAX,
 ];
 
-/// The longest input that is made.
+/// The maximum size of a mutated input.
 const LONGEST: usize = 64 << 10;
 
-/// One input out of those there are.
+/// Picks a random corpus input, and applies one to six mutations to a copy of it.
 pub fn input(chance: &mut Chance, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut input = corpus.get(chance.below(corpus.len())).cloned().unwrap_or_default();
     let steps = 1 + chance.below(6);
@@ -91,7 +91,8 @@ fn step(chance: &mut Chance, corpus: &[Vec<u8>], input: &mut Vec<u8>) {
     }
 }
 
-/// A number of fixed width, in either order.
+/// Overwrites the bytes at `at` with a fixed-width integer near a boundary value, in either byte
+/// order.
 fn number(chance: &mut Chance, input: &mut [u8], at: usize) {
     let edge =
         EDGES[chance.below(EDGES.len())].wrapping_add(chance.below(3) as u64).wrapping_sub(1);
@@ -106,7 +107,7 @@ fn number(chance: &mut Chance, input: &mut [u8], at: usize) {
     }
 }
 
-/// A number as protobuf writes it, in the place of one byte.
+/// Replaces the byte at `at` with a boundary value, encoded as a protobuf varint.
 fn varint(chance: &mut Chance, input: &mut Vec<u8>, at: usize) {
     let mut edge = EDGES[chance.below(EDGES.len())];
     let mut bytes = Vec::new();

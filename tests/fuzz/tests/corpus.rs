@@ -1,4 +1,4 @@
-//! Each target stands its corpus, and a few inputs made from it: a moment of the runner in every test run.
+//! Runs each fuzz target on its corpus and on a few mutated inputs, as part of every test run.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,7 +10,8 @@ use etch_fuzz::{TARGETS, on_large_stack};
 #[global_allocator]
 static MEMORY: Counting = Counting;
 
-/// Memory is counted for the whole process: the tests run one after the other.
+/// Returns a lock that makes the tests run one at a time, because memory is counted for the whole
+/// process.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -29,7 +30,7 @@ fn every_target_stands_its_corpus() {
     });
 }
 
-/// The runner sees what it is there for.
+/// Checks that the runner finds an input that makes a target panic.
 #[test]
 fn a_panic_and_a_glutton_are_found() {
     let _alone = alone();

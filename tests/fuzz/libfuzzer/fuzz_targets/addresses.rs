@@ -1,4 +1,4 @@
-//! The target `addresses` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `addresses` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

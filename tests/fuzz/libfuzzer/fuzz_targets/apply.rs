@@ -1,4 +1,4 @@
-//! The target `apply` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `apply` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

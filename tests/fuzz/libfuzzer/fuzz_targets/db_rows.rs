@@ -1,4 +1,4 @@
-//! The target `db_rows` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `db_rows` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

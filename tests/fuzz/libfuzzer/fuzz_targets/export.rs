@@ -1,4 +1,4 @@
-//! The target `export` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `export` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `grpc` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `grpc` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `http1` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `http1` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `http_api` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `http_api` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

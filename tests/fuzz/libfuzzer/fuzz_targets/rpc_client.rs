@@ -1,4 +1,4 @@
-//! The target `rpc_client` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `rpc_client` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

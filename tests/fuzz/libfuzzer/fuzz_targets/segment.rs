@@ -1,4 +1,4 @@
-//! The target `segment` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `segment` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `snap` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `snap` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

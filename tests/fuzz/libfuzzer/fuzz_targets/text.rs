@@ -1,4 +1,4 @@
-//! The target `text` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `text` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `txn` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `txn` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `v2` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `v2` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `wal` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `wal` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `wal_records` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `wal_records` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The target `x509` for cargo-fuzz. What it does is in `etch_fuzz`.
+//! Runs the target `x509` of `etch_fuzz` under cargo-fuzz.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Users, roles and permissions: applies entries with any content. A user that may read a range may read each
-//! key in it, before a restart and after. Not here: signed tokens (`jwt`).
+//! Applies arbitrary log entries that change users, roles and permissions. Checks that a user who
+//! may read a range may also read the keys in it, and that a restart changes no permission.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use prost::Message;
 use super::db;
 use crate::{Bits, Target};
 
-/// A sequence of requests to the auth service, of any content, as far as a server would let them into the log.
+/// The input is a sequence of auth requests. Requests that a server would not propose are skipped.
 pub const TARGET: Target = Target { name: "auth", run, seeds, memory: 64 << 20 };
 
-/// The requests that are tried, by number.
+/// The kinds of request. A byte of the input selects one.
 const KINDS: [RequestKind; 17] = [
     RequestKind::AuthEnable,
     RequestKind::AuthDisable,
@@ -41,7 +41,8 @@ const KINDS: [RequestKind; 17] = [
     RequestKind::Authenticate,
 ];
 
-/// Whether a server would propose this: it decodes.
+/// Returns `true` if a server would propose this request, which requires only that the request
+/// decodes.
 fn is_admitted(kind: RequestKind, body: &Bytes) -> bool {
     match kind {
         RequestKind::AuthUserAdd => decode::<pb::AuthUserAddRequest>(body).is_ok(),
@@ -61,7 +62,7 @@ fn is_admitted(kind: RequestKind, body: &Bytes) -> bool {
         RequestKind::AuthRoleRevokePermission => {
             decode::<pb::AuthRoleRevokePermissionRequest>(body).is_ok()
         }
-        // A login in the log is the server's own, and the others say nothing.
+        // The server itself builds the log entry of a login. The remaining kinds have no fields.
         RequestKind::Authenticate => pb::InternalAuthenticateRequest::decode(body.clone()).is_ok(),
         _ => true,
     }
@@ -99,8 +100,8 @@ fn run(input: &[u8]) {
     assert_eq!(verdicts(&again.auth().view(), &asked), before, "permissions over a restart");
 }
 
-/// What each user may see of each range. Who may see a range may see its first key and the one behind that, and who
-/// may see all behind a key may see that as well.
+/// Returns whether each user may read each of the `asked` ranges. Also checks that the permission
+/// for a range implies the permission for keys within that range.
 fn verdicts(view: &View, asked: &[(Bytes, Bytes)]) -> Vec<bool> {
     let mut all = Vec::new();
     for name in view.user_names() {
@@ -126,7 +127,7 @@ fn verdicts(view: &View, asked: &[(Bytes, Bytes)]) -> Vec<bool> {
     for (key, end) in asked {
         let token = String::from_utf8_lossy(key);
         let _ = SimpleTokens::waits_for(&token);
-        // The empty name is no user.
+        // A caller without a user name has no permissions.
         assert!(!view.is_enabled() || view.check_read(Who::default(), key, end).is_err());
     }
     all

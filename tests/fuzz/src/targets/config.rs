@@ -1,23 +1,23 @@
-//! Flags, configuration files, and URLs. Not here: what the values do.
+//! The parsers of flags, configuration files and URLs.
 
 use etch_config::Url;
 
 use crate::Target;
 
-/// Arguments, one a line.
+/// The input has one command-line argument in each line.
 pub const FLAGS: Target = Target { name: "flags", run: flags, seeds: some_flags, memory: 8 << 20 };
 
-/// A configuration file.
+/// The input is a configuration file.
 pub const FILE: Target = Target { name: "yaml", run: file, seeds: some_files, memory: 64 << 20 };
 
-/// A URL.
+/// The input is a URL.
 pub const URLS: Target = Target { name: "urls", run: url, seeds: some_urls, memory: 1 << 20 };
 
-/// The file of `--limits-file`.
+/// The input is a file for `--limits-file`.
 pub const LIMITS: Target =
     Target { name: "limits", run: limits, seeds: limits_seeds, memory: 64 << 20 };
 
-/// A file in which `etchutl doctor` looks for the settings of a server.
+/// The input is a file in which `etchutl doctor` looks for the settings of a server.
 pub const DOCTOR: Target =
     Target { name: "doctor", run: doctor, seeds: doctor_seeds, memory: 64 << 20 };
 

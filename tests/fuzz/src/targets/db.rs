@@ -1,4 +1,4 @@
-//! The B+tree's file: pages of any content, and tables of any rows. Not here: requests.
+//! The B+tree's file, with arbitrary pages or with arbitrary rows in valid pages.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,25 +11,26 @@ use etch_state::{State, StateConfig};
 
 use crate::{Bits, Target};
 
-/// A file of any bytes. The first byte says whether the meta pages' checksums are made right.
+/// The input is a database file. An extra first byte selects whether the target corrects the
+/// checksums of the meta pages.
 pub const TARGET: Target =
     Target { name: "db", run: file, seeds: || vec![good(0), good(1)], memory: 16 << 20 };
 
-/// Rows of any content in the tables of a good file: members, alarms, leases, users, revisions, all of them.
+/// The input is a list of arbitrary rows, which the target writes into the buckets of a valid file.
 pub const ROWS: Target = Target { name: "db_rows", run: rows, seeds: some_rows, memory: 16 << 20 };
 
-/// Small pages make small inputs.
+/// The page size. Small pages keep the inputs small.
 const PAGE: usize = 1024;
 const PATH: &str = "/db";
-/// A file that says it is longer is not tried.
+/// A file whose meta pages claim a greater length is skipped.
 const LARGE: u64 = 4 << 20;
 
-/// How the state is opened here.
+/// Returns the configuration with which the targets open the state.
 pub fn config() -> StateConfig {
     StateConfig { persist_checkpoints: true, ..StateConfig::default() }
 }
 
-/// A store in memory.
+/// Opens or creates the database on an in-memory disk.
 pub fn open(disk: &MemDisk) -> std::io::Result<Arc<Bolt>> {
     let options = Options { page_size: PAGE, grow: 4096, ..Options::default() };
     Bolt::open(Arc::new(disk.clone()), Path::new(PATH), options)
@@ -72,7 +73,8 @@ fn file(input: &[u8]) {
     }
 }
 
-/// How long a meta page says that the file is: a real disk gives that without blocks, memory does not.
+/// Returns the file length that the meta pages claim. A real disk would extend the file sparsely,
+/// but the in-memory disk would allocate that much.
 fn claimed_len(bytes: &[u8]) -> u64 {
     let word = |page: &[u8], at: usize| {
         page.get(at..at + 8).map_or(0, |b| u64::from_le_bytes(b.try_into().unwrap_or_default()))
@@ -83,7 +85,7 @@ fn claimed_len(bytes: &[u8]) -> u64 {
 
 fn walk(snapshot: &etch_disk::backend::Snapshot, bucket: Bucket) {
     let Ok(mut cursor) = snapshot.cursor(bucket) else { return };
-    // A file that was not checked may lead in a circle.
+    // Limit the number of steps, because the pages of an unchecked file can form a cycle.
     for _ in 0..10_000 {
         match cursor.next() {
             Ok(Some(_)) => {}
@@ -92,7 +94,7 @@ fn walk(snapshot: &etch_disk::backend::Snapshot, bucket: Bucket) {
     }
 }
 
-/// Opens a state over the store, and looks at all that it shows.
+/// Loads the state from the database, and reads its content.
 fn read_all_of(tree: &Arc<Bolt>) -> std::io::Result<()> {
     let tree: Arc<dyn Backend> = tree.clone();
     let mut state = State::open(tree, &config())?;
@@ -143,7 +145,7 @@ fn mend_metas(bytes: &mut [u8]) {
     }
 }
 
-/// A file as we write it, with a tree of two levels.
+/// Returns the byte `first`, followed by a valid database file whose tree has two levels.
 fn good(first: u8) -> Vec<u8> {
     let disk = MemDisk::new();
     let tree = open(&disk).expect("a new file");

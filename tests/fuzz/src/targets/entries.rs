@@ -1,5 +1,4 @@
-//! Entries of the raft log: their envelope as bytes, and what they do to a state, whatever they ask. Not here: the
-//! log's own records.
+//! Decodes raft log entries, and applies entries with arbitrary requests to a state.
 
 use std::sync::Arc;
 
@@ -19,12 +18,12 @@ use prost::Message;
 use super::db;
 use crate::{Bits, Target};
 
-/// An entry's content of any bytes.
+/// The input is the data of one log entry.
 pub const TARGET: Target =
     Target { name: "entries", run: envelope, seeds: || vec![entry()], memory: 8 << 20 };
 
-/// A sequence of requests of any content, as far as a server would let them into the log, applied to a state that
-/// is committed and opened again.
+/// The input is a sequence of requests. The target applies those that a server would propose,
+/// commits the state, and opens it again.
 pub const APPLY: Target = Target { name: "apply", run: apply, seeds: sequences, memory: 64 << 20 };
 
 fn envelope(input: &[u8]) {
@@ -41,7 +40,7 @@ fn envelope(input: &[u8]) {
     }
 }
 
-/// The requests that are tried, by number.
+/// The kinds of request. A byte of the input selects one.
 const KINDS: [RequestKind; 13] = [
     RequestKind::Put,
     RequestKind::Range,
@@ -58,7 +57,8 @@ const KINDS: [RequestKind; 13] = [
     RequestKind::ClusterVersionSet,
 ];
 
-/// Whether a server would propose this: it decodes, and its checks let it pass.
+/// Returns `true` if a server would propose this request: the request decodes and passes
+/// validation.
 fn is_admitted(kind: RequestKind, body: &Bytes) -> bool {
     match kind {
         RequestKind::Put => decode(body).is_ok_and(|r| txn::check_put(&r).is_ok()),
@@ -74,7 +74,7 @@ fn is_admitted(kind: RequestKind, body: &Bytes) -> bool {
             decode::<mb::ClusterMemberAttrSetRequest>(body).is_ok()
         }
         RequestKind::DowngradeInfoSet => decode::<mb::DowngradeInfoSetRequest>(body).is_ok(),
-        // A cluster version is of the cluster's own making.
+        // Only a leader proposes the cluster version, so the version is always valid.
         RequestKind::ClusterVersionSet => {
             decode::<mb::ClusterVersionSetRequest>(body).is_ok_and(|r| r.ver == "3.7.0")
         }
@@ -109,11 +109,13 @@ fn apply(input: &[u8]) {
     let tree: Arc<dyn Backend> = db::open(&disk).expect("what was committed can be opened");
     let again = State::open(tree, &db::config()).expect("what was committed is good");
     assert_eq!(again.store().revision(), revision, "the revision over a restart");
-    // Where no key is alive etcd's hash takes in what a compaction has yet to delete, and so does ours.
+    // Without a live key, the hash includes the versions that a compaction has not deleted yet, as
+    // in etcd. So the hashes may differ.
     if again.store().current_keys() == 0 {
         return;
     }
-    // The hash of a compaction is remembered, as in etcd, and is over another start.
+    // The store caches the hash of a compaction, as etcd does. That hash begins at another compact
+    // revision, and cannot be compared.
     if let (Ok(hash), Ok(after)) = (hash, again.store().hash_kv(revision))
         && hash.compact_revision == after.compact_revision
     {
@@ -121,8 +123,8 @@ fn apply(input: &[u8]) {
     }
 }
 
-/// A change of the membership, if it is one that a server would propose. Members write the context of a change
-/// themselves, so it is always whole.
+/// Applies a membership change, if a server would propose it. Members encode the context of a
+/// change themselves, so the context is always valid.
 fn change(state: &mut State, body: &Bytes) {
     let mut bits = Bits(body);
     let kind = match bits.below(4) {

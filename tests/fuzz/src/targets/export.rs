@@ -1,4 +1,4 @@
-//! The files that `etchctl import` reads. Not here: writing their keys to a cluster.
+//! The files that `etchctl import` reads.
 
 use etch_values::export::{self, Record};
 

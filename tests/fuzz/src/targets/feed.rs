@@ -1,11 +1,11 @@
-//! The frames between a replica and its source. Not here: their lengths on the connection (`peer`).
+//! The frames between a read replica and its source.
 
 use bytes::{Bytes, BytesMut};
 use etch_server::internal::Frame;
 
 use crate::Target;
 
-/// One frame without its length and its checksum.
+/// The input is one frame without its length and its checksum.
 pub const TARGET: Target = Target { name: "feed", run, seeds, memory: 16 << 20 };
 
 fn run(input: &[u8]) {
@@ -14,7 +14,7 @@ fn run(input: &[u8]) {
     frame.encode(&mut out);
     out.truncate(out.len() - 4);
     let again = Frame::decode(out.freeze().slice(8..));
-    // An entry of only unknown fields becomes an empty one, which no node sends and none accepts.
+    // An entry with only unknown fields decodes to an empty entry, which no node sends or accepts.
     let has_entries = matches!(input[0], 1 | 2);
     assert!(again == decode() || has_entries && again.is_none(), "a frame changes on its way");
 }

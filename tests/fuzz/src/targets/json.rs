@@ -1,15 +1,16 @@
-//! JSON from the client port: values of a stream, messages made from them, and frames of WebSocket. What was
-//! read is written and read again, and must be the same. Not here: HTTP (`port`).
+//! JSON on the client port: streams of values, the messages that they encode, and WebSocket frames.
+//! A decoded message must survive a round trip through JSON.
 
 use etch_json::websocket::{self, Reader};
 use etch_json::{Gateway, Spaces, Values, to_json, to_wire};
 
 use crate::Target;
 
-/// The first byte says which route it is sent to, and in what pieces; the rest is the body.
+/// The first byte selects the route, and the size of the chunks in which the body arrives. The rest
+/// is the body.
 pub const JSON: Target = Target { name: "json", run, seeds, memory: 64 << 20 };
 
-/// The first byte says in what pieces the rest comes in.
+/// The first byte selects the size of the chunks in which the remaining bytes arrive.
 pub const SOCKET: Target =
     Target { name: "websocket", run: socket, seeds: socket_seeds, memory: 16 << 20 };
 

@@ -1,5 +1,4 @@
-//! Signed tokens: whatever a caller sends as one, claims of any content that are signed all the same, and files of
-//! keys. Not here: what a token's user may do (`auth`).
+//! JSON Web Tokens: arbitrary tokens, arbitrary claims with a valid signature, and key files.
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
@@ -8,11 +7,12 @@ use etch_server::internal::jwt::{self, Jwt, Verified};
 
 use crate::Target;
 
-/// The first byte says what the rest is: a token, the claims of a signed one behind its header, or a file of keys.
+/// The first byte selects what the rest is: a token, a header and claims that the target signs, or
+/// a key file.
 pub const TARGET: Target = Target { name: "jwt", run, seeds, memory: 16 << 20 };
 
 const SECRET: &[u8] = b"a secret that is long enough";
-/// The time at which tokens are looked at.
+/// The current time for the validation of tokens.
 const NOW: f64 = 1000.0;
 const METHODS: [&str; 6] = ["HS256", "RS256", "PS512", "ES256", "ES512", "EdDSA"];
 

@@ -1,4 +1,4 @@
-//! The targets' bodies, one file a kind of input. Not here: how inputs are made.
+//! The fuzz targets, with one file for each kind of input.
 
 pub mod auth;
 #[cfg(feature = "server")]

@@ -1,5 +1,4 @@
-//! What peers send on raft's streams: any bytes, in reads of any size. Not here: HTTP around them, and what raft makes of
-//! the messages.
+//! The decoders of raft's streams between members, with arbitrary bytes in reads of any size.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
@@ -9,7 +8,8 @@ use etch_raft_transport::codec::{
 
 use crate::Target;
 
-/// Either stream: the first byte says which, the second how much is read at a time.
+/// The first byte selects the kind of stream, and the second byte the size of each read. The rest
+/// is the stream.
 pub const TARGET: Target = Target { name: "peer", run, seeds, memory: 4 << 20 };
 
 fn run(input: &[u8]) {
@@ -22,7 +22,7 @@ fn run(input: &[u8]) {
     let in_pieces = decode(decoder(), stream, usize::from(*size));
     assert_eq!(at_once, in_pieces, "how it arrives makes no difference");
     let (messages, _) = at_once;
-    // An entry of nothing but unknown fields would be written as one of no bytes, which is refused.
+    // An entry with only unknown fields would be encoded as zero bytes, which the decoder refuses.
     let is_empty = |message: &Message| message.entries.contains(&Entry::default());
     if kind % 2 == 1 && !messages.iter().any(is_empty) {
         let again = encode(Encoder::Message(MessageEncoder), &messages);
@@ -30,7 +30,8 @@ fn run(input: &[u8]) {
     }
 }
 
-/// All messages up to the end or an error.
+/// Decodes `stream` in reads of `size` bytes. Returns the messages before the first error, and that
+/// error.
 fn decode(mut decoder: Decoder, stream: &[u8], size: usize) -> (Vec<Message>, Option<Error>) {
     let mut messages = Vec::new();
     for read in stream.chunks(size.max(1)) {

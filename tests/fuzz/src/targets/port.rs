@@ -1,5 +1,5 @@
-//! Bytes on the port: HTTP/1.1, HTTP/2 frames, and gRPC's messages within a good connection. Not here: what calls
-//! do.
+//! The protocols of the client port: HTTP/1.1, HTTP/2 frames, and gRPC messages within valid
+//! frames.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,20 +16,20 @@ use tokio::task::LocalSet;
 
 use crate::{Bits, Target};
 
-/// Any bytes on the HTTP side.
+/// The input is everything that a client sends on an HTTP/1.1 connection.
 #[cfg(feature = "server")]
 pub const HTTP1: Target = Target { name: "http1", run: http1, seeds: some_http1, memory: 8 << 20 };
-/// Any bytes behind HTTP/2's preface.
+/// The input is everything that a client sends after the HTTP/2 preface.
 pub const HTTP2: Target =
     Target { name: "http2", run: http2, seeds: some_frames, memory: 16 << 20 };
-/// Bytes of a call's body in good frames.
+/// The input is the body of a gRPC call, which the target sends in valid frames.
 pub const GRPC: Target = Target { name: "grpc", run: grpc, seeds: some_bodies, memory: 16 << 20 };
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// No connection whose client is gone may stay for longer.
+/// The server must end a connection within this time after the client has disconnected.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// Answers every call with what it was sent.
+/// A handler that returns each request as its response.
 #[derive(Default)]
 pub struct Echo {
     stats: Stats,
@@ -75,7 +75,7 @@ impl Handler for Echo {
     }
 }
 
-/// A client that sends these bytes, takes whatever comes, and is gone.
+/// Acts as a client that sends `bytes`, discards the response, and disconnects.
 async fn send(io: DuplexStream, bytes: &[u8]) {
     let (mut from, mut to) = split(io);
     let write = async {
@@ -86,7 +86,7 @@ async fn send(io: DuplexStream, bytes: &[u8]) {
         let mut heap = [0; 4096];
         while matches!(from.read(&mut heap).await, Ok(n) if n > 0) {}
     };
-    // The server need not close a connection that is half open.
+    // Read with a timeout, because the server need not close a half-closed connection.
     let _ = tokio::join!(write, tokio::time::timeout(Duration::from_millis(5), read));
 }
 
@@ -101,7 +101,7 @@ fn talk(bytes: &[u8]) {
     });
 }
 
-/// What a port of both kinds does.
+/// Serves one connection, as a port that accepts both HTTP/1.1 and HTTP/2 does.
 async fn serve(io: DuplexStream) {
     let Ok((protocol, io)) = sniff(io, Duration::from_secs(2)).await else { return };
     match protocol {
@@ -131,7 +131,8 @@ fn http2(input: &[u8]) {
     talk(&[PREFACE, &frame(4, 0, 0, &[]), input].concat());
 }
 
-/// The first byte chooses the method and whether gzip is announced; pieces are frames of DATA.
+/// The first byte selects the method, and whether the call announces gzip. Each following piece
+/// becomes one DATA frame.
 fn grpc(input: &[u8]) {
     let mut bits = Bits(input);
     let how = bits.byte();
@@ -157,7 +158,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// POST, http, path and three headers, as literals.
+/// Encodes the HPACK header block of a gRPC call, without the dynamic table.
 fn head(method: &str, encoding: &str) -> Vec<u8> {
     let path = format!("/t.S/{method}");
     let mut block = vec![0x83, 0x86, 0x04, path.len() as u8];
@@ -208,13 +209,14 @@ fn some_frames() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A head whose path (packed) and content type are put into the table, behind a change of its size.
+/// A header block that resizes HPACK's dynamic table, and then adds a Huffman-coded path and the
+/// content type to the table.
 const KEPT: &[u8] =
     b"\x3f\xe1\x1f\x83\x86\x44\x88\x61\x2b\xee\x63\x85\x43\xb3\xd7\x5f\x10application/grpc";
 
 fn some_bodies() -> Vec<Vec<u8>> {
     let message = [0, 0, 0, 0, 3, b'a', b'b', b'c'];
-    // An empty block of deflate, as gzip frames it.
+    // An empty gzip stream.
     let packed = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let packed = [&[1, 0, 0, 0, packed.len() as u8][..], &packed].concat();
     (0..4)

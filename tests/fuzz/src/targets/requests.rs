@@ -1,4 +1,4 @@
-//! Every message that a client or a member may send, as bytes. Not here: what comes of one.
+//! The decoders of all protobuf messages that a client or a member may send.
 
 use bytes::Bytes;
 use etch_api::canonical::is_canonical;
@@ -10,10 +10,10 @@ use prost::{Message, Name};
 
 use crate::Target;
 
-/// The first byte says which message it is; the rest is that message.
+/// The first byte selects the message type. The rest is the encoded message.
 pub const TARGET: Target = Target { name: "requests", run, seeds, memory: 64 << 20 };
 
-/// Decodes as a server does. What was decoded can be encoded, and then decodes to the same.
+/// Decodes a message as the server does, and checks that the message survives a round trip.
 fn one<M: Message + Default + Name + PartialEq>(bytes: &Bytes) {
     let is_canonical = is_canonical::<M>(bytes);
     if let Ok(message) = decode::<M>(bytes) {
@@ -26,7 +26,7 @@ fn one<M: Message + Default + Name + PartialEq>(bytes: &Bytes) {
     }
 }
 
-/// The files' own messages, which prost decodes by itself.
+/// Decodes a message that is stored in files. The server uses prost directly for such messages.
 fn plain<M: Message + Default>(bytes: &Bytes) {
     let _ = M::decode(bytes.clone());
 }
@@ -118,7 +118,8 @@ fn seeds() -> Vec<Vec<u8>> {
         pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec(),
         txn.encode_to_vec(),
     ];
-    // Each message out of the bytes of others: fields of a wrong type and number.
+    // Pair each message type with the encoding of an arbitrary type, so that the seeds also have
+    // fields with wrong types and numbers.
     (0..KINDS.len() as u8)
         .map(|kind| [vec![kind], bodies[usize::from(kind) % bodies.len()].clone()].concat())
         .collect()

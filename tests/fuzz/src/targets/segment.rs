@@ -1,4 +1,4 @@
-//! Segments of an archive, after decryption and decompression. Not here: applying their entries (`entries`).
+//! Segments of an archive, after decryption and decompression.
 
 use etch_archive::Segment;
 

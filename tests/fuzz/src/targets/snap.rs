@@ -1,4 +1,4 @@
-//! Raft's snapshot files, and the tree inside of them. Not here: which one is taken.
+//! Raft's snapshot files, and the JSON of the v2 store within them.
 
 use etch_api::pb::raftpb::{ConfState, Snapshot};
 use etch_api::pb::snappb;
@@ -7,7 +7,8 @@ use prost::Message;
 
 use crate::{Bits, Target};
 
-/// The first byte says whether the rest is a file, its content under a right checksum, or the tree inside.
+/// The first byte selects what the rest is: a whole file, content to which the target adds a valid
+/// checksum, or the JSON of the v2 store.
 pub const TARGET: Target = Target { name: "snap", run, seeds, memory: 8 << 20 };
 
 fn run(input: &[u8]) {
@@ -28,7 +29,7 @@ fn run(input: &[u8]) {
     if let Ok(snapshot) = found {
         tree(snapshot.data());
         let again = snap::decode(&snap::encode(&snapshot));
-        // A file without content is none.
+        // An empty snapshot cannot be decoded again, so an error is allowed.
         assert!(again.is_err() || again == Ok(snapshot));
     }
 }

@@ -1,4 +1,4 @@
-//! Stored values, as the console and `etchctl` decode them. Not here: whether the fields are right.
+//! Stored values, as the console and `etchctl` decode them.
 
 use crate::Target;
 

@@ -1,4 +1,4 @@
-//! The log: a segment of any bytes, and records of any content in good frames. Not here: several segments.
+//! One segment of the WAL, with arbitrary bytes or with arbitrary records in valid frames.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use prost::Message;
 
 use crate::{Bits, Target};
 
-/// A segment of any bytes.
+/// The input is a WAL segment.
 pub const TARGET: Target =
     Target { name: "wal", run: segment, seeds: || vec![good(), cut()], memory: 8 << 20 };
 
-/// Records of any kind and content, framed and with the right checksum.
+/// The input is a list of records, to which the target adds valid frames and checksums.
 pub const RECORDS: Target =
     Target { name: "wal_records", run: records, seeds: || vec![framed()], memory: 8 << 20 };
 
@@ -43,7 +43,7 @@ fn open_all(bytes: &[u8]) {
     }
 }
 
-/// What opens can be written on, and what is written is there.
+/// Checks that an entry can be appended to a WAL that was opened, and can then be read back.
 fn goes_on(disk: &MemDisk, wal: &mut Wal, at: &walpb::Snapshot, index: u64) {
     if index == u64::MAX {
         return;
@@ -96,7 +96,7 @@ fn entries() -> Vec<Entry> {
     (1..6).map(|i| Entry::normal(1, i, vec![i as u8; 100 * i as usize].into())).collect()
 }
 
-/// A segment as we write it.
+/// Returns a valid WAL segment.
 fn good() -> Vec<u8> {
     let disk = MemDisk::new();
     let mut wal =

@@ -1,6 +1,8 @@
-//! X.509 path validation: chains as the other side of a handshake sends them, with revocation lists. A mutation breaks
-//! a signature, and would never reach the rules behind it; so half of the inputs are signed after they were mutated.
-//! Not here: the handshake.
+//! X.509 path validation, with certificate chains as a TLS peer sends them, and with revocation
+//! lists.
+//!
+//! A mutation breaks a signature, so validation would never reach the rules after the signature
+//! check. The target therefore signs half of the inputs after their mutation.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -15,23 +17,28 @@ use rcgen::{
 
 use crate::{Bits, Target};
 
-/// A byte of flags, a revocation list, and then the certificates from the top down, each as a piece.
+/// The input is a byte of flags, followed by pieces: a revocation list, and then the certificates
+/// from the root down.
 pub const TARGET: Target = Target { name: "x509", run, seeds, memory: 16 << 20 };
 
-/// Flag: the chain is a server's.
+/// The flag for validating the chain as that of a server.
 const SERVER: u8 = 1;
-/// Flag: the pieces are the signed parts (`TBSCertificate`), the root's first, and the target signs them.
+/// The flag for signing the certificates. Each piece is then an unsigned `TBSCertificate`,
+/// beginning with the root.
 const SIGN: u8 = 2;
 
-/// The most certificates of a chain, with its root: too few for the limit on signature checks.
+/// The maximum length of a chain, including its root. Such a chain stays below the limit on
+/// signature checks.
 const DEPTH: usize = 5;
 const HOST: &str = "a.example.com";
 /// A time in 2027.
 const NOW: Duration = Duration::from_secs(1_800_000_000);
-/// What is between the signed part and the 64 bytes of an Ed25519 signature.
+/// The DER bytes between the signed part of a certificate and the 64 bytes of its Ed25519
+/// signature.
 const ED25519: [u8; 10] = [0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 65, 0];
 
-/// A key for each depth. Ed25519 signatures are deterministic, so a kept input means the same in each run.
+/// One key for each depth in a chain. Ed25519 signatures are deterministic, so a saved input
+/// behaves the same in each run.
 static KEYS: LazyLock<[KeyPair; DEPTH]> = LazyLock::new(|| {
     let pkcs8 = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
     std::array::from_fn(|depth| {
@@ -57,7 +64,8 @@ fn run(input: &[u8]) {
     }
 }
 
-/// Without the keys, only a chain that has all the signed bytes of a valid one is accepted.
+/// Checks a chain that the target has not signed. The chain may be accepted only if it contains all
+/// signed bytes of a valid seed chain.
 fn check_sent(sent: Vec<Vec<u8>>, role: Role<'_>) {
     if verify(&CHAINS[0].root, &sent, role, NOW).is_err() || sent[0] == CHAINS[0].root {
         return;
@@ -67,7 +75,8 @@ fn check_sent(sent: Vec<Vec<u8>>, role: Role<'_>) {
         der.windows(part.len()).any(|window| window == part)
     };
     let is_issued = CHAINS.iter().zip(CASES).any(|(Chain { issued, .. }, case)| {
-        // An intermediate may be shown as a leaf too, also if the rest of its chain is invalid.
+        // An intermediate certificate may also be presented as a leaf, even if the seed's own leaf
+        // is invalid.
         let leaves = issued.len() - usize::from(case.error.is_some());
         (0..leaves).any(|at| {
             has(&sent[0], &issued[at])
@@ -77,7 +86,8 @@ fn check_sent(sent: Vec<Vec<u8>>, role: Role<'_>) {
     assert!(is_issued, "a chain that was changed or is invalid is accepted");
 }
 
-/// Whatever the certificates say, the order of the intermediates does not matter, and the leaf's signature does.
+/// Checks a chain that the target has signed. The order of the intermediates must not matter, and a
+/// wrong signature of the leaf must be refused.
 fn check_signed(root: &[u8], mut sent: Vec<Vec<u8>>, role: Role<'_>) {
     if sent.is_empty() {
         return;
@@ -96,7 +106,7 @@ fn leaf_first(mut chain: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     chain
 }
 
-/// A certificate of these bytes, signed with the key of the depth above.
+/// Builds a certificate from the `TBSCertificate` `part`, and signs it with the key of its issuer.
 fn sign(part: &[u8], depth: usize) -> Vec<u8> {
     let signature = KEYS[depth.saturating_sub(1)].sign(part).expect("any bytes can be signed");
     let content = [part, &ED25519, &signature].concat();
@@ -105,12 +115,13 @@ fn sign(part: &[u8], depth: usize) -> Vec<u8> {
     [&[0x30, 0x80 | length.len() as u8], length, &content].concat()
 }
 
-/// The inverse of [`sign`].
+/// Returns the `TBSCertificate` of a certificate that [`sign`] has built.
 fn signed_part(der: &[u8]) -> &[u8] {
     &der[2 + usize::from(der[1] & 0x7f)..der.len() - ED25519.len() - 64]
 }
 
-/// A seed: a change to a valid chain of two intermediates and a leaf, and a part of the error that it causes.
+/// The recipe for a seed: a change to a valid chain of two intermediates and a leaf, and a
+/// substring of the expected error.
 struct Case {
     change: fn(&mut Vec<CertificateParams>),
     error: Option<&'static str>,
@@ -180,7 +191,8 @@ fn leaf() -> CertificateParams {
 /// The certificates of a case. All cases have the same root.
 struct Chain {
     root: Vec<u8>,
-    /// From the top down; the serial number of each is its depth.
+    /// The certificates below the root, with the leaf last. The serial number of each certificate
+    /// is its depth.
     issued: Vec<Vec<u8>>,
 }
 
@@ -192,7 +204,8 @@ impl Chain {
         let root = parent.self_signed(&KEYS[0]).expect("signed").der().to_vec();
         let mut issued = Vec::new();
         for (depth, mut params) in (1..).zip(all) {
-            // Names of its own, so that no certificate of another case makes this chain valid.
+            // Give each case unique names, so that a certificate of another case cannot make this
+            // chain valid.
             params.distinguished_name.push(DnType::CommonName, format!("{number}.{depth}"));
             params.serial_number = Some((depth as u64).into());
             let issuer = Issuer::new(parent, &KEYS[depth - 1]);
@@ -203,7 +216,7 @@ impl Chain {
     }
 }
 
-/// A revocation list with one serial number.
+/// Returns a revocation list that revokes the certificate with this serial number.
 fn revoking(serial: u64) -> Vec<u8> {
     let revoked = RevokedCertParams {
         serial_number: serial.into(),
@@ -224,7 +237,8 @@ fn revoking(serial: u64) -> Vec<u8> {
 
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    // No list; one with the first intermediate; one with no certificate of the chain.
+    // Use no revocation list, a list that revokes the first intermediate, and a list that revokes
+    // nothing in the chain.
     let roles = [(SERVER, vec![]), (0, vec![]), (0, revoking(1)), (0, revoking(9))];
     for Chain { root, issued } in CHAINS.iter() {
         for (flags, crl) in &roles {
