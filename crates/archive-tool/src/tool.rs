@@ -85,7 +85,8 @@ impl<'m> Tool<'m> {
 
     /// Parses `moment` and locates it in the archive, honoring `--timeline`.
     pub fn locate(&self, moment: &str) -> Result<Target, Failure> {
-        let moment = Moment::parse(moment.trim(), self.now_ms).map_err(|why| fail(why.to_string()))?;
+        let moment =
+            Moment::parse(moment.trim(), self.now_ms).map_err(|why| fail(why.to_string()))?;
         let timeline =
             u32::try_from(self.matches.unsigned("timeline")).ok().filter(|number| *number > 0);
         self.archive.locate(moment, timeline).map_err(|error| self.failed(error))

@@ -9,9 +9,9 @@ use sha2::{Digest as _, Sha256};
 use crate::ages::Ages;
 use crate::codec::compress;
 use crate::digest::state_digest;
-use crate::file_store::Sequential;
+use crate::file_store::FileCursor;
 use crate::format::{Manifest, hex};
-use crate::replay::Temporary;
+use crate::replay::TempFile;
 use crate::{Archive, Base, End, Error, Member, Settings, Step, Timeline, Watcher, Workspace};
 
 /// Bytes that are copied at a time.
@@ -34,7 +34,7 @@ impl Archive {
             if member.is_stopping() { Error::Interrupted } else { Error::local(&path)(error) }
         };
         let (_temporary, file) =
-            Temporary::create(&Workspace { disk: settings.disk.clone(), path: path.clone() })?;
+            TempFile::create(&Workspace { disk: settings.disk.clone(), path: path.clone() })?;
         let previous = ages.newest(member.now_ms());
         let database = member.database().ok_or(Error::Interrupted)?;
         let base = Base {
@@ -47,7 +47,7 @@ impl Archive {
         let mut go_on =
             |_| if member.is_stopping() { Err(io::Error::other("stopped")) } else { Ok(()) };
         let mut sum = Sha256::new();
-        let mut out = io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone()));
+        let mut out = io::BufWriter::with_capacity(PIECE, FileCursor::new(file.clone()));
         let written = self.codec.encrypt(&mut out, &mut |out| {
             let mut piece = vec![0; PIECE];
             let mut frame = Vec::new();
@@ -82,7 +82,7 @@ impl Archive {
         drop(database);
         let size = file.len().map_err(local)?;
         let uploaded =
-            self.store.upload(&timeline.database(&base), &mut Sequential::new(file), size);
+            self.store.upload(&timeline.database(&base), &mut FileCursor::new(file), size);
         uploaded.map(|()| (manifest, size)).map_err(Error::store)
     }
 
@@ -93,8 +93,8 @@ impl Archive {
         manifest: &Manifest,
         to: &Workspace,
         watcher: &mut dyn Watcher,
-    ) -> Result<Temporary, Error> {
-        let (temporary, file) = Temporary::create(to)?;
+    ) -> Result<TempFile, Error> {
+        let (temporary, file) = TempFile::create(to)?;
         let mut write = |piece: &[u8], at| file.write_at(piece, at).map_err(Error::local(&to.path));
         self.read_base(timeline, manifest, &mut write, watcher).map(|()| temporary)
     }
@@ -120,7 +120,7 @@ impl Archive {
         let blame = |error: Error| failure.take().unwrap_or(error);
         let mut content = self
             .codec
-            .decode(&name, Box::new(Recording { object, failure: &failure }))
+            .decode(&name, Box::new(ErrorSavingReader { object, failure: &failure }))
             .map_err(blame)?;
         let damaged = |why| blame(Error::damaged(&name, why));
         let mut sum = Sha256::new();
@@ -144,12 +144,12 @@ impl Archive {
 }
 
 /// A reader that saves a read error of the wrapped object in `failure`.
-struct Recording<'a> {
+struct ErrorSavingReader<'a> {
     object: Box<dyn Read + 'a>,
     failure: &'a RefCell<Option<Error>>,
 }
 
-impl Read for Recording<'_> {
+impl Read for ErrorSavingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.object.read(buffer);
         read.inspect_err(|error| drop(self.failure.replace(Some(Error::of_store(error)))))

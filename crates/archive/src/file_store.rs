@@ -27,7 +27,7 @@ impl FileStore {
     fn write(&self, path: &Path, content: &mut dyn Read) -> io::Result<()> {
         let file = self.disk.open(path, Open::Create)?;
         let mut buffered =
-            io::BufWriter::with_capacity(1 << 20, Sequential::new(Arc::clone(&file)));
+            io::BufWriter::with_capacity(1 << 20, FileCursor::new(Arc::clone(&file)));
         io::copy(content, &mut buffered)?;
         buffered.flush()?;
         file.sync()
@@ -153,7 +153,7 @@ impl Store for FileStore {
     }
 
     fn download(&self, name: &str) -> io::Result<Option<Box<dyn Read + '_>>> {
-        Ok(self.open(name)?.map(|file| Box::new(Sequential::new(file)) as _))
+        Ok(self.open(name)?.map(|file| Box::new(FileCursor::new(file)) as _))
     }
 }
 
@@ -169,24 +169,24 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 /// Implements `Read` and `Write` for a [`File`], starting at offset 0.
-pub(crate) struct Sequential {
+pub(crate) struct FileCursor {
     file: Arc<dyn File>,
     offset: u64,
 }
 
-impl Sequential {
+impl FileCursor {
     pub fn new(file: Arc<dyn File>) -> Self {
         Self { file, offset: 0 }
     }
 }
 
-impl Read for Sequential {
+impl Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.file.read_at(buffer, self.offset).inspect(|read| self.offset += *read as u64)
     }
 }
 
-impl Write for Sequential {
+impl Write for FileCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;

@@ -33,7 +33,7 @@ pub(crate) struct Pruning<'a> {
 }
 
 /// The bases of one timeline that pruning keeps.
-struct Kept {
+struct KeptBases {
     /// The position of the oldest base that the retention period needs, or the number of bases if
     /// it needs none.
     first: usize,
@@ -107,7 +107,7 @@ impl Pruning<'_> {
                     child.is_some() || starts[0].is_some(),
                     "invariant I17: the member's own timeline is pruned completely"
                 );
-                deleted += self.prune_history(range, &Kept { first, verified, starts })?;
+                deleted += self.prune_history(range, &KeptBases { first, verified, starts })?;
                 deleted += self.prune_trials(range, first, &trials, passed)?;
             }
             deleted += self.prune_orphans(timeline)?;
@@ -129,7 +129,7 @@ impl Pruning<'_> {
         })
     }
 
-    fn prune_history(&mut self, range: &Range, kept: &Kept) -> Result<usize, Error> {
+    fn prune_history(&mut self, range: &Range, kept: &KeptBases) -> Result<usize, Error> {
         let archive = self.archive;
         let Range { timeline, bases, .. } = range;
         // Read the bases to keep before deleting anything. If one is damaged or missing, the older

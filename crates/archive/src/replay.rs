@@ -37,12 +37,12 @@ pub struct Workspace {
 }
 
 /// A file that is removed on drop.
-pub(crate) struct Temporary {
+pub(crate) struct TempFile {
     at: Workspace,
     is_kept: bool,
 }
 
-impl Temporary {
+impl TempFile {
     pub fn create(at: &Workspace) -> Result<(Self, Arc<dyn File>), Error> {
         let _ = at.disk.remove(&at.path);
         let file = at.disk.open(&at.path, Open::Create).map_err(Error::local(&at.path))?;
@@ -54,7 +54,7 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if !self.is_kept {
             let _ = self.at.disk.remove(&self.at.path);
@@ -128,7 +128,7 @@ pub struct Replay<'a> {
     /// `is_strict`, such a difference is an error in a cluster with a single voter.
     has_diverged: bool,
     pub(crate) is_strict: bool,
-    file: Temporary,
+    file: TempFile,
 }
 
 impl Archive {
@@ -409,7 +409,7 @@ impl Replay<'_> {
         mut self,
         changes: &mut Batch,
         watcher: &mut dyn Watcher,
-    ) -> Result<(Temporary, u64), Error> {
+    ) -> Result<(TempFile, u64), Error> {
         let path = self.file.at.path.clone();
         let local = Error::local(&path);
         drop(self.state);

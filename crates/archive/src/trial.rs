@@ -110,8 +110,8 @@ impl Archive {
     ) -> Result<Outcome, Error> {
         let timeline = &plan.timeline;
         let findings = plan.findings.clone();
-        let reads = &Reads::default();
-        let mut run = Run { archive: self, plan, at, watcher, findings, failure: None, reads };
+        let reads = &ReadErrors::default();
+        let mut run = TrialRun { archive: self, plan, at, watcher, findings, failure: None, reads };
         let end = run.try_from(plan.first)?;
         if let Some(confirmed) = run.find_confirmed()? {
             let base = plan.bases[confirmed];
@@ -126,7 +126,7 @@ impl Archive {
         let sequence = time_ms.max(plan.last_sequence + 1);
         run.audit(sequence)?;
         run.audit_ancestors()?;
-        let Run { findings, failure, .. } = run;
+        let TrialRun { findings, failure, .. } = run;
         // Another member may have pruned what the trial was reading.
         if failure.is_some() {
             let left = self.plan(timeline, Scope::All)?;
@@ -160,7 +160,7 @@ impl Archive {
 
 /// A running trial restore. It continues after a failure, so that the later bases are checked too.
 /// All replays use the same file, so each must be dropped before the next is loaded.
-struct Run<'a> {
+struct TrialRun<'a> {
     archive: &'a Archive,
     plan: &'a Plan,
     at: &'a Workspace,
@@ -168,10 +168,10 @@ struct Run<'a> {
     findings: Findings,
     /// The first failure.
     failure: Option<String>,
-    reads: &'a Reads,
+    reads: &'a ReadErrors,
 }
 
-impl<'a> Run<'a> {
+impl<'a> TrialRun<'a> {
     /// Checks the bases from position `first` on. Returns the end of the log if the replay reaches
     /// it.
     fn try_from(&mut self, first: usize) -> Result<Option<Mark>, Error> {
@@ -349,11 +349,11 @@ impl<'a> Run<'a> {
 
 /// Classifies the errors of a trial's reads, and remembers whether a key was missing.
 #[derive(Default)]
-struct Reads {
+struct ReadErrors {
     lacks_key: Cell<bool>,
 }
 
-impl Reads {
+impl ReadErrors {
     /// Moves an "unreadable object" error, which fails the trial, into the inner result. Other
     /// errors stay in the outer result, and abort the trial without a verdict.
     fn check<T>(&self, result: Result<T, Error>) -> Result<Result<T, Error>, Error> {

@@ -15,7 +15,7 @@ use etch_disk::wal::{Tail, WalError};
 use etch_mutant::mutant;
 use etch_raft_node::Position;
 
-use self::timeline::{Knowledge, Lookup};
+use self::timeline::{KnownArchive, Lookup};
 use crate::clock::{Reading, jumps_after};
 use crate::format::Header;
 use crate::{
@@ -55,7 +55,7 @@ pub struct Uploader {
     /// Why the probe could not be written. A standby member writes nothing else, so only this error
     /// shows that the member lacks the permission to upload.
     probe_error: Option<Error>,
-    known: Knowledge,
+    known: KnownArchive,
     /// When the timelines were last listed; `None` at first and after a failure.
     listed_ms: Option<u64>,
     /// When the end of the archive was last read.
@@ -79,7 +79,7 @@ impl Uploader {
             probe_error: None,
             settings,
             shared,
-            known: Knowledge::default(),
+            known: KnownArchive::default(),
             buffers: Default::default(),
             listed_ms: None,
             checked_ms: 0,

@@ -8,7 +8,7 @@ use etch_mutant::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::label;
-use crate::{Answer, Machine, MemberStatus, Survey};
+use crate::{Machine, MemberStatus, ProbeResult, Survey};
 
 impl<M: Machine> Agent<'_, M> {
     /// Makes the local member dial each peer at the URL where the peer answered the survey, if the
@@ -74,7 +74,7 @@ impl<M: Machine> Agent<'_, M> {
     /// error, would change the membership.
     pub fn check_own_url(&self, survey: &Survey) -> anyhow::Result<()> {
         let url = &self.machine.settings().url;
-        Answer::check_own(survey.answers.get(url), url, self.machine.instance())
+        ProbeResult::check_own(survey.answers.get(url), url, self.machine.instance())
     }
 
     /// Returns a message for the operator if this process's name or peer URL in the auto-join list

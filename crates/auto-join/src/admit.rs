@@ -6,8 +6,8 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use crate::agent::Agent;
-use crate::identity::{Check, Claim, Objection};
-use crate::{Answer, Machine, Start, State, Stored, Survey, majority};
+use crate::identity::{Claim, IdentityCheck, Objection};
+use crate::{Machine, ProbeResult, Start, State, Stored, Survey, majority};
 
 impl<M: Machine> Agent<'_, M> {
     /// Waits until the member in the data directory may start. Returns at once if the directory
@@ -39,8 +39,8 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    pub fn check<'a>(&'a self, survey: &'a Survey) -> Check<'a> {
-        Check { own: self.machine.settings(), instance: self.machine.instance(), survey }
+    pub fn check<'a>(&'a self, survey: &'a Survey) -> IdentityCheck<'a> {
+        IdentityCheck { own: self.machine.settings(), instance: self.machine.instance(), survey }
     }
 
     async fn check_with_all(&self, stored: &Stored) -> Result<Claim, Objection> {
@@ -78,7 +78,7 @@ impl<M: Machine> Agent<'_, M> {
                 answers.extend(answer.pop().map(|answer| (url.clone(), answer)));
                 false
             });
-            let heard = answers.values().filter(|a| !matches!(a, Answer::Silent(_))).count();
+            let heard = answers.values().filter(|a| !matches!(a, ProbeResult::Silent(_))).count();
             let is_enough = answers.contains_key(own) && heard >= majority(list.entries().len());
             if is_enough || probes.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })

@@ -42,10 +42,10 @@ pub async fn run(machine: &impl Machine) -> anyhow::Error {
         has_taken_part: false,
         last_repair: None,
         repair: None,
-        is_founding: false,
+        is_new_cluster: false,
         is_recovering: false,
     };
-    let Err(why) = agent.live().await;
+    let Err(why) = agent.main_loop().await;
     why
 }
 
@@ -86,12 +86,12 @@ pub(crate) struct Agent<'a, M> {
     pub repair: Option<Repair>,
     /// Whether this process has created the cluster, and fewer than a majority of the listed
     /// members are voters yet.
-    pub is_founding: bool,
+    pub is_new_cluster: bool,
     pub is_recovering: bool,
 }
 
 impl<M: Machine> Agent<'_, M> {
-    async fn live(&mut self) -> anyhow::Result<Infallible> {
+    async fn main_loop(&mut self) -> anyhow::Result<Infallible> {
         let is_empty = self.machine.is_empty();
         let mut start =
             if is_empty { self.join(Absence::Empty).await? } else { self.admit().await };
@@ -118,7 +118,7 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Removed, None) if !self.has_taken_part => Absence::Removed { until: now },
                 (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
-            self.is_founding = false;
+            self.is_new_cluster = false;
             self.is_recovering = false;
             self.report(absence.state(), absence.explain(None), false);
             self.stop_member().await;

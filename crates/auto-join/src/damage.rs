@@ -9,7 +9,9 @@ use etch_mutant::mutant;
 use crate::absence::Repair;
 use crate::agent::{Agent, Wait};
 use crate::survey::label;
-use crate::{Answer, Ended, Machine, MemberStatus, Mode, Roster, Row, State, Survey, majority};
+use crate::{
+    Ended, Machine, MemberStatus, Mode, ProbeResult, Roster, Row, State, Survey, majority,
+};
 
 /// How long a repair waits for another member's repair to finish. Repairing one member at a time
 /// keeps as many copies of the data as possible.
@@ -52,7 +54,7 @@ pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Ro
     let voters = survey.answers.iter().filter_map(|(url, answer)| {
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;
         let (row, last_index) = match answer {
-            Answer::Etch(status) => {
+            ProbeResult::Etch(status) => {
                 let member = status.member.as_ref().filter(|m| is_current(m) && is_intact(m))?;
                 (rows.iter().find(|row| row.id == member.id)?, member.last_index)
             }

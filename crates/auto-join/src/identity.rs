@@ -7,7 +7,7 @@ use etch_mutant::mutant;
 
 use crate::survey::label;
 use crate::{
-    Answer, List, MemberStatus, Mode, Row, Settings, State, Status, Stored, Survey, majority,
+    List, MemberStatus, Mode, ProbeResult, Row, Settings, State, Status, Stored, Survey, majority,
 };
 
 const MOVE_AWAY: &str = "stop it, move `member` out of its data directory, and start it again";
@@ -55,7 +55,8 @@ impl MemberStatus {
 pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: &List) -> Claim {
     let Some(row) = row.filter(|row| !row.peer_urls.contains(&own.url)) else { return Claim::Own };
     let has_other_name = row.name != own.name;
-    let is_listed = list.has_any_url(&row.peer_urls) || list.entries().iter().any(|entry| entry.name == row.name);
+    let is_listed = list.has_any_url(&row.peer_urls)
+        || list.entries().iter().any(|entry| entry.name == row.name);
     let mut is_foreign = if own.is_observer {
         has_other_name || !row.is_learner
     } else {
@@ -82,13 +83,13 @@ pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: 
 }
 
 /// The inputs of the identity checks: this process's settings and the answers of its peers.
-pub(crate) struct Check<'a> {
+pub(crate) struct IdentityCheck<'a> {
     pub own: &'a Settings,
     pub instance: u64,
     pub survey: &'a Survey,
 }
 
-impl Check<'_> {
+impl IdentityCheck<'_> {
     /// Checks whether the stored member may start, and returns whether its peer URL has changed.
     pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
         let us = &stored.member;
@@ -97,7 +98,7 @@ impl Check<'_> {
             Claim::Refused(why) => return Err(Objection::temporary(why)),
             claim => claim,
         };
-        self.no_twin(us, row, &claim)?;
+        self.no_duplicate(us, row, &claim)?;
         self.not_moved_away(us)?;
         self.not_displaced(us)?;
         if us.is_sole_voter() {
@@ -131,23 +132,29 @@ impl Check<'_> {
     }
 
     /// Returns the answers of the other processes that are in this process's auto-join list.
-    fn listed_others(&self) -> impl Iterator<Item = (&String, &Answer)> {
+    fn listed_others(&self) -> impl Iterator<Item = (&String, &ProbeResult)> {
         self.others().filter(|(url, _)| self.survey.list.has_url(url))
     }
 
     /// Returns the answers of all processes except this one, with their URLs.
-    fn others(&self) -> impl Iterator<Item = (&String, &Answer)> {
-        let is_us = |answer: &Answer| answer.status().is_some_and(|s| s.instance == self.instance);
+    fn others(&self) -> impl Iterator<Item = (&String, &ProbeResult)> {
+        let is_us =
+            |answer: &ProbeResult| answer.status().is_some_and(|s| s.instance == self.instance);
         self.survey.answers.iter().filter(move |(_, answer)| !is_us(answer))
     }
 
     /// Fails if another process has the same member ID. Two data directories with one ID could vote
     /// twice in a term, and each would lack entries that the other has acknowledged.
-    fn no_twin(&self, us: &MemberStatus, row: Option<&Row>, ours: &Claim) -> Result<(), Objection> {
+    fn no_duplicate(
+        &self,
+        us: &MemberStatus,
+        row: Option<&Row>,
+        ours: &Claim,
+    ) -> Result<(), Objection> {
         let is_same = |them: &MemberStatus| (them.cluster, them.id) == (us.cluster, us.id);
         for (url, answer) in self.others() {
             let is_running = match answer {
-                Answer::Etcd(roster) => {
+                ProbeResult::Etcd(roster) => {
                     roster.cluster == us.cluster && row.is_some_and(|r| r.peer_urls.contains(url))
                 }
                 _ => answer.member().is_some_and(is_same),
@@ -182,7 +189,7 @@ impl Check<'_> {
             return Ok(());
         }
         let mut in_our_cluster = unlisted.iter().filter(|(_, cluster)| *cluster == us.cluster);
-        if let Some((url, _)) = in_our_cluster.find(|(url, _)| self.is_stranger(url)) {
+        if let Some((url, _)) = in_our_cluster.find(|(url, _)| self.is_unrelated_voter(url)) {
             return Err(Objection::temporary(format!(
                 "its data directory is of the cluster at {url}, which is not listed, and does not list this member. Check \
                  the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
@@ -211,25 +218,25 @@ impl Check<'_> {
 
     /// Returns `true` if the process at the unlisted `url` is a voter that does not list this
     /// process, and is not itself listed under another spelling of its URL.
-    fn is_stranger(&self, url: &str) -> bool {
+    fn is_unrelated_voter(&self, url: &str) -> bool {
         let mut listed = self.listed_others().map(|(_, answer)| answer);
         let Some(status) = self.survey.status(url) else {
             // etcd has no instance ID, so any listed etcd may be the same process.
-            return !listed.any(|answer| matches!(answer, Answer::Etcd(_)));
+            return !listed.any(|answer| matches!(answer, ProbeResult::Etcd(_)));
         };
         let is_voter = status.member.as_ref().is_some_and(MemberStatus::is_voter);
         let is_same_process =
             |other: &Status| other.instance == status.instance && other.name == status.name;
-        let is_listed_otherwise = listed.filter_map(Answer::status).any(is_same_process);
+        let is_listed_otherwise = listed.filter_map(ProbeResult::status).any(is_same_process);
         is_voter && !self.is_listed_by(status) && !is_listed_otherwise
     }
 
     /// Returns the names of the other listed members that have not reported what data they have.
     fn unreported(&self) -> Vec<&str> {
         let has_reported = |url| match self.survey.answers.get(url) {
-            None | Some(Answer::Silent(_)) => false,
-            Some(Answer::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
-            Some(Answer::Etcd(_)) => true,
+            None | Some(ProbeResult::Silent(_)) => false,
+            Some(ProbeResult::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
+            Some(ProbeResult::Etcd(_)) => true,
         };
         let others = self.survey.list.entries().iter().filter(|entry| entry.url != self.own.url);
         others.filter(|entry| !has_reported(&entry.url)).map(|entry| entry.name.as_str()).collect()
@@ -385,14 +392,14 @@ fn has_address(list: &List, row: &Row) -> bool {
 }
 
 /// Returns the cluster of the member that a peer runs, or is waiting to start.
-fn cluster_of(answer: &Answer) -> Option<u64> {
+fn cluster_of(answer: &ProbeResult) -> Option<u64> {
     let running = answer.table().map(|(cluster, _)| cluster);
     running.or_else(|| competitor(answer, &Claim::Moved).map(|them| them.cluster))
 }
 
 /// Returns the member in the data directory of a peer that is waiting to start it, if the peer's
 /// [`Claim`] is at least as strong as `ours`.
-fn competitor<'a>(answer: &'a Answer, ours: &Claim) -> Option<&'a MemberStatus> {
+fn competitor<'a>(answer: &'a ProbeResult, ours: &Claim) -> Option<&'a MemberStatus> {
     let status = answer.status().filter(|s| matches!(s.state, State::Starting | State::Held))?;
     let them = status.stored.as_ref()?;
     let is_observer = status.mode == Mode::Observer;

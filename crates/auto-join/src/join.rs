@@ -29,7 +29,7 @@ impl<M: Machine> Agent<'_, M> {
             self.had_quorum = false;
             mutant!(SetAsideEarly, self.machine.set_aside().await?);
             let is_alone = matches!(absence, Absence::Empty) && survey.clusters().is_empty();
-            let mut wait = match self.make_room(&survey, &mut absence).await {
+            let mut wait = match self.remove_old_member(&survey, &mut absence).await {
                 Ok((via, roster)) => {
                     if !matches!(absence, Absence::Empty) {
                         self.set_aside(&survey, &roster).await?;
@@ -50,12 +50,12 @@ impl<M: Machine> Agent<'_, M> {
             self.report_wait(if is_alone { State::Empty } else { absence.state() }, wait);
             match self.machine.pause(self.poll_ms).await {
                 Some(Command::Init) => {
-                    let founded = self.found().await;
-                    self.machine.answer(founded.clone());
-                    // `found` can fail after its last rename, when the new cluster is already on
+                    let created = self.create_cluster().await;
+                    self.machine.answer(created.clone());
+                    // `create_cluster` can fail after its last rename, when the new cluster is already on
                     // disk.
                     let is_written = matches!(absence, Absence::Empty) && !self.machine.is_empty();
-                    if founded.is_ok() || is_written {
+                    if created.is_ok() || is_written {
                         self.allow_start();
                         return Ok(Start::Stored);
                     }
@@ -79,7 +79,7 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Removes any old member that has this process's peer URL. Returns the voters to send calls
     /// to, and the remaining members as a quorum has confirmed them.
-    async fn make_room(
+    async fn remove_old_member(
         &mut self,
         survey: &Survey,
         absence: &mut Absence,
@@ -242,11 +242,11 @@ impl<M: Machine> Agent<'_, M> {
 
     async fn add(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Result<Start, Wait> {
         let is_observer = self.machine.settings().is_observer;
-        let needs_place = |url: &&String| {
+        let needs_slot = |url: &&String| {
             let waits = |state| matches!(state, State::Joining | State::Damaged);
             survey.status(url).is_some_and(|s| s.mode == Mode::AutoJoin && waits(s.state))
         };
-        if is_observer && let Some(url) = survey.answers.keys().find(needs_place) {
+        if is_observer && let Some(url) = survey.answers.keys().find(needs_slot) {
             return Err(format!("leaves the learner's place to {}", survey.name(url)).into());
         }
         mutant!(
@@ -261,14 +261,16 @@ impl<M: Machine> Agent<'_, M> {
         );
         match self.machine.add(via).await {
             Ok(added) => Ok(Start::Joined(added)),
-            Err(CallError::TooManyLearners) => Err(self.free_place(survey, via, roster).await),
+            Err(CallError::TooManyLearners) => {
+                Err(self.free_learner_slot(survey, via, roster).await)
+            }
             Err(error) => Err(Wait::failed("be added as a learner", error)),
         }
     }
 
     /// Frees a learner slot for a future voter by removing an observer, or a learner that has been
     /// unreachable for a long time. Returns the reason to report until the next attempt to join.
-    async fn free_place(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Wait {
+    async fn free_learner_slot(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Wait {
         let learners: Vec<&Row> = roster.members.iter().filter(|row| row.is_learner).collect();
         let observes = |row: &&&Row| {
             row.peer_urls
@@ -295,7 +297,7 @@ impl<M: Machine> Agent<'_, M> {
 }
 
 fn no_cluster(survey: &Survey, is_observer: bool) -> Wait {
-    match crate::check_founding(survey) {
+    match crate::check_may_create(survey) {
         _ if is_observer => "no listed member runs in a cluster".into(),
         Ok(_) => Wait::for_init(),
         Err(why) => format!("has found no cluster: {why}").into(),

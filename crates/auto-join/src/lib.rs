@@ -19,8 +19,8 @@ mod absence;
 mod address;
 mod admit;
 mod agent;
+mod create;
 mod damage;
-mod found;
 mod guard;
 pub mod health;
 mod identity;
@@ -37,10 +37,10 @@ mod survey;
 mod tests;
 
 pub use agent::run;
+pub use create::{CreateError, check_may_create};
 pub use damage::substitute;
 pub use etch_auto_join_types::{Entry, List, Mode};
 pub use etch_state::members::Member as Row;
-pub use found::{FoundingError, check_founding};
 pub use health::{Evidence, Judgment, judge};
 pub use machine::{
     Added, CallError, Command, CommandError, Ended, Machine, Report, Settings, Start, Stored,
@@ -50,7 +50,7 @@ pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
     RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
-pub use survey::{Answer, Roster, Survey};
+pub use survey::{ProbeResult, Roster, Survey};
 
 /// Returns the entries of `list` that are not voters among `rows`.
 fn without_vote<'a>(list: &'a List, rows: &'a [Row]) -> impl Iterator<Item = &'a Entry> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use etch_state::members::StoredMember;
 
-use crate::{Answer, Integrity, List, MemberStatus, ReasonKind, Roster, Row, State};
+use crate::{Integrity, List, MemberStatus, ProbeResult, ReasonKind, Roster, Row, State};
 
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl From<StoredMember> for Stored {
 /// A request of the operator. Each is answered with [`Machine::answer`] before the next is taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// `cluster init`. The machine keeps its options for [`Machine::found`].
+    /// `cluster init`. The machine keeps its options for [`Machine::create_cluster`].
     Init,
     /// `cluster recover`, with the code that was confirmed.
     Recover(String),
@@ -176,7 +176,7 @@ pub trait Machine {
     fn answer(&self, result: Result<(), CommandError>);
 
     /// Asks these peer URLs for their status, all at once. The answers have the same order.
-    async fn probe(&self, urls: &[String]) -> Vec<Answer>;
+    async fn probe(&self, urls: &[String]) -> Vec<ProbeResult>;
     /// Describes the members of any cluster that have recently sent raft requests to this process.
     /// First waits until the peer port has been open long enough for such requests to arrive.
     async fn callers(&self) -> Vec<String>;
@@ -203,7 +203,7 @@ pub trait Machine {
     async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()>;
     /// Writes a single-member cluster with a random cluster token into the empty data directory,
     /// using the options of the last [`Command::Init`].
-    async fn found(&self) -> Result<(), CommandError>;
+    async fn create_cluster(&self) -> Result<(), CommandError>;
     /// Renames the member's data to `member.old`, which leaves the directory empty.
     async fn set_aside(&self) -> anyhow::Result<()>;
     /// Makes the stopped member the only one of its cluster, provided that its log ends at this term and index.

@@ -11,7 +11,7 @@ use etch_mutant::mutant;
 
 use crate::agent::Agent;
 use crate::survey::labels;
-use crate::{Answer, Machine, MemberStatus, Mode, State, Status, Survey, majority};
+use crate::{Machine, MemberStatus, Mode, ProbeResult, State, Status, Survey, majority};
 
 /// The member from which the cluster is recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,16 +176,18 @@ fn check_comparable(survey: &Survey) -> Result<(), PlanError> {
     for (url, answer) in &survey.answers {
         let name = survey.name(url);
         match answer {
-            Answer::Etcd(_) => {
+            ProbeResult::Etcd(_) => {
                 return Err(PlanError::Refused(format!(
                     "{name} runs etcd, which does not tell where its log ends; start etch with --auto-join on its \
                      data directory"
                 )));
             }
-            Answer::Etch(status) if status.state == State::Starting && status.member.is_none() => {
+            ProbeResult::Etch(status)
+                if status.state == State::Starting && status.member.is_none() =>
+            {
                 return Err(PlanError::Refused(format!("{name} still reads its data")));
             }
-            Answer::Etch(_) | Answer::Silent(_) => {}
+            ProbeResult::Etch(_) | ProbeResult::Silent(_) => {}
         }
     }
     Ok(())

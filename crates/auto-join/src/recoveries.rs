@@ -7,9 +7,9 @@
 //!
 //! | Decision | Rule |
 //! |---|---|
-//! | `Check::not_displaced` | A sole voter stops for a leader that does not know it, unless the sole voter was recovered later. |
-//! | `Check::no_other_history` | A sole voter does not start beside data from a later recovery, and ignores data from before its own. |
-//! | `Check::has_evidence` | A recovered sole voter starts although its peers are silent. |
+//! | `IdentityCheck::not_displaced` | A sole voter stops for a leader that does not know it, unless the sole voter was recovered later. |
+//! | `IdentityCheck::no_other_history` | A sole voter does not start beside data from a later recovery, and ignores data from before its own. |
+//! | `IdentityCheck::has_evidence` | A recovered sole voter starts although its peers are silent. |
 //! | `Agent::has_outlived_recovery` | A voter that had a quorum while another member recovered the cluster keeps its data. |
 //! | `recover::survivors` | A removed member's data from before a recovery is not used for the next recovery. |
 

@@ -102,7 +102,7 @@ impl<M: Machine> Agent<'_, M> {
                 state,
                 reason: Some(reason),
                 reason_kind: if is_voter { ReasonKind::NoLeader } else { ReasonKind::Other },
-                is_ready: is_voter && !self.is_founding,
+                is_ready: is_voter && !self.is_new_cluster,
                 ..Report::default()
             });
         } else if let Some(why) = us.withheld() {
@@ -113,7 +113,7 @@ impl<M: Machine> Agent<'_, M> {
         } else if let Err(wait) = self.update_own_url(&us).await {
             self.report(state, Some(wait.reason), us.is_voter());
         } else if us.is_voter() {
-            self.tend(&self.machine.member()?).await?;
+            self.voter_round(&self.machine.member()?).await?;
         } else if lasted < PROBATION_MS {
             self.report(state, Some("has caught up, and must keep up for 5 s".into()), false);
             self.poll_ms = self.poll_ms.min(PROBATION_MS - lasted);
@@ -175,12 +175,12 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Runs one round of the membership loop for a voter that has a leader. Sends no requests while
     /// the voters match the auto-join list.
-    async fn tend(&mut self, us: &MemberStatus) -> Result<(), Ended> {
+    async fn voter_round(&mut self, us: &MemberStatus) -> Result<(), Ended> {
         let list = self.machine.list();
         let missing: Vec<&str> =
             crate::without_vote(&list, &us.members).map(|e| e.name.as_str()).collect();
         let listed = list.entries().len();
-        self.is_founding &= listed - missing.len() < majority(listed);
+        self.is_new_cluster &= listed - missing.len() < majority(listed);
         self.is_recovering &= !missing.is_empty();
         if missing.is_empty() && us.voters().all(|row| list.has_any_url(&row.peer_urls)) {
             self.longest_silent(&[]);
@@ -199,11 +199,11 @@ impl<M: Machine> Agent<'_, M> {
             return Ok(());
         }
         self.repeat_lost_update(&survey, us).await;
-        let founding =
-            self.is_founding.then(|| format!("waits for {} to join", missing.join(", ")));
+        let awaited =
+            self.is_new_cluster.then(|| format!("waits for {} to join", missing.join(", ")));
         let reason =
-            self.remove_unlisted(&survey, us).await.err().map(|wait| wait.reason).or(founding);
-        self.report(State::Voter, self.changed_entry().or(reason), !self.is_founding);
+            self.remove_unlisted(&survey, us).await.err().map(|wait| wait.reason).or(awaited);
+        self.report(State::Voter, self.changed_entry().or(reason), !self.is_new_cluster);
         Ok(())
     }
 }

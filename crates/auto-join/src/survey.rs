@@ -17,7 +17,7 @@ pub struct Roster {
 
 /// The answer of one peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProbeResult {
     /// The peer did not answer, for the given reason.
     Silent(String),
     /// The status page of an etch process.
@@ -26,7 +26,7 @@ pub enum Answer {
     Etcd(Roster),
 }
 
-impl Answer {
+impl ProbeResult {
     /// The status page, if there is one.
     pub fn status(&self) -> Option<&Status> {
         if let Self::Etch(status) = self { Some(status) } else { None }
@@ -63,7 +63,7 @@ pub struct Survey {
     /// The auto-join list that was probed.
     pub list: List,
     /// The answers by peer URL.
-    pub answers: BTreeMap<String, Answer>,
+    pub answers: BTreeMap<String, ProbeResult>,
 }
 
 impl Survey {
@@ -71,13 +71,13 @@ impl Survey {
     pub async fn take(
         list: List,
         more: &[String],
-        probe: impl AsyncFn(&[String]) -> Vec<Answer>,
+        probe: impl AsyncFn(&[String]) -> Vec<ProbeResult>,
     ) -> Self {
         let listed = list.entries().iter().map(|entry| &entry.url);
         let first: Vec<String> = distinct(listed.chain(more));
         let answers = probe(&first).await;
         let mut answers: BTreeMap<_, _> = first.into_iter().zip(answers).collect();
-        let rows = answers.values().filter_map(Answer::table).flat_map(|(_, rows)| rows);
+        let rows = answers.values().filter_map(ProbeResult::table).flat_map(|(_, rows)| rows);
         let urls = rows.flat_map(|row| &row.peer_urls);
         let second = distinct(urls.filter(|url| !answers.contains_key(*url)));
         if !second.is_empty() {
@@ -121,7 +121,7 @@ impl Survey {
     pub fn clusters(&self) -> BTreeMap<u64, Vec<&str>> {
         let mut clusters: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
         for entry in self.list.entries() {
-            if let Some((cluster, _)) = self.answers.get(&entry.url).and_then(Answer::table) {
+            if let Some((cluster, _)) = self.answers.get(&entry.url).and_then(ProbeResult::table) {
                 clusters.entry(cluster).or_default().push(&entry.name);
             }
         }
@@ -148,14 +148,14 @@ impl Survey {
 
     /// The names of the listed members that do not answer.
     pub fn silent(&self) -> Vec<&str> {
-        let is_silent = |url| matches!(self.answers.get(url), None | Some(Answer::Silent(_)));
+        let is_silent = |url| matches!(self.answers.get(url), None | Some(ProbeResult::Silent(_)));
         let silent = self.list.entries().iter().filter(|entry| is_silent(&entry.url));
         silent.map(|entry| entry.name.as_str()).collect()
     }
 
     /// Returns the rows of all member tables that members of `cluster` have reported.
     pub(crate) fn rows(&self, cluster: u64) -> impl Iterator<Item = &Row> {
-        let tables = self.answers.values().filter_map(Answer::table);
+        let tables = self.answers.values().filter_map(ProbeResult::table);
         tables.filter(move |(id, _)| *id == cluster).flat_map(|(_, rows)| rows)
     }
 
@@ -178,10 +178,10 @@ impl Survey {
     /// Returns `true` if the member of `row` is or might be running in `cluster`. A process that
     /// has lost its data does not count.
     pub(crate) fn may_run(&self, cluster: u64, row: &Row) -> bool {
-        let may_be_it = |answer: &Answer| match answer {
-            Answer::Silent(_) => false,
-            Answer::Etcd(roster) => roster.cluster == cluster,
-            Answer::Etch(status) => {
+        let may_be_it = |answer: &ProbeResult| match answer {
+            ProbeResult::Silent(_) => false,
+            ProbeResult::Etcd(roster) => roster.cluster == cluster,
+            ProbeResult::Etch(status) => {
                 status.member.is_none() && status.state == crate::State::Starting
             }
         };

@@ -2,8 +2,8 @@
 
 use crate::identity::Objection;
 use crate::{
-    Answer, Entry, FoundingError, Integrity, List, MemberStatus, Mode, Roster, Row, State, Status,
-    Survey, check_founding, plan_recovery, substitute,
+    CreateError, Entry, Integrity, List, MemberStatus, Mode, ProbeResult, Roster, Row, State,
+    Status, Survey, check_may_create, plan_recovery, substitute,
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -50,19 +50,19 @@ fn with(mut status: Status, change: impl FnOnce(&mut MemberStatus)) -> Status {
     status
 }
 
-fn etch(status: Status) -> Answer {
-    Answer::Etch(Box::new(status))
+fn etch(status: Status) -> ProbeResult {
+    ProbeResult::Etch(Box::new(status))
 }
 
-fn silent() -> Answer {
-    Answer::Silent("timeout".into())
+fn silent() -> ProbeResult {
+    ProbeResult::Silent("timeout".into())
 }
 
-fn etcd() -> Answer {
-    Answer::Etcd(Roster { cluster: 7, members: rows() })
+fn etcd() -> ProbeResult {
+    ProbeResult::Etcd(Roster { cluster: 7, members: rows() })
 }
 
-fn survey(answers: [Answer; 3]) -> Survey {
+fn survey(answers: [ProbeResult; 3]) -> Survey {
     Survey {
         list: list(&NAMES).unwrap(),
         answers: NAMES.map(url).into_iter().zip(answers).collect(),
@@ -87,12 +87,12 @@ fn a_list_has_no_order_and_no_duplicates() {
 }
 
 #[test]
-fn one_member_that_is_not_known_to_be_empty_prevents_founding() {
-    let check = |c| check_founding(&survey([etch(empty("a")), etch(empty("b")), c]));
+fn one_member_that_is_not_known_to_be_empty_prevents_creating_a_cluster() {
+    let check = |c| check_may_create(&survey([etch(empty("a")), etch(empty("b")), c]));
     assert_eq!(check(etch(empty("c"))), Ok(NAMES.map(id).into()));
-    assert_eq!(check(etcd()), Err(FoundingError::Exists(7)));
-    assert_eq!(check(etch(voter("c", 1, 1))), Err(FoundingError::Exists(7)));
-    assert_eq!(check(silent()), Err(FoundingError::NotYet("c does not answer: timeout".into())));
+    assert_eq!(check(etcd()), Err(CreateError::Exists(7)));
+    assert_eq!(check(etch(voter("c", 1, 1))), Err(CreateError::Exists(7)));
+    assert_eq!(check(silent()), Err(CreateError::NotYet("c does not answer: timeout".into())));
     for state in State::ALL.into_iter().filter(|state| *state != State::Empty) {
         assert!(check(etch(Status { state, ..empty("c") })).is_err(), "{state:?}");
     }
@@ -102,7 +102,7 @@ fn one_member_that_is_not_known_to_be_empty_prevents_founding() {
         (empty("a"), "is listed as c"),
     ] {
         assert!(
-            matches!(check(etch(c)), Err(FoundingError::Refused(why)) if why.contains(cause)),
+            matches!(check(etch(c)), Err(CreateError::Refused(why)) if why.contains(cause)),
             "{cause}"
         );
     }
@@ -229,13 +229,13 @@ fn having(status: Status, (revision, recoveries): Data) -> Status {
 }
 
 /// Checks whether `a` may start as a sole voter that has removed `b` and `c`.
-fn start_alone(data: Data, b: Answer) -> Result<(), Objection> {
+fn start_alone(data: Data, b: ProbeResult) -> Result<(), Objection> {
     let mut member = having(voter("a", 2, 9), data).member.unwrap();
     member.members.truncate(1);
     let stored = crate::Stored { member, removed: [id("b"), id("c")].into() };
     let own = crate::Settings { name: "a".into(), url: url("a"), is_observer: false };
     let survey = survey([etch(empty("a")), b, silent()]);
-    let check = crate::identity::Check { own: &own, instance: id("a"), survey: &survey };
+    let check = crate::identity::IdentityCheck { own: &own, instance: id("a"), survey: &survey };
     check.start(&stored).map(drop)
 }
 

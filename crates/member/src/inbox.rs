@@ -7,7 +7,7 @@ use std::task::Wake;
 use std::time::Duration;
 
 use etch_api::Error;
-use etch_raft_node::driver::{self, Answer, Idle};
+use etch_raft_node::driver::{self, Callback, Idle};
 use etch_state::Reply;
 use tokio::sync::oneshot;
 
@@ -56,7 +56,7 @@ pub type Command = driver::Command<Caller>;
 
 /// The callback for a command, and the receiver of its result. The channel is closed if the member
 /// halts first.
-pub fn answer_channel<T: Send + 'static>() -> (Answer<T>, oneshot::Receiver<T>) {
+pub fn answer_channel<T: Send + 'static>() -> (Callback<T>, oneshot::Receiver<T>) {
     let (sender, receiver) = oneshot::channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }

@@ -51,16 +51,16 @@ impl PeerHash {
 }
 
 /// A member's id and its hash; none if it is down, behind, or has compacted that revision.
-pub type Answer = (u64, Option<PeerHash>);
+pub type MemberHash = (u64, Option<PeerHash>);
 
 /// For the initial corruption check, returns the members whose keys differ from ours.
-pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
-    let differs = |answer: &&Answer| answer.1.is_some_and(|theirs| theirs.contradicts(ours));
+pub fn differing(ours: &HashKv, answers: &[MemberHash]) -> Vec<u64> {
+    let differs = |answer: &&MemberHash| answer.1.is_some_and(|theirs| theirs.contradicts(ours));
     answers.iter().filter(differs).map(|(id, _)| *id).collect()
 }
 
 /// Whether any of the answers could be compared with our hash.
-pub fn has_compared(ours: &HashKv, answers: &[Answer]) -> bool {
+pub fn has_compared(ours: &HashKv, answers: &[MemberHash]) -> bool {
     answers.iter().filter_map(|(_, answer)| *answer).any(|theirs| theirs.is_comparable_to(ours))
 }
 
@@ -97,7 +97,7 @@ pub fn corrupt_members(
     witnesses: &Witnesses,
     before: &HashKv,
     after: &HashKv,
-    answers: &[Answer],
+    answers: &[MemberHash],
 ) -> Vec<u64> {
     let at = |hash: &HashKv| (hash.current_revision, hash.compact_revision);
     if before.is_comparable && at(before) == at(after) && before.hash != after.hash {
@@ -121,7 +121,7 @@ pub fn unchecked(store: &Store, checked: i64) -> Vec<HashKv> {
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Compared {
+pub enum CompactionCheck {
     /// All members have the same hash.
     Equal,
     /// Some members could not be compared, and the others are equal.
@@ -131,7 +131,7 @@ pub enum Compared {
 }
 
 /// Compares the hash of one of our compactions with those of all other members.
-pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[Answer]) -> Compared {
+pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[MemberHash]) -> CompactionCheck {
     let mut by_hash = BTreeMap::from([(ours.hash, vec![witnesses.us])]);
     let mut compared = 0;
     for (id, answer) in answers {
@@ -141,9 +141,13 @@ pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[Answer]) -> Comp
         }
     }
     if by_hash.len() == 1 {
-        return if compared == answers.len() { Compared::Equal } else { Compared::Incomplete };
+        return if compared == answers.len() {
+            CompactionCheck::Equal
+        } else {
+            CompactionCheck::Incomplete
+        };
     }
-    Compared::Corrupt(witnesses.minority(by_hash))
+    CompactionCheck::Corrupt(witnesses.minority(by_hash))
 }
 
 /// This member's revisions around the request for another member's hash.
@@ -159,7 +163,7 @@ pub struct Revisions {
 
 /// The result of comparing two of a cluster's first members, or an observer with the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meeting {
+pub enum DataMatch {
     /// The members have the same data.
     Equal,
     /// The members have different data.
@@ -170,27 +174,31 @@ pub enum Meeting {
 
 /// Whether two members began with the same keys. Equal hashes are not enough: one member's history may be the beginning
 /// of the other's. That shows in their revisions while nothing is written, and in the hashes from the first write on.
-pub fn meeting(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> Meeting {
+pub fn compare_initial_data(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> DataMatch {
     let Revisions { start, before, after } = revisions;
     if !(before..=after).contains(&theirs.current_revision) || theirs.contradicts(ours) {
-        Meeting::Different
+        DataMatch::Different
     } else if theirs.is_comparable_to(ours) && (before == after || before > start) {
-        Meeting::Equal
+        DataMatch::Equal
     } else {
-        Meeting::Unknown
+        DataMatch::Unknown
     }
 }
 
 /// Compares an observer's member list with the lists of some of the `voters`. The result is
 /// `Different` only if a majority agrees on another list, which happens when `--max-learners`
 /// differs.
-pub fn observer_members(ours: &BTreeSet<u64>, theirs: &[BTreeSet<u64>], voters: usize) -> Meeting {
+pub fn observer_members(
+    ours: &BTreeSet<u64>,
+    theirs: &[BTreeSet<u64>],
+    voters: usize,
+) -> DataMatch {
     if theirs.contains(ours) {
-        Meeting::Equal
+        DataMatch::Equal
     } else if theirs.iter().any(|ids| theirs.iter().filter(|t| *t == ids).count() > voters / 2) {
-        Meeting::Different
+        DataMatch::Different
     } else {
-        Meeting::Unknown
+        DataMatch::Unknown
     }
 }
 
@@ -208,7 +216,7 @@ mod tests {
         }
     }
 
-    fn theirs(id: u64, hash: u32, revision: i64, compact_revision: i64) -> Answer {
+    fn theirs(id: u64, hash: u32, revision: i64, compact_revision: i64) -> MemberHash {
         (id, Some(PeerHash { hash, compact_revision, current_revision: revision }))
     }
 
@@ -217,22 +225,22 @@ mod tests {
         let hash = ours(1, 9, 5);
         assert_eq!(
             compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), theirs(3, 1, 9, 5)]),
-            Compared::Equal
+            CompactionCheck::Equal
         );
         assert_eq!(
             compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), (3, None)]),
-            Compared::Incomplete
+            CompactionCheck::Incomplete
         );
         assert_eq!(
             compare(&three(&[]), &hash, &[theirs(2, 7, 9, 4), theirs(3, 1, 9, 5)]),
-            Compared::Incomplete
+            CompactionCheck::Incomplete
         );
         let one = compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), theirs(3, 7, 9, 5)]);
-        assert_eq!(one, Compared::Corrupt(vec![3]));
+        assert_eq!(one, CompactionCheck::Corrupt(vec![3]));
         let leader = compare(&three(&[]), &hash, &[theirs(2, 7, 9, 5), theirs(3, 7, 9, 5)]);
-        assert_eq!(leader, Compared::Corrupt(vec![1]));
+        assert_eq!(leader, CompactionCheck::Corrupt(vec![1]));
         let no_majority = compare(&three(&[]), &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
-        assert_eq!(no_majority, Compared::Corrupt(vec![0]));
+        assert_eq!(no_majority, CompactionCheck::Corrupt(vec![0]));
     }
 
     fn three(copies: &[u64]) -> Witnesses {
@@ -255,17 +263,21 @@ mod tests {
     #[test]
     fn first_members_differ_by_revision_or_hash_but_not_by_writes_and_compactions() {
         for (case, (before, after), (hash, current_revision, compact_revision), found) in [
-            ("at rest", (9, 9), (1, 9, 5), Meeting::Equal),
-            ("under load", (10, 14), (1, 12, 5), Meeting::Equal),
-            ("the first writes hide a longer history", (9, 14), (1, 12, 5), Meeting::Unknown),
-            ("it has compacted", (10, 14), (2, 12, 7), Meeting::Unknown),
-            ("other values", (9, 9), (2, 9, 5), Meeting::Different),
-            ("a longer history", (9, 9), (1, 10, 5), Meeting::Different),
-            ("a shorter history", (9, 9), (2, 8, 4), Meeting::Different),
+            ("at rest", (9, 9), (1, 9, 5), DataMatch::Equal),
+            ("under load", (10, 14), (1, 12, 5), DataMatch::Equal),
+            ("the first writes hide a longer history", (9, 14), (1, 12, 5), DataMatch::Unknown),
+            ("it has compacted", (10, 14), (2, 12, 7), DataMatch::Unknown),
+            ("other values", (9, 9), (2, 9, 5), DataMatch::Different),
+            ("a longer history", (9, 9), (1, 10, 5), DataMatch::Different),
+            ("a shorter history", (9, 9), (2, 8, 4), DataMatch::Different),
         ] {
             let theirs = PeerHash { hash, compact_revision, current_revision };
             let revisions = Revisions { start: 9, before, after };
-            assert_eq!(meeting(revisions, &ours(1, before, 5), &theirs), found, "{case}");
+            assert_eq!(
+                compare_initial_data(revisions, &ours(1, before, 5), &theirs),
+                found,
+                "{case}"
+            );
         }
     }
 
@@ -275,9 +287,9 @@ mod tests {
             let theirs: Vec<_> = ids.iter().map(|id| BTreeSet::from([*id])).collect();
             observer_members(&BTreeSet::from([1]), &theirs, 3)
         };
-        assert_eq!(judge(&[2, 1]), Meeting::Equal);
-        assert_eq!(judge(&[2, 3]), Meeting::Unknown);
-        assert_eq!(judge(&[2, 3, 2]), Meeting::Different);
+        assert_eq!(judge(&[2, 1]), DataMatch::Equal);
+        assert_eq!(judge(&[2, 3]), DataMatch::Unknown);
+        assert_eq!(judge(&[2, 3, 2]), DataMatch::Different);
     }
 
     #[test]

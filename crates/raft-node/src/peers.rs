@@ -10,7 +10,7 @@ use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Role};
 use crate::policy::ack_filter::Ack;
-use crate::reads::{Asker, PeerRead};
+use crate::reads::{PeerRead, Requester};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
 use crate::wire::{self, Refusal};
 
@@ -34,7 +34,7 @@ impl<T: Caller> Node<T> {
             // etcd 3.7.0 to 3.7.2 send the messages of one batch in reverse, so appends are sorted in the next turn.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
-                let from = Asker::Member(message.from);
+                let from = Requester::Member(message.from);
                 let id = wire::read_id(&message);
                 self.reads.push_peer(PeerRead { from, id });
             }
@@ -175,8 +175,8 @@ impl<T: Caller> Node<T> {
             let term = self.raft.term();
             self.reads.answered(self.now_ms, self.raft.take_read_indexes(), |peer, index| {
                 let to = match peer.from {
-                    Asker::Member(to) => to,
-                    Asker::Replica(link) => return self.feeds.confirm(link, &peer.id, index),
+                    Requester::Member(to) => to,
+                    Requester::Replica(link) => return self.feeds.confirm(link, &peer.id, index),
                 };
                 let mut answer = Message { from, to, term, index, ..Message::default() };
                 answer.set_msg_type(MessageType::MsgReadIndexResp);

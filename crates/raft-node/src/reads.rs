@@ -45,7 +45,7 @@ struct Reader<T> {
 
 /// The sender of a read-index request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Asker {
+pub enum Requester {
     /// Another member, by its id.
     Member(u64),
     /// A replica, by its link.
@@ -55,7 +55,7 @@ pub enum Asker {
 /// A read-index request of another member or a replica.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PeerRead {
-    pub from: Asker,
+    pub from: Requester,
     /// The id that the sender gave the request. Senders may reuse ids.
     pub id: Bytes,
 }
@@ -148,7 +148,7 @@ impl<T> Reads<T> {
     pub fn forget_replica(&mut self, link: u64) {
         let in_rounds = self.rounds.iter_mut().map(|round| &mut round.peers);
         for peers in in_rounds.chain([&mut self.peers]) {
-            peers.retain(|peer| peer.from != Asker::Replica(link));
+            peers.retain(|peer| peer.from != Requester::Replica(link));
         }
         self.end_if_empty();
     }
@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn a_round_serves_all_waiting_readers_and_the_next_begins_when_it_is_over() {
         let mut reads = Reads::default();
-        let peer = |id| PeerRead { from: Asker::Member(8), id: Bytes::from_static(id) };
+        let peer = |id| PeerRead { from: Requester::Member(8), id: Bytes::from_static(id) };
         reads.push(1, 9000);
         reads.push_peer(peer(b"a"));
         let mut asked = 0;

@@ -4,10 +4,10 @@
 
 mod alone;
 mod copy;
+mod create;
 mod directory;
 mod error;
 mod force;
-mod found;
 mod inspect;
 mod nearby;
 
@@ -29,10 +29,10 @@ use etch_state::{State, StateConfig, writes_v2_content};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
+pub use self::create::SnapshotFile;
 pub use self::directory::{DIVERGED, REPLACE};
 pub use self::error::RecoverError;
 pub use self::force::Forced;
-pub use self::found::SnapshotFile;
 pub use self::nearby::data_nearby;
 use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use crate::convert::entry_to_raft;
@@ -192,7 +192,7 @@ impl Recovery {
         may_force: ForceCheck<'_>,
         without_log: impl FnOnce(Arc<Bolt>, State) -> Result<Recovered, RecoverError>,
     ) -> Result<Recovered, RecoverError> {
-        self.remove_half_founded(disk.as_ref())?;
+        self.remove_half_created(disk.as_ref())?;
         let exists = self.has_wal(disk.as_ref())?;
         if exists {
             self.finish_alone(disk)?;
@@ -211,7 +211,7 @@ impl Recovery {
         }
         let (backend, state) = self.open_state(disk)?;
         mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
-        let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
+        let recovered = if exists && !(state.index() == 0 && self.has_no_cluster(disk.as_ref())?) {
             self.reopen(disk, backend, state, may_force)
         } else {
             without_log(backend, state)
@@ -226,7 +226,7 @@ impl Recovery {
     ///
     /// # Errors
     /// The existing WAL cannot be read.
-    pub fn is_unfounded(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+    pub fn has_no_cluster(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         Ok(!self.has_wal(disk)? || self.may_create && self.is_blank(disk)?)
     }
 

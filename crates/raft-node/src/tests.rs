@@ -26,10 +26,10 @@ mod cluster;
 mod damage;
 mod directories;
 mod elections;
-mod founding;
 mod leases;
 mod majority;
 mod memory;
+mod new_cluster;
 mod observer;
 mod steps;
 
@@ -450,14 +450,14 @@ fn a_log_that_continues_after_a_leaders_snapshot_is_not_blank() {
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let member = Recovery { joins: Some(1), ..recovery() };
     let mut wal = member.open(&shared_disk).expect("a new directory").wal;
-    assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(true)));
+    assert!(matches!(recovery().has_no_cluster(shared_disk.as_ref()), Ok(true)));
     let conf_state = raftpb::ConfState::default();
     wal.save_snapshot(500, 3, &conf_state).expect("the disk has room");
     let next = raftpb::Entry::typed(raftpb::EntryType::EntryNormal, 3, 501, Bytes::new());
     let hard_state = Some(raftpb::HardState::of(3, 0, 501));
     wal.append(&wal::Batch { entries: vec![next], hard_state }).expect("the disk has room");
     wal.sync().expect("the disk syncs");
-    assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(false)));
+    assert!(matches!(recovery().has_no_cluster(shared_disk.as_ref()), Ok(false)));
 }
 
 #[test]
@@ -473,7 +473,7 @@ fn the_last_segment_alone_shows_that_a_log_is_not_blank() {
     let first = &wal::segments(disk.as_ref(), &recovery().wal_dir).expect("a log")[0].path;
     let first = disk.open(first, etch_disk::fs::Open::Write).expect("a segment");
     first.write_at(b"damage", 20 << 10).expect("the disk has room");
-    assert!(matches!(recovery().is_unfounded(disk.as_ref()), Ok(false)));
+    assert!(matches!(recovery().has_no_cluster(disk.as_ref()), Ok(false)));
     let refused = recovery().open(&disk).err().expect("the start finds the damage");
     assert!(refused.to_string().contains("checksum"), "{refused}");
 }

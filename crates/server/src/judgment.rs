@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use etch_auto_join::health::Checks;
-use etch_auto_join::{Answer, Evidence, Mode, State, Status, Survey, judge};
+use etch_auto_join::{Evidence, Mode, ProbeResult, State, Status, Survey, judge};
 use etch_config::Config;
 use etch_member::auto_join::{member_status, probe};
 use etch_member::clock::unix_ms;
@@ -67,7 +67,7 @@ pub async fn survey(shared: &Shared, config: &Config) -> Survey {
         let others: Vec<String> = urls.iter().filter(|url| !own.contains(url)).cloned().collect();
         let mut answers = probe(&member.peers.client, &others, config).await.into_iter();
         let answer = |url| match own.contains(url) {
-            true => Some(Answer::Etch(Box::new(ours.clone()))),
+            true => Some(ProbeResult::Etch(Box::new(ours.clone()))),
             false => answers.next(),
         };
         urls.iter().filter_map(answer).collect::<Vec<_>>()

@@ -3,14 +3,14 @@
 
 use etch_mutant::mutant;
 
-use super::Run;
+use super::TrialRun;
 use crate::catalog::BaseNames;
 use crate::findings::Hole;
 use crate::format::Manifest;
 use crate::segments::Segments;
 use crate::{Base, Error, Scope, Step, Timeline};
 
-impl Run<'_> {
+impl TrialRun<'_> {
     /// Recomputes the lost bases and the unrestorable spans. `random` selects the old base that is
     /// read in full.
     pub(super) fn audit(&mut self, random: u64) -> Result<(), Error> {
@@ -87,7 +87,7 @@ impl Run<'_> {
         let watcher = &mut *self.watcher;
         let findings = plan.findings.clone();
         let mut run =
-            Run { archive, plan, at, watcher, findings, failure: None, reads: self.reads };
+            TrialRun { archive, plan, at, watcher, findings, failure: None, reads: self.reads };
         run.audit(0)?;
         let mut holes: Vec<String> = run.findings.holes.into_iter().map(|hole| hole.why).collect();
         let last = (end.segment, end.count);

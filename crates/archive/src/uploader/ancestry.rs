@@ -2,11 +2,11 @@
 
 use etch_state::raise::LastRaise;
 
-use super::timeline::{Knowledge, Obstacle};
+use super::timeline::{KnownArchive, Obstacle};
 use crate::origin::Origin;
 use crate::{Reason, Settings, Timeline};
 
-impl Knowledge {
+impl KnownArchive {
     /// Returns the parent for a new timeline, whether that parent certainly belongs to this
     /// cluster, and the reason for the new timeline.
     pub fn ancestry(

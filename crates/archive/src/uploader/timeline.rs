@@ -37,7 +37,7 @@ pub(super) enum Lookup {
 
 /// What an uploader has learned about the archive.
 #[derive(Default)]
-pub(super) struct Knowledge {
+pub(super) struct KnownArchive {
     pub timelines: Timelines,
     /// The last timeline that matched this member's log, and its end at that time.
     pub continued: Option<(Timeline, End)>,
@@ -53,7 +53,7 @@ pub(super) struct Knowledge {
     attempt: Option<Timeline>,
 }
 
-impl Knowledge {
+impl KnownArchive {
     /// Restarts the wait for other members after a store failure, which may have blocked them too.
     pub fn failed(&mut self) {
         self.blocked_ms = None;

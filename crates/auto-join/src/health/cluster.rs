@@ -3,7 +3,7 @@
 
 use super::{Judgment, Level, View};
 use crate::survey::label;
-use crate::{Answer, Mode, ReasonKind, State, check_founding, majority};
+use crate::{Mode, ProbeResult, ReasonKind, State, check_may_create, majority};
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     let splits = view.splits();
@@ -62,7 +62,7 @@ fn no_data(view: &View<'_>, out: &mut Judgment) {
     let all_agree = view.statuses().all(|(_, status)| {
         status.reason.is_none() || status.reason_of(ReasonKind::AwaitsInit).is_some()
     });
-    if all_agree && check_founding(view.survey).is_ok_and(|all| !all.is_empty()) {
+    if all_agree && check_may_create(view.survey).is_ok_and(|all| !all.is_empty()) {
         out.problem("No member that answers has data. `etchctl cluster init` founds a cluster.")
             .advise(
                 "If there was one, check the volumes first, and give --snapshot or --from-archive.",
@@ -147,8 +147,8 @@ fn unchecked(view: &View<'_>, out: &mut Judgment) {
     let mut names = [const { Vec::new() }; 2];
     for (url, answer) in &view.processes {
         match answer {
-            Answer::Etcd(_) if view.member(url).is_none() => names[0].push(view.name(url)),
-            Answer::Etch(status) if status.checks.is_some() => {}
+            ProbeResult::Etcd(_) if view.member(url).is_none() => names[0].push(view.name(url)),
+            ProbeResult::Etch(status) if status.checks.is_some() => {}
             _ => names[1].push(view.name(url)),
         }
     }

@@ -2,7 +2,7 @@
 //! data, and could repair itself.
 
 use super::{Checks, Judgment, Level, View};
-use crate::{Answer, Integrity, Mode, ReasonKind, State, Status};
+use crate::{Integrity, Mode, ProbeResult, ReasonKind, State, Status};
 
 /// The maximum age of a healthy member's last linearizable read. Members read every 5 s, so one or
 /// two slow reads stay within the limit.
@@ -13,7 +13,7 @@ const MINUTE_MS: u64 = 60_000;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, answer) in &view.survey.answers {
-        let Answer::Silent(why) = answer else { continue };
+        let ProbeResult::Silent(why) = answer else { continue };
         // Not every unreachable URL is a problem: the URL may come from an outdated member table,
         // or the member may answer at another of its URLs.
         if view.survey.list.has_url(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none())

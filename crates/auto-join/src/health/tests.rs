@@ -2,7 +2,7 @@
 //! members a, b and c.
 
 use super::*;
-use crate::{Answer, Entry, Integrity, List, Mode, Roster, Row, State, Status};
+use crate::{Entry, Integrity, List, Mode, ProbeResult, Roster, Row, State, Status};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -41,7 +41,7 @@ fn healthy() -> [Status; 3] {
 
 fn survey(all: [Status; 3]) -> Survey {
     let list = all[0].list.clone();
-    Survey { list, answers: all.map(|s| (s.url.clone(), Answer::Etch(Box::new(s)))).into() }
+    Survey { list, answers: all.map(|s| (s.url.clone(), ProbeResult::Etch(Box::new(s)))).into() }
 }
 
 fn with_c(change: impl Fn(&mut Status)) -> Survey {
@@ -57,7 +57,7 @@ fn with_all(change: impl Fn(&mut Status)) -> Survey {
 }
 
 fn silence(mut survey: Survey, url: &str) -> Survey {
-    survey.answers.insert(url.into(), Answer::Silent("timeout".into()));
+    survey.answers.insert(url.into(), ProbeResult::Silent("timeout".into()));
     survey
 }
 
@@ -155,8 +155,10 @@ fn missing_or_old_evidence_is_not_good() {
 #[test]
 fn a_mixed_cluster_is_healthy_if_a_member_tells_of_the_leader() {
     let mut survey = with_c(|c| c.checks = None);
-    let etcd =
-        Answer::Etcd(Roster { cluster: 7, members: member(&mut healthy()[0]).members.clone() });
+    let etcd = ProbeResult::Etcd(Roster {
+        cluster: 7,
+        members: member(&mut healthy()[0]).members.clone(),
+    });
     survey.answers.insert("http://a".into(), etcd.clone());
     expect(true, "Not checked on a", survey.clone());
     expect(true, "Not checked on c", survey.clone());

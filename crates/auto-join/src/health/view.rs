@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Checks, Evidence};
 use crate::survey::label;
-use crate::{Answer, List, MemberStatus, Mode, Row, Status, Survey};
+use crate::{List, MemberStatus, Mode, ProbeResult, Row, Status, Survey};
 
 impl Survey {
     /// Probes the observers that members know of, and adds their answers. A removed observer is in
     /// no auto-join list and no member table, so the survey would otherwise miss it.
-    pub async fn add_observers(&mut self, probe: impl AsyncFn(&[String]) -> Vec<Answer>) {
+    pub async fn add_observers(&mut self, probe: impl AsyncFn(&[String]) -> Vec<ProbeResult>) {
         let known = self.checks().flat_map(|checks| &checks.observers);
         let new: BTreeSet<&String> = known.filter(|url| !self.answers.contains_key(*url)).collect();
         let urls: Vec<String> = new.into_iter().cloned().collect();
@@ -37,7 +37,7 @@ pub struct View<'a> {
     pub survey: &'a Survey,
     pub(super) evidence: &'a Evidence,
     /// The processes that answer, each under one of its URLs.
-    pub(super) processes: Vec<(&'a str, &'a Answer)>,
+    pub(super) processes: Vec<(&'a str, &'a ProbeResult)>,
     /// The id of the cluster that has the newest member table.
     pub cluster: Option<u64>,
     /// The newest member table.
@@ -49,12 +49,12 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     /// Builds the view from the answers in `survey` and from `evidence`.
     pub fn new(survey: &'a Survey, evidence: &'a Evidence) -> Self {
-        let rank = |answer: &&Answer| match answer.member() {
+        let rank = |answer: &&ProbeResult| match answer.member() {
             Some(member) => (member.leader != 0 && member.is_voter(), member.applied),
             None => (true, 0),
         };
         let newest = survey.answers.values().filter(|a| a.table().is_some()).max_by_key(rank);
-        let (cluster, table) = newest.and_then(Answer::table).unzip();
+        let (cluster, table) = newest.and_then(ProbeResult::table).unzip();
         let table = table.unwrap_or_default();
         let processes = processes(survey);
         let mut view = Self { survey, evidence, processes, cluster, table, leader: None };
@@ -72,7 +72,7 @@ impl<'a> View<'a> {
     /// Looks up `url` in the member table of the process at that URL, or in the newest table if
     /// that process has none.
     pub fn row(&self, url: &str) -> Option<&'a Row> {
-        let own = self.survey.answers.get(url).and_then(Answer::table);
+        let own = self.survey.answers.get(url).and_then(ProbeResult::table);
         row_at(own.map_or(self.table, |(_, rows)| rows), url)
     }
 
@@ -170,7 +170,7 @@ impl<'a> View<'a> {
     /// The ids of the cluster and the member that run at this URL.
     pub(super) fn identity(&self, url: &str) -> Option<(u64, u64)> {
         match self.survey.answers.get(url)? {
-            Answer::Etcd(roster) => Some((roster.cluster, row_at(&roster.members, url)?.id)),
+            ProbeResult::Etcd(roster) => Some((roster.cluster, row_at(&roster.members, url)?.id)),
             answer => answer.member().map(|member| (member.cluster, member.id)),
         }
     }
@@ -191,15 +191,15 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
     rows.iter().find(|row| row.peer_urls.iter().any(|own| own == url))
 }
 
-fn processes(survey: &Survey) -> Vec<(&str, &Answer)> {
+fn processes(survey: &Survey) -> Vec<(&str, &ProbeResult)> {
     let mut all: Vec<_> = survey.answers.iter().map(|(url, a)| (url.as_str(), a)).collect();
     all.sort_by_key(|(url, _)| !survey.list.has_url(url));
     let mut etchs = BTreeSet::new();
     let mut etcds = BTreeSet::new();
     all.retain(|&(url, answer)| match answer {
-        Answer::Silent(_) => false,
-        Answer::Etch(status) => etchs.insert((status.instance, &status.name)),
-        Answer::Etcd(roster) => {
+        ProbeResult::Silent(_) => false,
+        ProbeResult::Etch(status) => etchs.insert((status.instance, &status.name)),
+        ProbeResult::Etcd(roster) => {
             row_at(&roster.members, url).is_none_or(|row| etcds.insert((roster.cluster, row.id)))
         }
     });

@@ -1,7 +1,7 @@
 //! Test fixtures: the peer port answers of a cluster with the members a, b and c.
 
 use etch_auto_join::health::{Checks, RepairTest};
-use etch_auto_join::{Answer, Entry, List, MemberStatus, Mode, Row, State, Status, Survey};
+use etch_auto_join::{Entry, List, MemberStatus, Mode, ProbeResult, Row, State, Status, Survey};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 pub const CLUSTER: u64 = 0x7c;
@@ -61,15 +61,15 @@ pub fn voter(name: &str, leader: u64, index: u64) -> Status {
     Status { state: State::Voter, member: Some(member), ..empty(name) }
 }
 
-pub fn etch(status: Status) -> Answer {
-    Answer::Etch(Box::new(status))
+pub fn etch(status: Status) -> ProbeResult {
+    ProbeResult::Etch(Box::new(status))
 }
 
-pub fn silent() -> Answer {
-    Answer::Silent("connection refused".into())
+pub fn silent() -> ProbeResult {
+    ProbeResult::Silent("connection refused".into())
 }
 
 /// Builds a survey from the answers of the members a, b and c.
-pub fn survey(answers: [Answer; 3]) -> Survey {
+pub fn survey(answers: [ProbeResult; 3]) -> Survey {
     Survey { list: list(&NAMES), answers: NAMES.map(url).into_iter().zip(answers).collect() }
 }

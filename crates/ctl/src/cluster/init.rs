@@ -11,7 +11,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_auto_join::{Answer, Entry, FoundingError, InitQuery, Judgment, Survey, check_founding};
+use etch_auto_join::{
+    CreateError, Entry, InitQuery, Judgment, ProbeResult, Survey, check_may_create,
+};
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
@@ -52,9 +54,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         let survey = peers.survey()?;
         let founder = match founder(&survey) {
             Ok(founder) => founder,
-            Err(FoundingError::Exists(cluster)) => return Ok((survey, Some(cluster))),
-            Err(FoundingError::NotYet(why)) => return Err(not_founded(why, true)),
-            Err(FoundingError::Refused(why)) => return Err(not_founded(why, false)),
+            Err(CreateError::Exists(cluster)) => return Ok((survey, Some(cluster))),
+            Err(CreateError::NotYet(why)) => return Err(not_founded(why, true)),
+            Err(CreateError::Refused(why)) => return Err(not_founded(why, false)),
         };
         check_record(matches.text("unless-exists")).map_err(|why| not_founded(why, false))?;
         match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
@@ -141,20 +143,21 @@ fn not_founded(why: String, is_temporary: bool) -> Attempt {
 }
 
 /// Returns the member that is to create the cluster, or why no cluster may be created now.
-fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
+fn founder(survey: &Survey) -> Result<&Entry, CreateError> {
     let Some(first) = survey.list.entries().first() else {
-        return Err(match survey.answers.values().find_map(Answer::table) {
-            Some((cluster, _)) => FoundingError::Exists(cluster),
-            None => FoundingError::Refused("no member runs with --auto-join".into()),
+        return Err(match survey.answers.values().find_map(ProbeResult::table) {
+            Some((cluster, _)) => CreateError::Exists(cluster),
+            None => CreateError::Refused("no member runs with --auto-join".into()),
         });
     };
-    let is_etcd = |entry: &&Entry| matches!(survey.answers.get(&entry.url), Some(Answer::Etcd(_)));
-    match (check_founding(survey), survey.list.entries().iter().find(is_etcd)) {
+    let is_etcd =
+        |entry: &&Entry| matches!(survey.answers.get(&entry.url), Some(ProbeResult::Etcd(_)));
+    match (check_may_create(survey), survey.list.entries().iter().find(is_etcd)) {
         // Only etcd members run in the existing cluster, so it may be an unrelated cluster.
-        (Err(FoundingError::Exists(cluster)), Some(Entry { name, .. }))
+        (Err(CreateError::Exists(cluster)), Some(Entry { name, .. }))
             if survey.running().count() == 0 =>
         {
-            Err(FoundingError::Refused(format!(
+            Err(CreateError::Refused(format!(
                 "{name} runs etcd, in cluster {cluster:x}. Joining that cluster needs no init; for a new one, all \
                  listed members must be empty and run etch with --auto-join"
             )))
@@ -181,7 +184,8 @@ fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Fail
         let starts =
             || Failure::new(exit::ERROR, format!("{name} has founded the cluster, and starts"));
         let survey = peers.survey()?;
-        let cluster = survey.answers.get(url).and_then(Answer::table).map(|(cluster, _)| cluster);
+        let cluster =
+            survey.answers.get(url).and_then(ProbeResult::table).map(|(cluster, _)| cluster);
         cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::new(starts(), true))
     })?;
     print_line(&format!("Founded cluster {cluster:x} on {name}."))?;
@@ -288,11 +292,11 @@ mod tests {
 
     #[test]
     fn a_listed_etcd_is_an_error_unless_etch_runs_in_its_cluster() {
-        let etcd = || Answer::Etcd(Roster { cluster: CLUSTER, members: rows() });
+        let etcd = || ProbeResult::Etcd(Roster { cluster: CLUSTER, members: rows() });
         let beside = |status| founder(&survey([etch(status), etcd(), silent()])).err();
         assert!(
-            matches!(beside(empty("a")), Some(FoundingError::Refused(why)) if why.starts_with("b runs etcd"))
+            matches!(beside(empty("a")), Some(CreateError::Refused(why)) if why.starts_with("b runs etcd"))
         );
-        assert_eq!(beside(voter("a", 1, 7)), Some(FoundingError::Exists(CLUSTER)));
+        assert_eq!(beside(voter("a", 1, 7)), Some(CreateError::Exists(CLUSTER)));
     }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_auto_join::{
-    ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, ReasonKind, Roster, STATUS_PATH, Status, Survey,
+    ARCHIVE_PATH, ArchiveEnd, List, Mode, ProbeResult, ReasonKind, Roster, STATUS_PATH, Status,
+    Survey,
 };
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches};
@@ -108,14 +109,14 @@ impl Peers {
             let mut known = BTreeMap::new();
             let mut more = Vec::new();
             for (seed, answer) in self.seeds.iter().zip(first) {
-                let answer = answer.unwrap_or_else(|error| Answer::Silent(error.text));
+                let answer = answer.unwrap_or_else(|error| ProbeResult::Silent(error.text));
                 let rows = answer.table().map_or(&[][..], |(_, rows)| rows);
                 more.extend(rows.iter().flat_map(|row| row.peer_urls.clone()));
                 if let Some(status) = answer.status() {
                     let url = advertised_url(status, seed);
                     // If two processes advertise the same URL, record the second under its seed
                     // URL.
-                    let other = known.get(url).and_then(Answer::status);
+                    let other = known.get(url).and_then(ProbeResult::status);
                     let is_taken = other.is_some_and(|other| other.instance != status.instance);
                     let url = if is_taken { seed } else { url }.to_owned();
                     self.aliases.borrow_mut().insert(url.clone(), seed.clone());
@@ -148,7 +149,7 @@ impl Peers {
     }
 
     /// Takes a survey, reusing the answers in `known` instead of probing those URLs again.
-    async fn take(&self, known: &BTreeMap<String, Answer>, more: &[String]) -> Survey {
+    async fn take(&self, known: &BTreeMap<String, ProbeResult>, more: &[String]) -> Survey {
         let answer = async |url: &String| match known.get(url) {
             Some(answer) => answer.clone(),
             None => self.probe(url).await,
@@ -163,21 +164,21 @@ impl Peers {
         survey.add_observers(probe).await;
     }
 
-    async fn probe(&self, url: &str) -> Answer {
-        self.try_probe(url).await.unwrap_or_else(|error| Answer::Silent(error.text))
+    async fn probe(&self, url: &str) -> ProbeResult {
+        self.try_probe(url).await.unwrap_or_else(|error| ProbeResult::Silent(error.text))
     }
 
-    async fn try_probe(&self, url: &str) -> Result<Answer, ProbeError> {
+    async fn try_probe(&self, url: &str) -> Result<ProbeResult, ProbeError> {
         let page = self.get(url, STATUS_PATH).await?;
         if page.status() != StatusCode::NOT_FOUND {
-            return decode(url, &page).map(Answer::Etch);
+            return decode(url, &page).map(ProbeResult::Etch);
         }
         let page = self.get(url, "/members").await?;
         let members = decode(url, &page)?;
         let id = page.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
         let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok());
         let cluster = cluster.ok_or_else(|| format!("{url}: the answer has no cluster ID"))?;
-        Ok(Answer::Etcd(Roster { cluster, members }))
+        Ok(ProbeResult::Etcd(Roster { cluster, members }))
     }
 
     /// Returns the server version from the `/version` page of an etcd member.
@@ -256,7 +257,7 @@ impl Peers {
         let mut since = Instant::now();
         while since.elapsed() < timeout {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
-            if let Answer::Etch(status) = self.probe(url).await
+            if let ProbeResult::Etch(status) = self.probe(url).await
                 && let Some(reason) = status.reason_of(ReasonKind::Restoring)
                 && status.reason != last
             {
@@ -285,7 +286,7 @@ impl From<String> for ProbeError {
     }
 }
 
-fn check_any_answers(answers: &[Result<Answer, ProbeError>]) -> Result<(), Attempt> {
+fn check_any_answers(answers: &[Result<ProbeResult, ProbeError>]) -> Result<(), Attempt> {
     let mut whys = Vec::new();
     let mut faults = Vec::new();
     for answer in answers {
@@ -345,8 +346,8 @@ fn advertised_url<'a>(status: &'a Status, seed: &'a str) -> &'a str {
 
 /// Returns the auto-join list of the first member that has one. An observer's list is the last
 /// resort, because it does not follow membership changes.
-fn list_of(answers: &BTreeMap<String, Answer>) -> List {
-    let statuses = answers.values().filter_map(Answer::status);
+fn list_of(answers: &BTreeMap<String, ProbeResult>) -> List {
+    let statuses = answers.values().filter_map(ProbeResult::status);
     let with_list = statuses.filter(|status| status.list != List::default());
     let first = with_list.min_by_key(|status| status.mode != Mode::AutoJoin);
     first.map(|status| status.list.clone()).unwrap_or_default()

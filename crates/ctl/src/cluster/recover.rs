@@ -5,7 +5,7 @@ use std::io::{IsTerminal as _, stdin};
 use bytes::Bytes;
 use etch_auto_join::health::Replica;
 use etch_auto_join::{
-    Answer, Entry, Plan, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
+    Entry, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
 };
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
@@ -51,11 +51,11 @@ fn unchanged(why: impl Into<String>) -> Failure {
 
 /// Formats a table of all members, with the term and index of their last log entries.
 fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
-    let row = |(url, answer): (&String, &Answer)| {
+    let row = |(url, answer): (&String, &ProbeResult)| {
         let state = match answer {
-            Answer::Silent(_) => "no answer",
-            Answer::Etcd(_) => "runs etcd",
-            Answer::Etch(status) => status.state.name(),
+            ProbeResult::Silent(_) => "no answer",
+            ProbeResult::Etcd(_) => "runs etcd",
+            ProbeResult::Etch(status) => status.state.name(),
         };
         let member = answer.status().and_then(|s| s.member.as_ref().or(s.stored.as_ref()));
         let [term, index] = [member.map(|m| m.last_term), member.map(|m| m.last_index)]
@@ -89,7 +89,8 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
         )
     }));
     lines.extend(replica_advice(survey, plan));
-    let is_silent = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Silent(_));
+    let is_silent =
+        |(_, answer): &(&String, &ProbeResult)| matches!(answer, ProbeResult::Silent(_));
     let silent: Vec<_> = survey
         .answers
         .iter()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etch_auto_join::health::View;
-use etch_auto_join::{Answer, Evidence, Judgment, MemberStatus, Row, Survey, judge};
+use etch_auto_join::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use etch_cli::{Failure, Matches};
 use futures_util::future::{join, join_all};
 
@@ -64,7 +64,7 @@ struct Etcd {
 /// Queries the version and client port of each member that lacks etch's status page. The result is
 /// keyed by peer URL.
 async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
-    let is_etcd = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Etcd(_));
+    let is_etcd = |(_, answer): &(&String, &ProbeResult)| matches!(answer, ProbeResult::Etcd(_));
     let etcds: Vec<_> = survey.answers.iter().filter(is_etcd).collect();
     let rows = || etcds.iter().map(|(url, answer)| row_at(answer.table()?.1, url));
     let mut endpoints: BTreeSet<_> = rows().flatten().flat_map(|row| &row.client_urls).collect();
@@ -108,19 +108,19 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
 
 /// Builds the output row for one peer URL. Returns `None` if the URL does not answer and appears
 /// only in an outdated member table.
-fn line(view: &View<'_>, url: &str, answer: &Answer, etcd: Option<&Etcd>) -> Option<Line> {
+fn line(view: &View<'_>, url: &str, answer: &ProbeResult, etcd: Option<&Etcd>) -> Option<Line> {
     let row = view.row(url);
     let mut line = Line { name: view.name(url), peer_url: url.into(), ..Line::default() };
     let mut id = row.map(|row| row.id);
     line.role = row.map(|row| if row.is_learner { "learner" } else { "voter" });
     match answer {
-        Answer::Silent(_) if row.is_none() && !view.survey.list.has_url(url) => return None,
-        Answer::Silent(why) => line.reason = Some(format!("no answer: {why}")),
-        Answer::Etcd(_) => {
+        ProbeResult::Silent(_) if row.is_none() && !view.survey.list.has_url(url) => return None,
+        ProbeResult::Silent(why) => line.reason = Some(format!("no answer: {why}")),
+        ProbeResult::Etcd(_) => {
             line.program = etcd.and_then(|etcd| etcd.program).or(Some("etcd"));
             line.version = etcd.and_then(|etcd| etcd.version.clone());
         }
-        Answer::Etch(status) => {
+        ProbeResult::Etch(status) => {
             (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
             (line.role, line.reason) = (Some(status.state.name()), status.reason.clone());
             id = status.member.as_ref().map(|member| member.id);
@@ -183,7 +183,7 @@ mod tests {
     fn a_mixed_cluster_shows_programs_lag_and_alarms() {
         let mut leader = voter("a", 1, 20);
         leader.member.as_mut().expect("it runs").alarms = vec![(3, "NOSPACE".into())];
-        let etcd = Answer::Etcd(Roster { cluster: CLUSTER, members: rows() });
+        let etcd = ProbeResult::Etcd(Roster { cluster: CLUSTER, members: rows() });
         let survey = survey([etch(leader), etch(voter("b", 1, 17)), etcd]);
         let etcds = [(url("c"), Etcd { version: Some("3.6.4".into()), ..Etcd::default() })];
         let report = report(&survey, &etcds.into());

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use etch_auto_join::{Answer, Entry, MemberStatus, State, Survey};
+use etch_auto_join::{Entry, MemberStatus, ProbeResult, State, Survey};
 use etch_cli::{Failure, print_line};
 
 use super::peers::Peers;
@@ -56,7 +56,7 @@ fn missing_votes(survey: &Survey) -> Vec<String> {
     let led = survey.running().map(|(.., member)| member).filter(|member| member.leader != 0);
     let table = led.max_by_key(|member| member.applied);
     let check = |Entry { name, url }: &Entry| {
-        let is_down = matches!(survey.answers.get(url), Some(Answer::Silent(_)));
+        let is_down = matches!(survey.answers.get(url), Some(ProbeResult::Silent(_)));
         let mut voters = table.iter().flat_map(|table| table.voters());
         if is_down && voters.any(|row| row.peer_urls.contains(url)) {
             return None;
@@ -75,9 +75,9 @@ fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Res
     let row =
         voters.find(|row| row.peer_urls.iter().any(|u| u == url) && !row.client_urls.is_empty());
     let status = match survey.answers.get(url) {
-        Some(Answer::Etch(status)) => status,
-        Some(Answer::Etcd(_)) => return row.map(drop).ok_or_else(|| "runs etcd".into()),
-        Some(Answer::Silent(why)) => return Err(format!("no answer: {why}")),
+        Some(ProbeResult::Etch(status)) => status,
+        Some(ProbeResult::Etcd(_)) => return row.map(drop).ok_or_else(|| "runs etcd".into()),
+        Some(ProbeResult::Silent(why)) => return Err(format!("no answer: {why}")),
         None => return Err("is no longer listed".into()),
     };
     let is_that_row = |us: &MemberStatus| us.leader != 0 && row.is_some_and(|row| row.id == us.id);

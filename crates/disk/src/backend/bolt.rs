@@ -76,7 +76,7 @@ impl Bolt {
         let root = Arc::new(root);
         writer.roots.push_back(Arc::downgrade(&root));
         let signal = Arc::default();
-        root.source.findings.connect(Arc::clone(&signal));
+        root.shared.findings.connect(Arc::clone(&signal));
         Self {
             current: Mutex::new(root),
             writer: Mutex::new(writer),
@@ -105,7 +105,7 @@ impl Bolt {
             return Err(broken.error());
         }
         let base = self.root();
-        let (root, done) = base.source.findings.note(writer.commit(&base, batch, moves))?;
+        let (root, done) = base.shared.findings.note(writer.commit(&base, batch, moves))?;
         let root = Arc::new(root);
         writer.roots.push_back(Arc::downgrade(&root));
         let held = writer.space.waiting_pages() * writer.page_size as u64;
@@ -147,7 +147,7 @@ impl Bolt {
     /// The damage that reads, commits and scrubs have found in the file, up to a limit. An item is
     /// removed when its row is deleted or the file is replaced.
     pub fn damage(&self) -> Vec<Damage> {
-        self.root().source.findings.list()
+        self.root().shared.findings.list()
     }
 
     /// Returns whether any [damage](Bolt::damage) has been found. Takes no lock.

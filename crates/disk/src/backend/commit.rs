@@ -12,7 +12,7 @@ use super::meta::{Meta, NO_FREELIST};
 use super::output::Output;
 use super::page::{BUCKET_HEAD, BucketRoot, IS_BUCKET, bucket_place, damaged};
 use super::snapshot::{Root, find};
-use super::tree::{Act, Merge, NewRoot, Op, Root as TreeRoot};
+use super::tree::{Action, Merge, NewRoot, Op, Root as TreeRoot};
 use super::walk::freelist_pages;
 use super::{Batch, Bucket, Committed};
 
@@ -56,7 +56,7 @@ impl Writer {
         let moved = match moves {
             Moves::Backfill(pages) => self.plan_backfill(base, &mut work, pages as u64)?,
             // Move nothing in a damaged file: moving a damaged node would make every commit fail.
-            Moves::Few if !base.source.findings.is_empty() => 0,
+            Moves::Few if !base.shared.findings.is_empty() => 0,
             _ => self.plan_moves(base, &mut work, expected, shrink)?,
         };
         let mut buf = std::mem::take(&mut self.buf);
@@ -67,7 +67,7 @@ impl Writer {
         mutant!(UnsyncedDefragStep, flush = shrink.is_none());
         // From here on, an error leaves the file in an unknown state.
         let root = self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.into()))?;
-        base.source.findings.forget(|key| deletes_revision(&work, key));
+        base.shared.findings.forget(|key| deletes_revision(&work, key));
         Ok((root, Committed { txid: meta.txid, pages, moved }))
     }
 
@@ -81,7 +81,7 @@ impl Writer {
     ) -> io::Result<(Meta, u64)> {
         let view = base.view();
         let old = base.meta;
-        let findings = &base.source.findings;
+        let findings = &base.shared.findings;
         let mut out = Output::new(
             &*self.file,
             &mut self.space,
@@ -98,7 +98,7 @@ impl Writer {
         }
         let ops: Vec<_> = values
             .iter()
-            .map(|(name, value)| Op { key: name, act: Act::Put(IS_BUCKET, value) })
+            .map(|(name, value)| Op { key: name, act: Action::Put(IS_BUCKET, value) })
             .collect();
         let fill = fill(self.page_size, b"");
         let root = Merge { view, findings, out: &mut out, fill }.run(
@@ -135,7 +135,7 @@ impl Writer {
         self.file.sync()?;
         self.space.commit(meta.txid);
         let map = self.map(Some(base.map()), meta.len())?;
-        Root::new(Arc::clone(&base.source), map, meta, self.space.census())
+        Root::new(Arc::clone(&base.shared), map, meta, self.space.census())
     }
 }
 
@@ -143,7 +143,7 @@ fn deletes_revision(work: &[BucketOps<'_>], key: &[u8]) -> bool {
     work.iter().filter(|bucket| bucket.name == Bucket::Key.name()).any(
         |BucketOps { ops, .. }| {
             let from = &ops[ops.partition_point(|op| op.key < key)..];
-            from.iter().take_while(|op| op.key == key).any(|op| matches!(op.act, Act::Delete))
+            from.iter().take_while(|op| op.key == key).any(|op| matches!(op.act, Action::Delete))
         },
     )
 }
@@ -175,8 +175,8 @@ fn op(write: &Write) -> io::Result<Op<'_>> {
         _ if key.is_empty() => refuse("an empty key"),
         _ if key.len() > MAX_KEY => refuse("a key longer than 32768 bytes"),
         Some(value) if value.len() > MAX_VALUE => refuse("a value of 2 GiB or more"),
-        Some(value) => Ok(Op { key, act: Act::Put(0, value) }),
-        None => Ok(Op { key, act: Act::Delete }),
+        Some(value) => Ok(Op { key, act: Action::Put(0, value) }),
+        None => Ok(Op { key, act: Action::Delete }),
     }
 }
 
@@ -188,7 +188,7 @@ fn write_bucket(
     bucket: &BucketOps<'_>,
 ) -> io::Result<Option<Vec<u8>>> {
     let view = base.view();
-    let findings = &base.source.findings;
+    let findings = &base.shared.findings;
     let (tree, sequence) = match find(view, base.meta.root, bucket.name)? {
         None => (TreeRoot::Missing, 0),
         Some((page, i)) => {

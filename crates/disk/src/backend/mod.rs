@@ -10,7 +10,7 @@
 
 mod backfill;
 mod batch;
-mod bits;
+mod bit_set;
 mod bolt;
 mod checksum;
 mod commit;

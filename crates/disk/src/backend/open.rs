@@ -12,9 +12,9 @@ use super::bolt::{Bolt, Writer};
 use super::checksum::{SUM, TRAILER, write_trailer};
 use super::damage::in_file;
 use super::meta::{Meta, NO_FREELIST};
-use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, Miss, View, damaged};
-use super::snapshot::{Root, Snapshot, Source};
-use super::space::{Census, Space};
+use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, OnCacheMiss, View, damaged};
+use super::snapshot::{Root, SharedFile, Snapshot};
+use super::space::{PageUsage, Space};
 use super::walk::{KeyRows, walk};
 use crate::fs::{Disk, File, Open};
 
@@ -90,10 +90,10 @@ impl Bolt {
         // readable.
         let map = file.map(file_len.min(meta.len()))?;
         let mut is_checked = options.checks != Checks::Off;
-        let source = Source::new(&file, is_checked);
+        let shared = SharedFile::new(&file, is_checked);
         mutant!(StartUnchecked, is_checked = false);
-        let view = View::new(&*map, &meta, Miss::Fault, is_checked);
-        let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&source.findings);
+        let view = View::new(&*map, &meta, OnCacheMiss::Fault, is_checked);
+        let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&shared.findings);
         let reached = walk(view, &meta, tolerated, rows).map_err(|e| in_file(e, path))?;
         drop(map);
         sync_root(&*file)?;
@@ -105,7 +105,7 @@ impl Bolt {
         let writer = writer(space, file_len);
         let map = writer.map(None, meta.len())?;
         let root =
-            Root::new(source, map, meta, writer.space.census()).map_err(|e| in_file(e, path))?;
+            Root::new(shared, map, meta, writer.space.census()).map_err(|e| in_file(e, path))?;
         Ok(Arc::new(Self::new(root, writer)))
     }
 }
@@ -116,7 +116,7 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     let file = disk.open(path, Open::Read)?;
     let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
     let map = file.map(file.len()?.min(meta.len()))?;
-    let root = Root::new(Source::new(&file, true), map, meta, Census::default())
+    let root = Root::new(SharedFile::new(&file, true), map, meta, PageUsage::default())
         .map_err(|e| in_file(e, path))?;
     Ok(Snapshot::new(Arc::new(root)))
 }

@@ -45,7 +45,7 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 
 /// How a read handles a page that is not in the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Miss {
+pub(super) enum OnCacheMiss {
     /// Take a page fault, so that the kernel also reads ahead. Best for scans.
     Fault,
     /// Read only this page. Best for lookups, where read-ahead would read a hundred times too much.
@@ -58,7 +58,7 @@ pub(super) enum Miss {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     map: &'a dyn Mapping,
-    miss: Miss,
+    miss: OnCacheMiss,
     pub require: Require,
     /// Whether [`View::page`] checks the checksum of the structure.
     checks_structure: bool,
@@ -69,7 +69,7 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: Miss, is_checked: bool) -> Self {
+    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: OnCacheMiss, is_checked: bool) -> Self {
         let require = match (is_checked, meta.is_sealed) {
             (false, _) => Require::Nothing,
             (true, false) => Require::ValidSums,
@@ -94,19 +94,19 @@ impl<'a> View<'a> {
     #[inline]
     pub fn fetch(self, pages: Range<u64>) {
         let bytes = self.byte_range(pages);
-        if self.miss == Miss::Fetch && !self.map.is_cached(bytes.clone()) {
+        if self.miss == OnCacheMiss::Fetch && !self.map.is_cached(bytes.clone()) {
             self.map.fetch(bytes);
         }
     }
 
-    /// Applies the [`Miss`] policy to these pages. Call this before reading them.
+    /// Applies the [`OnCacheMiss`] policy to these pages. Call this before reading them.
     #[inline]
     fn load(self, pages: Range<u64>) -> io::Result<()> {
         match self.miss {
-            Miss::Fault => {}
-            Miss::Fetch => self.fetch(pages),
-            Miss::Refuse if self.map.is_cached(self.byte_range(pages)) => {}
-            Miss::Refuse => return Err(io::ErrorKind::WouldBlock.into()),
+            OnCacheMiss::Fault => {}
+            OnCacheMiss::Fetch => self.fetch(pages),
+            OnCacheMiss::Refuse if self.map.is_cached(self.byte_range(pages)) => {}
+            OnCacheMiss::Refuse => return Err(io::ErrorKind::WouldBlock.into()),
         }
         Ok(())
     }

@@ -77,8 +77,8 @@ impl<'a> Replacement<'a> {
         std::mem::swap(&mut *self.writer, &mut *writer);
         std::mem::swap(&mut *self.bolt.current(), &mut *other.current());
         // Damage that remaining readers find in the old file must not be reported for the new file.
-        other.root().source.findings.connect(Arc::clone(&other.signal));
-        self.bolt.root().source.findings.connect(Arc::clone(&self.bolt.signal));
+        other.root().shared.findings.connect(Arc::clone(&other.signal));
+        self.bolt.root().shared.findings.connect(Arc::clone(&self.bolt.signal));
         self.bolt.held.store(0, Ordering::Relaxed);
     }
 }

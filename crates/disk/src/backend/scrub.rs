@@ -59,7 +59,7 @@ fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
     let window = read(root, pages.clone()).unwrap_or_default();
     for id in root.census.heads.within(pages.clone()) {
         let bytes = window.get((id - pages.start) as usize * root.meta.page_size..);
-        match root.source.findings.note(check_node(root, id, bytes.unwrap_or_default())) {
+        match root.shared.findings.note(check_node(root, id, bytes.unwrap_or_default())) {
             Err(error) if Damage::of(&error).is_none() => return Err(error),
             _ => {}
         }
@@ -79,7 +79,7 @@ fn check_node(root: &Root, id: u64, bytes: &[u8]) -> io::Result<()> {
         return check_node(root, id, &read(root, id..id + 1 + u64::from(overflow))?);
     };
     for error in root.view().require.errors(Page::parse(bytes, id, overflow)?) {
-        drop(root.source.findings.note::<()>(Err(error)));
+        drop(root.shared.findings.note::<()>(Err(error)));
     }
     Ok(())
 }
@@ -88,7 +88,7 @@ fn read(root: &Root, pages: Range<u64>) -> io::Result<Vec<u8>> {
     let size = root.meta.page_size;
     let len = (pages.end - pages.start) as usize * size;
     let file =
-        root.source.file.upgrade().ok_or_else(|| io::Error::other("the file was replaced"))?;
+        root.shared.file.upgrade().ok_or_else(|| io::Error::other("the file was replaced"))?;
     match file.read_uncached(pages.start * size as u64, len) {
         Ok(bytes) if bytes.len() < len => Err(damaged(pages.start, "beyond the end of the file")),
         Err(error) if error.raw_os_error() == Some(libc::EIO) => {

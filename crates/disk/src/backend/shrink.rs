@@ -7,7 +7,7 @@ use super::bolt::Writer;
 use super::commit::BucketOps;
 use super::page::{BucketRoot, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, damaged};
 use super::snapshot::Root;
-use super::tree::{Act, Op};
+use super::tree::{Action, Op};
 
 /// A file with at most this many free pages is not worth shrinking.
 const FEW: u64 = 64;
@@ -122,7 +122,7 @@ impl super::space::Space {
 }
 
 pub(super) fn add_move<'a>(work: &mut Vec<BucketOps<'a>>, name: &'a [u8], key: &'a [u8]) {
-    let op = Op { key, act: Act::Move };
+    let op = Op { key, act: Action::Move };
     match work.iter_mut().find(|bucket| bucket.name == name) {
         Some(bucket) => bucket.ops.push(op),
         None => work.push(BucketOps { name, ops: vec![op] }),

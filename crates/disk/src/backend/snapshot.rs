@@ -11,14 +11,14 @@ use super::damage::{Damage, Findings};
 use super::many::{self, AT_ONCE};
 use super::meta::Meta;
 use super::page::{
-    BUCKET_HEAD, BucketRoot, IS_BUCKET, MAX_DEPTH, Miss, Page, View, bucket_place, damaged,
+    BUCKET_HEAD, BucketRoot, IS_BUCKET, MAX_DEPTH, OnCacheMiss, Page, View, bucket_place, damaged,
 };
-use super::space::Census;
+use super::space::PageUsage;
 use super::{read_ahead, walk};
 use crate::fs::{File, Mapping};
 
 /// The per-file state that all roots of a database file share.
-pub(super) struct Source {
+pub(super) struct SharedFile {
     /// A weak reference, so that snapshots do not keep the file locked after the backend is
     /// dropped.
     pub file: std::sync::Weak<dyn File>,
@@ -26,7 +26,7 @@ pub(super) struct Source {
     is_checked: bool,
 }
 
-impl Source {
+impl SharedFile {
     pub fn new(file: &Arc<dyn File>, is_checked: bool) -> Arc<Self> {
         Arc::new(Self { file: Arc::downgrade(file), findings: Findings::default(), is_checked })
     }
@@ -38,9 +38,9 @@ pub(super) struct Root {
     pub meta: Meta,
     /// Where each bucket of [`Bucket::ALL`] starts.
     buckets: [Start; Bucket::ALL.len()],
-    pub source: Arc<Source>,
+    pub shared: Arc<SharedFile>,
     /// The page usage of this root. Empty if the file was opened read-only.
-    pub census: Census,
+    pub census: PageUsage,
 }
 
 /// The location of a bucket's root: a page, or the row that holds an inline bucket.
@@ -54,13 +54,13 @@ enum Start {
 impl Root {
     /// The root of `meta`, read through `map`.
     pub fn new(
-        source: Arc<Source>,
+        shared: Arc<SharedFile>,
         map: Arc<dyn Mapping>,
         meta: Meta,
-        census: Census,
+        census: PageUsage,
     ) -> io::Result<Self> {
         let mut root =
-            Self { map, meta, buckets: [Start::Missing; Bucket::ALL.len()], source, census };
+            Self { map, meta, buckets: [Start::Missing; Bucket::ALL.len()], shared, census };
         let view = root.view();
         let mut buckets = root.buckets;
         for (start, bucket) in buckets.iter_mut().zip(Bucket::ALL) {
@@ -79,7 +79,7 @@ impl Root {
     }
 
     pub fn view(&self) -> View<'_> {
-        View::new(&*self.map, &self.meta, Miss::Fetch, self.source.is_checked)
+        View::new(&*self.map, &self.meta, OnCacheMiss::Fetch, self.shared.is_checked)
     }
 
     pub fn map(&self) -> &Arc<dyn Mapping> {
@@ -198,15 +198,15 @@ impl Snapshot {
 
     /// Returns a view of the pages. `waiting` is the policy for uncached pages if this snapshot may
     /// block.
-    fn view(&self, waiting: Miss) -> View<'_> {
-        let miss = if self.paging == Paging::Wait { waiting } else { Miss::Refuse };
-        let mut is_checked = self.root.source.is_checked;
+    fn view(&self, waiting: OnCacheMiss) -> View<'_> {
+        let miss = if self.paging == Paging::Wait { waiting } else { OnCacheMiss::Refuse };
+        let mut is_checked = self.root.shared.is_checked;
         mutant!(ReadUnchecked, is_checked = false);
         View::new(&*self.root.map, &self.root.meta, miss, is_checked)
     }
 
     pub(super) fn findings(&self) -> &Findings {
-        &self.root.source.findings
+        &self.root.shared.findings
     }
 
     /// Whether damage is known in this file.
@@ -224,7 +224,7 @@ impl Snapshot {
     /// Starts loading about `bytes` of a bucket into the page cache, beginning at `key`, ahead of a
     /// cursor.
     pub fn read_ahead(&self, bucket: Bucket, key: &[u8], bytes: usize) -> io::Result<()> {
-        let view = self.view(Miss::Fetch).rows_only();
+        let view = self.view(OnCacheMiss::Fetch).rows_only();
         let Some(start) = self.start(view, bucket)? else { return Ok(()) };
         self.findings().note(read_ahead::leaves_from(view, start, key, bytes))
     }
@@ -239,7 +239,7 @@ impl Snapshot {
     ///
     /// A revision never changes, so a row with the right key and a valid checksum is correct
     /// however it was reached. A miss must be confirmed with all checks.
-    fn lookup_view(&self, waiting: Miss, bucket: Bucket) -> View<'_> {
+    fn lookup_view(&self, waiting: OnCacheMiss, bucket: Bucket) -> View<'_> {
         let view = self.view(waiting);
         if bucket == Bucket::Key { view.rows_only() } else { view }
     }
@@ -269,14 +269,18 @@ impl Snapshot {
         match &attempt {
             Ok(Some(_)) => attempt,
             Err(error) if Damage::of(error).is_none() => attempt,
-            _ => self.findings().note(self.lookup(self.view(Miss::Fetch), bucket, key)),
+            _ => self.findings().note(self.lookup(self.view(OnCacheMiss::Fetch), bucket, key)),
         }
     }
 
     /// Returns the value of `key`. As in all reads, [`Damage`] is recorded and returned as an
     /// error.
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
-        self.confirm(self.lookup(self.lookup_view(Miss::Fetch, bucket), bucket, key), bucket, key)
+        self.confirm(
+            self.lookup(self.lookup_view(OnCacheMiss::Fetch, bucket), bucket, key),
+            bucket,
+            key,
+        )
     }
 
     /// The values of at most [`AT_ONCE`] keys, in their order. For keys that lie far apart this is faster than as many
@@ -286,7 +290,7 @@ impl Snapshot {
         bucket: Bucket,
         keys: &[impl AsRef<[u8]>],
     ) -> io::Result<[Option<&[u8]>; AT_ONCE]> {
-        let view = self.lookup_view(Miss::Fetch, bucket);
+        let view = self.lookup_view(OnCacheMiss::Fetch, bucket);
         let Some(start) = self.start(view, bucket)? else { return Ok([None; AT_ONCE]) };
         let mut values = match many::values(view, start, keys) {
             Err(error) if Damage::of(&error).is_some() => [None; AT_ONCE],
@@ -300,7 +304,7 @@ impl Snapshot {
 
     /// Returns a reader that is optimized for looking up revisions that are close together.
     pub fn revisions(&self) -> io::Result<Revisions<'_>> {
-        let view = self.lookup_view(Miss::Fault, Bucket::Key);
+        let view = self.lookup_view(OnCacheMiss::Fault, Bucket::Key);
         Ok(Revisions {
             snapshot: self,
             position: Position::new(view, self.start(view, Bucket::Key)?),
@@ -309,13 +313,13 @@ impl Snapshot {
 
     /// A cursor before the first key of a bucket.
     pub fn cursor(&self, bucket: Bucket) -> io::Result<Cursor<'_>> {
-        let view = self.view(Miss::Fault);
+        let view = self.view(OnCacheMiss::Fault);
         Ok(Cursor::new(Position::new(view, self.start(view, bucket)?), self.findings()))
     }
 
     /// The names of all buckets in the file in order, including unknown ones.
     pub fn bucket_names(&self) -> io::Result<Vec<Vec<u8>>> {
-        let view = self.view(Miss::Fetch);
+        let view = self.view(OnCacheMiss::Fetch);
         let mut names = Vec::new();
         self.findings().note(bucket_names_below(
             view,
@@ -333,7 +337,7 @@ impl Snapshot {
     }
 
     fn position_in(&self, name: &[u8]) -> io::Result<Option<Position<'_>>> {
-        let view = self.view(Miss::Fault);
+        let view = self.view(OnCacheMiss::Fault);
         let Some((page, i)) = find(view, self.root.meta.root, name)? else { return Ok(None) };
         let entry = view.require.row(&page, i)?;
         if entry.flags & IS_BUCKET == 0 {
@@ -359,7 +363,8 @@ impl Snapshot {
     /// Verifies the whole snapshot: no page is used twice, keys are sorted, offsets are in bounds,
     /// and checksums match. Returns the first damage found as an error.
     pub fn check(&self) -> io::Result<Checked> {
-        let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, None, &mut |_, _| {});
+        let reached =
+            walk::walk(self.view(OnCacheMiss::Fault), &self.root.meta, None, &mut |_, _| {});
         let reached = self.findings().note(reached)?;
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
         let nodes = reached.heads.ones();

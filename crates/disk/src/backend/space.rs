@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::bits::Bits;
+use super::bit_set::BitSet;
 
 /// Large commits prefer runs of at least this many free pages.
 const GOOD_RUN: u64 = 8;
@@ -11,9 +11,9 @@ const MANY: u64 = 64;
 
 /// The page usage of one committed version of the tree.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct PageUsage {
     /// The first page of each node.
-    pub heads: Bits,
+    pub heads: BitSet,
     /// The number of nodes without checksums.
     pub bare: u64,
     /// The number of unused pages.
@@ -23,11 +23,11 @@ pub(super) struct Census {
 /// The page allocator. Each page is in use, free, or *waiting*: freed, but possibly still visible
 /// to an older snapshot.
 pub(super) struct Space {
-    free: Bits,
+    free: BitSet,
     /// Pages in use at which a branch or a leaf starts.
-    heads: Bits,
+    heads: BitSet,
     /// The first pages of the nodes that have no checksums.
-    bare: Bits,
+    bare: BitSet,
     high: u64,
     /// Freed pages that are not yet reusable, oldest first: the ID of the freeing transaction, and
     /// its runs as `(start, length)`.
@@ -45,9 +45,9 @@ pub(super) struct Space {
 
 impl Space {
     /// Creates the allocator from a scan of the tree. Every page that is not in `used` is free.
-    pub fn new(used: &Bits, heads: Bits, bare: Bits) -> Self {
+    pub fn new(used: &BitSet, heads: BitSet, bare: BitSet) -> Self {
         let high = used.len();
-        let mut free = Bits::new(high);
+        let mut free = BitSet::new(high);
         let mut at = used.next_clear(0);
         while at < high {
             free.set(at);
@@ -71,12 +71,12 @@ impl Space {
 
     /// Returns the page usage of the latest commit. Pages pinned only by older snapshots count as
     /// free.
-    pub fn census(&self) -> Census {
+    pub fn census(&self) -> PageUsage {
         let free = self.free_pages() + self.waiting_pages;
-        Census { heads: self.heads.clone(), bare: self.bare.ones(), free }
+        PageUsage { heads: self.heads.clone(), bare: self.bare.ones(), free }
     }
 
-    pub fn bare(&self) -> &Bits {
+    pub fn bare(&self) -> &BitSet {
         &self.bare
     }
 
@@ -234,9 +234,9 @@ mod tests {
     use super::*;
 
     fn space(used: &[u64], high: u64) -> Space {
-        let mut bits = Bits::new(high);
+        let mut bits = BitSet::new(high);
         used.iter().for_each(|page| bits.set(*page));
-        Space::new(&bits, Bits::new(high), Bits::new(high))
+        Space::new(&bits, BitSet::new(high), BitSet::new(high))
     }
 
     #[test]

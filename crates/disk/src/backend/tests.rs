@@ -258,7 +258,7 @@ fn readers_keep_their_root_while_commits_go_on() {
         for (snapshot, model) in held.iter().step_by(5) {
             let view = file.map(file.len().unwrap()).unwrap();
             let again = super::snapshot::Root::new(
-                snapshot.root.source.clone(),
+                snapshot.root.shared.clone(),
                 view,
                 snapshot.root.meta,
                 Default::default(),

@@ -17,7 +17,7 @@ use super::page::{ELEMENT, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
 
 /// An operation on a key.
 #[derive(Clone, Copy)]
-pub(super) enum Act<'a> {
+pub(super) enum Action<'a> {
     /// Sets the key to this value, with these element flags.
     Put(u32, &'a [u8]),
     /// Removes the key.
@@ -30,7 +30,7 @@ pub(super) enum Act<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Op<'a> {
     pub key: &'a [u8],
-    pub act: Act<'a>,
+    pub act: Action<'a>,
 }
 
 /// The root of a bucket's tree before a merge.
@@ -231,7 +231,7 @@ impl<'a> Merge<'a, '_, '_> {
     }
 
     fn fit(leaf: &Page<'a>, ops: &[Op<'a>], items: &[Item<'a>]) -> Fit {
-        if !ops.iter().all(|op| matches!(op.act, Act::Move)) || Trailer::of(leaf).is_some() {
+        if !ops.iter().all(|op| matches!(op.act, Action::Move)) || Trailer::of(leaf).is_some() {
             Fit::Usual
         } else if node_size(true, items) <= leaf.bytes.len() {
             Fit::Whole
@@ -418,20 +418,20 @@ impl<'a> Merge<'a, '_, '_> {
                 };
                 self.take(&page, at..i, &mut items)?;
                 at = i;
-                if found && !matches!(op.act, Act::Move) {
+                if found && !matches!(op.act, Action::Move) {
                     old = Some(page.entry(i)?);
                     at += 1;
                 }
             }
             match op.act {
-                Act::Move => changed = true,
-                Act::Delete => {
+                Action::Move => changed = true,
+                Action::Delete => {
                     // A bucket cannot be deleted like a key, and no caller does that.
                     check_kind(page, old.map(|e| e.flags), 0)?;
                     shrunk |= old.is_some();
                     changed |= old.is_some();
                 }
-                Act::Put(flags, value) => {
+                Action::Put(flags, value) => {
                     check_kind(page, old.map(|e| e.flags), flags)?;
                     changed = true;
                     items.push(Item { key: op.key, value, word: u64::from(flags), sum: None });

@@ -4,7 +4,7 @@
 use std::io;
 
 use super::Bucket;
-use super::bits::Bits;
+use super::bit_set::BitSet;
 use super::checksum::{Trailer, name_in};
 use super::damage::{Damage, Findings};
 use super::meta::{Meta, NO_FREELIST};
@@ -21,11 +21,11 @@ pub type KeyRows<'r> = &'r mut dyn FnMut(&[u8], &[u8]);
 /// The result of scanning the whole tree.
 pub(super) struct Reached {
     /// The pages in use, including meta pages and overflow pages.
-    pub used: Bits,
+    pub used: BitSet,
     /// Pages in use at which a branch or a leaf starts.
-    pub heads: Bits,
+    pub heads: BitSet,
     /// The first pages of the nodes that have no checksums.
-    pub bare: Bits,
+    pub bare: BitSet,
     /// The number of keys, excluding the names of buckets.
     pub keys: u64,
 }
@@ -42,9 +42,9 @@ pub(super) fn walk(
     let mut walker = Walker {
         view,
         reached: Reached {
-            used: Bits::new(meta.high),
-            heads: Bits::new(meta.high),
-            bare: Bits::new(meta.high),
+            used: BitSet::new(meta.high),
+            heads: BitSet::new(meta.high),
+            bare: BitSet::new(meta.high),
             keys: 0,
         },
         tolerated,

@@ -26,7 +26,7 @@ mod tests;
 pub use image::Crash;
 
 use cache::{Cache, MemMapping};
-use image::{Coin, Image};
+use image::{CrashDecider, Image};
 
 /// Identifies a file or directory independently of its name, like an inode number.
 type Id = u64;
@@ -92,7 +92,7 @@ impl MemDisk {
     /// crashed process do not affect the new disk.
     pub fn crash(&self, how: Crash) -> MemDisk {
         let inner = self.lock();
-        let mut coin = Coin::new(how);
+        let mut coin = CrashDecider::new(how);
         let mut nodes = inner.nodes.clone();
         for change in &inner.pending {
             if coin.keeps() {

@@ -96,7 +96,7 @@ pub enum RecordKind {
 }
 
 /// An open segment file. The WAL writer also holds its lock.
-struct Held {
+struct OpenSegment {
     name: SegmentName,
     file: Arc<dyn File>,
 }
@@ -119,7 +119,7 @@ pub struct Wal {
     noted: u64,
     /// The open segments, starting with the one that contains the oldest needed snapshot. Appends
     /// go to the last segment.
-    held: VecDeque<Held>,
+    held: VecDeque<OpenSegment>,
     /// The offset in the last segment at which `buf` will be written.
     offset: u64,
     zero_fill: ZeroFill,
@@ -171,7 +171,8 @@ impl Wal {
         let parent = parent.unwrap_or(Path::new("."));
         sync_dir_above(disk.as_ref(), parent).map_err(at(parent))?;
 
-        let held = Held { name: SegmentName { seq: 0, index: 0, path: dir.join(name) }, file };
+        let held =
+            OpenSegment { name: SegmentName { seq: 0, index: 0, path: dir.join(name) }, file };
         Ok(Wal {
             disk,
             dir: dir.into(),
@@ -326,7 +327,7 @@ impl Wal {
     /// Returns whether the current segment's path still refers to the open file. It does not if the
     /// directory was removed or replaced. The check is cheap.
     pub fn is_in_place(&self) -> io::Result<bool> {
-        let Held { name, file } = self.tail();
+        let OpenSegment { name, file } = self.tail();
         file.is_at(&name.path)
     }
 
@@ -376,7 +377,7 @@ impl Wal {
             self.options.fill,
             self.options.segment_bytes,
         );
-        let Held { name, file } = self.tail();
+        let OpenSegment { name, file } = self.tail();
         let write = || {
             let whole = self.buf.len().saturating_sub(end as usize % PAGE);
             let (pages, last) = self.buf.split_at(whole);
@@ -396,7 +397,7 @@ impl Wal {
     }
 
     fn sync_tail(&mut self) -> Result<(), WalError> {
-        let Held { name, file } = self.tail();
+        let OpenSegment { name, file } = self.tail();
         file.sync().map_err(in_file(name.path.clone()))
     }
 
@@ -404,7 +405,7 @@ impl Wal {
     /// records are synced before the new segment is renamed into place.
     fn roll(&mut self) -> Result<(), WalError> {
         self.write_out()?;
-        let Held { name, file } = self.tail();
+        let OpenSegment { name, file } = self.tail();
         let path = name.path.clone();
         let seq = name.seq + 1;
         // Truncate even if the records extend past the preallocated size. XFS then has
@@ -428,7 +429,7 @@ impl Wal {
         self.offset = self.buf.len() as u64;
         self.zero_fill.filled_to = 0;
         self.buf.clear();
-        self.held.push_back(Held { name: SegmentName { seq, index, path }, file });
+        self.held.push_back(OpenSegment { name: SegmentName { seq, index, path }, file });
         Ok(())
     }
 
@@ -437,7 +438,7 @@ impl Wal {
         self.disk.sync_dir(&self.dir).map_err(in_file(self.dir.clone()))
     }
 
-    fn tail(&self) -> &Held {
+    fn tail(&self) -> &OpenSegment {
         // `held` is never empty, because `release_to` always keeps the last segment.
         &self.held[self.held.len() - 1]
     }

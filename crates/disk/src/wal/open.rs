@@ -15,7 +15,7 @@ use etch_mutant::mutant;
 use super::read::{Position, Step};
 use super::segment::{self, SegmentName, segments};
 use super::window::{self, Ending, WINDOW, Window};
-use super::{Held, Options, RecordKind, Wal, WalError, in_file, record};
+use super::{OpenSegment, Options, RecordKind, Wal, WalError, in_file, record};
 use crate::fs::{Disk, Open};
 
 /// The number of segments that a reader opens in advance, so that a concurrent purge cannot remove
@@ -118,14 +118,14 @@ pub(super) fn open(
 ) -> Result<(Wal, Recovered), WalError> {
     let names = select(disk.as_ref(), dir, at.index())?;
     let held = names.into_iter().map(|name| open_file(disk.as_ref(), name, Open::Write));
-    let held = held.collect::<Result<Vec<Held>, WalError>>()?;
-    for Held { name, file } in &held {
+    let held = held.collect::<Result<Vec<OpenSegment>, WalError>>()?;
+    for OpenSegment { name, file } in &held {
         if !file.try_lock().map_err(in_file(name.path.clone()))? {
             return Err(WalError::Locked(name.path.clone()));
         }
     }
     let mut replay = Replay::new(at, entries);
-    let end = scan((held.len(), held.iter().map(Held::share)), |at, kind, data| {
+    let end = scan((held.len(), held.iter().map(OpenSegment::share)), |at, kind, data| {
         replay.take(at, kind, data)
     })?;
     let (recovered, tail_index) = replay.finish(end.torn.clone())?;
@@ -340,9 +340,9 @@ fn check_sequence(names: &[SegmentName]) -> Result<(), WalError> {
     }
 }
 
-fn open_file(disk: &dyn Disk, name: SegmentName, how: Open) -> Result<Held, WalError> {
+fn open_file(disk: &dyn Disk, name: SegmentName, how: Open) -> Result<OpenSegment, WalError> {
     let file = disk.open(&name.path, how).map_err(in_file(name.path.clone()))?;
-    Ok(Held { name, file })
+    Ok(OpenSegment { name, file })
 }
 
 /// Returns the number of segments, and an iterator over the opened files. The first `OPEN_AHEAD`
@@ -351,7 +351,7 @@ fn open_file(disk: &dyn Disk, name: SegmentName, how: Open) -> Result<Held, WalE
 fn files(
     disk: &dyn Disk,
     names: Vec<SegmentName>,
-) -> (usize, impl Iterator<Item = Result<Held, WalError>>) {
+) -> (usize, impl Iterator<Item = Result<OpenSegment, WalError>>) {
     let count = names.len();
     let mut names = names.into_iter();
     let open = |name| open_file(disk, name, Open::Read);
@@ -359,19 +359,19 @@ fn files(
     (count, first.into_iter().chain(names.map(open)))
 }
 
-impl Held {
+impl OpenSegment {
     fn share(&self) -> Result<Self, WalError> {
         Ok(Self { name: self.name.clone(), file: Arc::clone(&self.file) })
     }
 }
 
 /// The location of the current record, for error messages.
-struct At<'a> {
+struct Location<'a> {
     name: &'a SegmentName,
     offset: u64,
 }
 
-impl At<'_> {
+impl Location<'_> {
     fn corrupt(&self, what: &'static str) -> WalError {
         WalError::Corrupt { path: self.name.path.clone(), offset: self.offset, what }
     }
@@ -383,12 +383,12 @@ impl At<'_> {
 
 /// Goes through all records of all segments, and finds the end.
 fn scan(
-    (count, segments): (usize, impl Iterator<Item = Result<Held, WalError>>),
-    mut visit: impl FnMut(&At<'_>, RecordKind, &[u8]) -> Result<(), WalError>,
+    (count, segments): (usize, impl Iterator<Item = Result<OpenSegment, WalError>>),
+    mut visit: impl FnMut(&Location<'_>, RecordKind, &[u8]) -> Result<(), WalError>,
 ) -> Result<End, WalError> {
     let mut running = None;
     for (i, segment) in segments.enumerate() {
-        let Held { name, file } = segment?;
+        let OpenSegment { name, file } = segment?;
         let last = i + 1 == count;
         let unreadable = |error| in_file(name.path.clone())(error);
         let mut window = Window::new(file.as_ref()).map_err(unreadable)?;
@@ -396,7 +396,7 @@ fn scan(
         let mut at = 0;
         let mut heads = [RecordKind::Crc, RecordKind::Metadata].iter();
         loop {
-            let here = At { name: &name, offset: at as u64 };
+            let here = Location { name: &name, offset: at as u64 };
             let found = window.record(at, running).map_err(unreadable)?;
             // A segment is renamed into place only after its header records are synced, so a
             // missing header is corruption and not a torn write.
@@ -415,7 +415,7 @@ fn scan(
         let what = match ending {
             Ending::Clean => (bytes > 0).then_some("a frame header is missing"),
             Ending::Torn(what) => Some(what),
-            Ending::Corrupt(what) => return Err(At { name: &name, offset }.corrupt(what)),
+            Ending::Corrupt(what) => return Err(Location { name: &name, offset }.corrupt(what)),
         };
         if last {
             let torn = what.map(|what| Torn { path: name.path.clone(), offset, bytes, what });
@@ -428,7 +428,7 @@ fn scan(
 
 /// Syncs the last segment and the directory. A killed process may have left their last changes only
 /// in the page cache, but after startup they are assumed to be durable.
-fn sync_end(disk: &dyn Disk, dir: &Path, tail: &Held) -> Result<(), WalError> {
+fn sync_end(disk: &dyn Disk, dir: &Path, tail: &OpenSegment) -> Result<(), WalError> {
     mutant!(UnsyncedLogAtStart, return Ok(()));
     tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
     disk.sync_dir(dir).map_err(in_file(dir.into()))
@@ -437,7 +437,7 @@ fn sync_end(disk: &dyn Disk, dir: &Path, tail: &Held) -> Result<(), WalError> {
 /// Removes a torn tail by overwriting it with zeros, which are synced before any new record is
 /// written. Like etcd, first saves a `.broken` copy of the segment, if there is room. A crash in
 /// between leaves a tail that is torn at the same offset.
-fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalError> {
+fn cut(disk: &dyn Disk, dir: &Path, tail: &OpenSegment, end: &End) -> Result<(), WalError> {
     mutant!(TornTailKept, return Ok(()));
     if end.torn.is_none() {
         return Ok(());
@@ -487,7 +487,7 @@ impl<'e> Replay<'e> {
         }
     }
 
-    fn take(&mut self, at: &At<'_>, kind: RecordKind, data: &[u8]) -> Result<(), WalError> {
+    fn take(&mut self, at: &Location<'_>, kind: RecordKind, data: &[u8]) -> Result<(), WalError> {
         match kind {
             RecordKind::Crc => Ok(()),
             RecordKind::Metadata => match &self.metadata {
@@ -513,7 +513,7 @@ impl<'e> Replay<'e> {
         }
     }
 
-    fn entry(&mut self, at: &At<'_>, entry: Entry) -> Result<(), WalError> {
+    fn entry(&mut self, at: &Location<'_>, entry: Entry) -> Result<(), WalError> {
         let index = entry.index();
         let start = self.at.index();
         self.tail_index = index;

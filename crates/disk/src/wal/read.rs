@@ -8,7 +8,7 @@
 use etch_mutant::mutant;
 
 use super::RecordKind;
-use super::record::{self, FRAME, Raw, SECTOR};
+use super::record::{self, FRAME, RawRecord, SECTOR};
 
 const PAST_THE_END: &str = "a record goes on past the end of the file";
 const MISSING_SECTOR: &str = "a sector of a record is missing";
@@ -85,7 +85,7 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
 /// Parses a record without verifying its checksum. Only used to inject the `TornRecordAccepted`
 /// bug.
 fn unverified(record: &[u8], next: usize) -> Option<Step<'_>> {
-    record::parse(record).map(|raw| Good { crc: raw.crc, raw }.into_step(next))
+    record::parse(record).map(|raw| CheckedRecord { crc: raw.crc, raw }.into_step(next))
 }
 
 fn torn(last: bool, what: &'static str) -> Step<'static> {
@@ -93,12 +93,12 @@ fn torn(last: bool, what: &'static str) -> Step<'static> {
 }
 
 /// A record with its checksum verified.
-struct Good<'a> {
-    raw: Raw<'a>,
+struct CheckedRecord<'a> {
+    raw: RawRecord<'a>,
     crc: u32,
 }
 
-impl<'a> Good<'a> {
+impl<'a> CheckedRecord<'a> {
     fn into_step(self, next: usize) -> Step<'a> {
         let kind = match self.raw.kind {
             record::METADATA => RecordKind::Metadata,
@@ -112,14 +112,14 @@ impl<'a> Good<'a> {
 }
 
 /// Returns the record in `bytes` if its checksum is valid and it spans all of `bytes`.
-fn good(bytes: &[u8], crc: Option<u32>) -> Option<Good<'_>> {
+fn good(bytes: &[u8], crc: Option<u32>) -> Option<CheckedRecord<'_>> {
     let raw = whole(bytes, crc)?;
-    (raw.len == bytes.len()).then_some(Good { crc: raw.crc, raw })
+    (raw.len == bytes.len()).then_some(CheckedRecord { crc: raw.crc, raw })
 }
 
 /// Returns the record at the start of `bytes` if its checksum is valid, ignoring the length in the
 /// frame header.
-fn whole(bytes: &[u8], crc: Option<u32>) -> Option<Raw<'_>> {
+fn whole(bytes: &[u8], crc: Option<u32>) -> Option<RawRecord<'_>> {
     let raw = record::parse(bytes)?;
     match crc {
         // A CRC record in the middle of the WAL must equal the running checksum.

@@ -28,12 +28,12 @@ pub const SECTOR: usize = 512;
 const HEAD: usize = 96;
 
 /// A small stack buffer for encoding header fields.
-struct Small {
+struct FieldBuffer {
     bytes: [u8; HEAD],
     len: usize,
 }
 
-impl Small {
+impl FieldBuffer {
     fn new() -> Self {
         Self { bytes: [0; HEAD], len: 0 }
     }
@@ -65,7 +65,7 @@ impl Small {
 
 /// Appends an entry record to `buf`, and updates the running checksum `crc`.
 pub fn put_entry(buf: &mut Vec<u8>, crc: &mut u32, entry: &Entry) {
-    let mut head = Small::new();
+    let mut head = FieldBuffer::new();
     // The type is a protobuf `int32`, so a negative value is sign-extended to ten bytes.
     head.field(0x08, entry.r#type.map(|t| i64::from(t) as u64));
     head.field(0x10, entry.term);
@@ -80,7 +80,7 @@ pub fn put_entry(buf: &mut Vec<u8>, crc: &mut u32, entry: &Entry) {
 
 /// Appends the record of a hard state.
 pub fn put_state(buf: &mut Vec<u8>, crc: &mut u32, state: &HardState) {
-    let mut body = Small::new();
+    let mut body = FieldBuffer::new();
     body.field(0x08, state.term);
     body.field(0x10, state.vote);
     body.field(0x18, state.commit);
@@ -108,7 +108,7 @@ pub fn put_crc(buf: &mut Vec<u8>, crc: u32) {
 fn put(buf: &mut Vec<u8>, crc: &mut u32, kind: u8, head: &[u8], tail: &[u8]) {
     let size = head.len() + tail.len();
     *crc = crc32c_append(crc32c_append(*crc, head), tail);
-    let mut top = Small::new();
+    let mut top = FieldBuffer::new();
     top.len = FRAME;
     top.byte(0x08);
     top.byte(kind);
@@ -148,7 +148,7 @@ pub fn frame(header: u64) -> Option<(usize, usize)> {
 
 /// A parsed record whose payload is not yet decoded.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Raw<'a> {
+pub struct RawRecord<'a> {
     /// One of [`METADATA`] to [`SNAPSHOT`].
     pub kind: u8,
     /// The checksum of the log up to here, as the record states it.
@@ -161,7 +161,7 @@ pub struct Raw<'a> {
 
 /// Parses the record at the start of `bytes`, ignoring trailing bytes. The checksum covers only the
 /// payload, so the parser accepts only the fields that etcd writes, in etcd's order.
-pub fn parse(bytes: &[u8]) -> Option<Raw<'_>> {
+pub fn parse(bytes: &[u8]) -> Option<RawRecord<'_>> {
     let mut rest = bytes;
     let kind = u8::try_from(field(&mut rest, 0x08)?).ok()?;
     let crc = u32::try_from(field(&mut rest, 0x10)?).ok()?;
@@ -172,12 +172,12 @@ pub fn parse(bytes: &[u8]) -> Option<Raw<'_>> {
         rest = &rest[len..];
     }
     let known = (METADATA..=SNAPSHOT).contains(&kind);
-    known.then_some(Raw { kind, crc, data, len: bytes.len() - rest.len() })
+    known.then_some(RawRecord { kind, crc, data, len: bytes.len() - rest.len() })
 }
 
 /// Returns the running checksum after `raw`, or `None` if the stored checksum is wrong. For a CRC
 /// record, returns the stored value.
-pub fn verify(raw: &Raw<'_>, crc: u32) -> Option<u32> {
+pub fn verify(raw: &RawRecord<'_>, crc: u32) -> Option<u32> {
     if raw.kind == CRC {
         return Some(raw.crc);
     }

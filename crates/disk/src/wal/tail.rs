@@ -44,7 +44,7 @@ struct Cursor {
 
 /// The arguments of [`Tail::read`] that determine when enough entries have been read.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct ReadLimits {
     applied: (u64, u64),
     last: u64,
     bytes: usize,
@@ -52,7 +52,7 @@ struct Wanted {
 
 /// Why a segment is not read any further.
 #[derive(PartialEq, Eq)]
-enum Pause {
+enum ScanEnd {
     Enough,
     NoRecord,
     Gap,
@@ -87,7 +87,7 @@ impl Tail {
         last: u64,
         bytes: usize,
     ) -> Result<Vec<Entry>, WalError> {
-        let pause = self.advance(disk, Wanted { applied, last, bytes })?;
+        let pause = self.advance(disk, ReadLimits { applied, last, bytes })?;
         let mut entries = Vec::new();
         let mut size = 0;
         while self.settled.0 > 0 && self.next <= last && size < bytes {
@@ -95,7 +95,7 @@ impl Tail {
             size += size_of(&entry);
             entries.push(entry);
         }
-        if pause == Pause::Gap && entries.is_empty() {
+        if pause == ScanEnd::Gap && entries.is_empty() {
             return Err(WalError::NotFound { dir: self.dir.clone(), index: self.next });
         }
         Ok(entries)
@@ -111,9 +111,9 @@ impl Tail {
     }
 
     /// Reads records into `pending` until `wanted` is satisfied, the WAL ends, or there is a gap.
-    fn advance(&mut self, disk: &dyn Disk, wanted: Wanted) -> Result<Pause, WalError> {
+    fn advance(&mut self, disk: &dyn Disk, wanted: ReadLimits) -> Result<ScanEnd, WalError> {
         if self.has_enough(wanted) {
-            return Ok(Pause::Enough);
+            return Ok(ScanEnd::Enough);
         }
         // List the segments before reading, so that a segment with a listed successor is known to
         // be complete.
@@ -125,20 +125,20 @@ impl Tail {
                 (self.pending, self.settled) = Default::default();
                 Cursor { segment: first.clone(), offset: 0, crc: None }
             }
-            (_, None) => return Ok(Pause::Gap),
+            (_, None) => return Ok(ScanEnd::Gap),
         };
         let pause = loop {
             let path = cursor.segment.path.clone();
             let pause = match disk.open(&path, Open::Read) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Pause::Gap),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ScanEnd::Gap),
                 file => file.and_then(|file| self.scan(file.as_ref(), &mut cursor, wanted)),
             };
             let successor = all.iter().find(|segment| segment.seq == cursor.segment.seq + 1);
             match (pause.map_err(in_file(path))?, successor) {
                 // A segment's first record repeats the running checksum. If it does not match, the
                 // previous segment is truncated or damaged.
-                (Pause::NoRecord, _) if cursor.offset == 0 => break Pause::Gap,
-                (Pause::NoRecord, Some(next)) => {
+                (ScanEnd::NoRecord, _) if cursor.offset == 0 => break ScanEnd::Gap,
+                (ScanEnd::NoRecord, Some(next)) => {
                     (cursor.segment, cursor.offset) = (next.clone(), 0)
                 }
                 (pause, _) => break pause,
@@ -148,22 +148,27 @@ impl Tail {
         Ok(pause)
     }
 
-    fn scan(&mut self, file: &dyn File, cursor: &mut Cursor, wanted: Wanted) -> io::Result<Pause> {
+    fn scan(
+        &mut self,
+        file: &dyn File,
+        cursor: &mut Cursor,
+        wanted: ReadLimits,
+    ) -> io::Result<ScanEnd> {
         let mut window = Window::unloaded(file, READ_BYTES)?;
         while !self.has_enough(wanted) {
             if cursor.offset >= window.len {
-                return Ok(Pause::NoRecord);
+                return Ok(ScanEnd::NoRecord);
             }
             let found = window.record(cursor.offset, cursor.crc)?;
             let Some(Step::Record { kind, data, crc, next }) = found else {
-                return Ok(Pause::NoRecord);
+                return Ok(ScanEnd::NoRecord);
             };
             if self.take(kind, data).is_none() {
-                return Ok(Pause::Gap);
+                return Ok(ScanEnd::Gap);
             }
             (cursor.offset, cursor.crc) = (next, Some(crc));
         }
-        Ok(Pause::Enough)
+        Ok(ScanEnd::Enough)
     }
 
     /// Processes one record. Returns `None` if the record does not continue the pending entries.
@@ -202,7 +207,10 @@ impl Tail {
         Some(())
     }
 
-    fn has_enough(&mut self, Wanted { applied: (index, term), last, bytes }: Wanted) -> bool {
+    fn has_enough(
+        &mut self,
+        ReadLimits { applied: (index, term), last, bytes }: ReadLimits,
+    ) -> bool {
         // By raft's log matching property, if the applied entry is in the WAL, all entries before
         // it are final.
         if self.term_of(index) == Some(term) {

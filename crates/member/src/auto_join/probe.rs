@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_auto_join::{Answer, Roster, STATUS_PATH};
+use etch_auto_join::{ProbeResult, Roster, STATUS_PATH};
 use etch_config::{Config, Mode};
 use etch_raft_transport::{CallLimits, Client};
 use futures_util::future::join_all;
@@ -44,11 +44,11 @@ impl Probers {
 }
 
 /// Asks these peer URLs for their status, all at once. The answers have the same order.
-pub async fn probe(peers: &Client, urls: &[String], config: &Config) -> Vec<Answer> {
+pub async fn probe(peers: &Client, urls: &[String], config: &Config) -> Vec<ProbeResult> {
     let timeout = Duration::from_millis(config.election_timeout).max(MIN_TIMEOUT);
 
     let answers = join_all(urls.iter().map(|url| status(peers, url, timeout, config))).await;
-    answers.into_iter().map(|answer| answer.unwrap_or_else(Answer::Silent)).collect()
+    answers.into_iter().map(|answer| answer.unwrap_or_else(ProbeResult::Silent)).collect()
 }
 
 async fn status(
@@ -56,7 +56,7 @@ async fn status(
     url: &str,
     timeout: Duration,
     config: &Config,
-) -> Result<Answer, String> {
+) -> Result<ProbeResult, String> {
     let mut request = Request::get(STATUS_PATH);
     if let Some(own) =
         config.initial_advertise_peer_urls.first().filter(|_| config.mode() == Mode::AutoJoin)
@@ -69,11 +69,11 @@ async fn status(
     let answer = answer.map_err(|why| why.to_string())?;
     match answer.status() {
         StatusCode::OK => serde_json::from_slice(answer.body())
-            .map(Answer::Etch)
+            .map(ProbeResult::Etch)
             .map_err(|why| format!("{url}{STATUS_PATH}: {why}")),
         StatusCode::NOT_FOUND => {
             let running = ask::members(peers, url, timeout).await.map_err(|(_, why)| why)?;
-            Ok(Answer::Etcd(Roster { cluster: running.cluster, members: running.members }))
+            Ok(ProbeResult::Etcd(Roster { cluster: running.cluster, members: running.members }))
         }
         other => Err(format!("{url}{STATUS_PATH}: {other}")),
     }

@@ -12,8 +12,8 @@ use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use etch_os::logging::Logger;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::corruption::{
-    Answer, Compared, PeerHash, Witnesses, compare, corrupt_members, differing, has_compared,
-    unchecked,
+    CompactionCheck, MemberHash, PeerHash, Witnesses, compare, corrupt_members, differing,
+    has_compared, unchecked,
 };
 use etch_raft_transport::{BoxError, CallLimits, Client};
 use etch_state::mvcc::{HashKv, IsCanceled, ReadError, Store};
@@ -38,7 +38,7 @@ pub(super) struct HashClient<'a> {
 
 impl HashClient<'_> {
     /// The hashes of these members at a revision. They are asked concurrently, so that their timeouts do not add up.
-    async fn fetch_all(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<Answer> {
+    async fn fetch_all(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<MemberHash> {
         let mut answers = Vec::new();
         let fetched = join_all(members.iter().map(|(_, urls)| self.fetch(urls, revision))).await;
         for ((id, _), answer) in members.iter().zip(fetched) {
@@ -217,10 +217,10 @@ pub async fn monitor_compactions(member: Arc<Member>, interval: Duration) {
             compared += 1;
             let answers = hash_client(&member).fetch_all(&others, ours.hash_revision).await;
             match compare(&witnesses(&member), &ours, &answers) {
-                Compared::Equal => checked = checked.max(ours.hash_revision),
+                CompactionCheck::Equal => checked = checked.max(ours.hash_revision),
                 // Try the hash of an older compaction, which all members may still have.
-                Compared::Incomplete => continue,
-                Compared::Corrupt(members) => {
+                CompactionCheck::Incomplete => continue,
+                CompactionCheck::Corrupt(members) => {
                     for corrupt in members {
                         raise(&member, corrupt).await;
                     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use etch_api::Error;
 use etch_disk::fs::{Disk, Open, read_all};
 use etch_os::{log_error, log_info, log_warn};
-use etch_raft_node::corruption::{Meeting, Revisions, meeting};
+use etch_raft_node::corruption::{DataMatch, Revisions, compare_initial_data};
 use etch_state::mvcc::HashKv;
 
 use super::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer, raise};
@@ -145,13 +145,13 @@ impl Comparer<'_> {
         let peer = format!("{id:x}");
         let log = &member.log;
         match found {
-            Some((Meeting::Equal, _)) => {
+            Some((DataMatch::Equal, _)) => {
                 log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);
                 return true;
             }
             // An alarm stops all writes, so a single stale read on either side must not cause one.
-            Some((Meeting::Different, _)) if pending.differences == 0 => pending.differences = 1,
-            Some((Meeting::Different, theirs)) => {
+            Some((DataMatch::Different, _)) if pending.differences == 0 => pending.differences = 1,
+            Some((DataMatch::Different, theirs)) => {
                 log_error!(
                     log,
                     "this member and another began with different data; restore the same snapshot on all members",
@@ -163,7 +163,7 @@ impl Comparer<'_> {
                 // corrupt. The majority may be the members that have started empty.
                 pending.has_alarm = raise(member, 0).await;
             }
-            Some((Meeting::Unknown, _)) | None => pending.differences = 0,
+            Some((DataMatch::Unknown, _)) | None => pending.differences = 0,
         }
         pending.due = Instant::now() + pending.backoff;
         pending.backoff = (pending.backoff * 2).min(BACKOFF_MAX);
@@ -184,7 +184,7 @@ impl Comparer<'_> {
 
     /// Compares the hashes at revision `before`. Returns the result and the other member's revision
     /// as text for the log. `None` if a step has failed.
-    async fn compare(&mut self, urls: &[String], before: i64) -> Option<(Meeting, String)> {
+    async fn compare(&mut self, urls: &[String], before: i64) -> Option<(DataMatch, String)> {
         let member = self.member;
         let theirs = match (HashClient { time: HASH_TIMEOUT, ..hash_client(member) })
             .fetch(urls, before)
@@ -192,7 +192,7 @@ impl Comparer<'_> {
         {
             Ok(theirs) => theirs,
             Err(error) if error.downcast_ref() == Some(&Error::FutureRev) => {
-                return Some((Meeting::Different, format!("below {before}")));
+                return Some((DataMatch::Different, format!("below {before}")));
             }
             Err(_) => return None,
         };
@@ -206,8 +206,8 @@ impl Comparer<'_> {
             Some(ours) => ours,
             None => hash(&member.store, before).await?,
         };
-        let found = meeting(revisions, &ours, &theirs);
-        self.hashed = (found == Meeting::Equal).then_some(ours);
+        let found = compare_initial_data(revisions, &ours, &theirs);
+        self.hashed = (found == DataMatch::Equal).then_some(ours);
         Some((found, theirs.current_revision.to_string()))
     }
 }

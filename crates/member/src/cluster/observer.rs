@@ -8,7 +8,7 @@ use std::time::Duration;
 use etch_config::Config;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::comparison::Verdict;
-use etch_raft_node::corruption::{Meeting, observer_members};
+use etch_raft_node::corruption::{DataMatch, observer_members};
 use etch_state::members::Member as MemberRow;
 use tokio::time::sleep;
 
@@ -61,26 +61,26 @@ async fn difference(member: &Member, interval: Duration) -> &'static str {
     loop {
         sleep(interval).await;
         let mut finding = compare(member).await;
-        if finding == Meeting::Different {
+        if finding == DataMatch::Different {
             // Replacing the data costs the leader a snapshot, so a single race must not cause it.
             let again = compare(member).await;
-            finding = if again == finding { finding } else { Meeting::Unknown };
+            finding = if again == finding { finding } else { DataMatch::Unknown };
         }
         let verdict = member.comparison.judge().verdict();
         match finding {
-            Meeting::Equal if verdict == Verdict::Confirmed => {
+            DataMatch::Equal if verdict == Verdict::Confirmed => {
                 log_info!(member.log, "compared this observer with a voter; they are equal")
             }
             // The `compare` module has already reported the data difference, or integrity checks
             // are off.
-            Meeting::Equal if verdict != Verdict::Unknown || !member.integrity().is_on => {}
-            Meeting::Equal | Meeting::Unknown => {
+            DataMatch::Equal if verdict != Verdict::Unknown || !member.integrity().is_on => {}
+            DataMatch::Equal | DataMatch::Unknown => {
                 log_warn!(member.log, "failed to compare this observer with the voters")
             }
             // The observer was promoted meanwhile. The data of a voter is replaced only on stronger
             // evidence.
             _ if !member.view.is_observer() => {}
-            Meeting::Different => {
+            DataMatch::Different => {
                 return "its member list differs from that of the voters; --max-learners must be the same on all members";
             }
         }
@@ -88,9 +88,9 @@ async fn difference(member: &Member, interval: Duration) -> &'static str {
 }
 
 /// Asks one voter after another until the result is clear.
-async fn compare(member: &Member) -> Meeting {
+async fn compare(member: &Member) -> DataMatch {
     if member.linearize().await.is_err() {
-        return Meeting::Unknown;
+        return DataMatch::Unknown;
     }
     let members = member_ids(member);
     let voters: Vec<_> = member.members().iter().filter(|m| !m.is_learner).cloned().collect();
@@ -98,14 +98,14 @@ async fn compare(member: &Member) -> Meeting {
     for voter in &voters {
         answers.extend(fetch(member, &voter.peer_urls).await);
         let finding = observer_members(&members, &answers, voters.len());
-        if finding != Meeting::Unknown {
+        if finding != DataMatch::Unknown {
             // The members may have changed since this one has read its list.
-            let is_valid = finding != Meeting::Different
+            let is_valid = finding != DataMatch::Different
                 || member.linearize().await.is_ok() && member_ids(member) == members;
-            return if is_valid { finding } else { Meeting::Unknown };
+            return if is_valid { finding } else { DataMatch::Unknown };
         }
     }
-    Meeting::Unknown
+    DataMatch::Unknown
 }
 
 fn member_ids(member: &Member) -> BTreeSet<u64> {

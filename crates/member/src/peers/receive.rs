@@ -153,7 +153,7 @@ mod tests {
     use crate::peers::low_priority::NICE;
     use etch_config::Config;
 
-    type Answer = etch_raft_node::driver::Answer<Result<bool, etch_raft_node::Refusal>>;
+    type Callback = etch_raft_node::driver::Callback<Result<bool, etch_raft_node::Refusal>>;
 
     /// A body with a database in it.
     fn body(database: &[u8]) -> SnapshotBody {
@@ -164,7 +164,7 @@ mod tests {
 
     /// Receives a snapshot until it is done or the node gets an `Install` command, whose callback
     /// is returned as `Err`. The transfer is then dropped, as if the sender had disconnected.
-    fn receive(receiver: &Receiver, message: &Message, database: &[u8]) -> Result<(), Answer> {
+    fn receive(receiver: &Receiver, message: &Message, database: &[u8]) -> Result<(), Callback> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut body = body(database);
         runtime.block_on(async {

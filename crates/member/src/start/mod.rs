@@ -46,7 +46,7 @@ impl<'a> Startup<'a> {
     ) -> Result<Self, StartError> {
         let disk = disk(config);
         let recovery = recovery(config, memory)?;
-        let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
+        let is_new = recovery.has_no_cluster(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
         if is_new && config.mode().is_member() {
             report::data_nearby(config, disk.as_ref(), log);
@@ -123,7 +123,8 @@ impl<'a> Startup<'a> {
         }
         let may_force = |identity: Identity, others: &[MemberRow]| {
             let client = Client::new(self.dialer.clone());
-            join::check_no_leader(self.config, &client, identity.cluster, others, self.log).map_err(anyhow::Error::msg)
+            join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
+                .map_err(anyhow::Error::msg)
         };
         self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
     }

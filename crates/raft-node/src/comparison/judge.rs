@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use etch_mutant::mutant;
 
-use super::{Answer, Compared, Copied, Part};
+use super::{Compared, ComparisonResponse, Copied, Part};
 
 /// Rounds in a row in which all other voters must agree against a member before it replaces its
 /// data. The delay also gives the other voters time to log the keys that differ.
@@ -56,7 +56,7 @@ pub struct Round {
     /// Set if this member's data was an unverified snapshot when the round began.
     pub copied: Option<Copied>,
     /// The answers of other voters.
-    pub answers: BTreeMap<u64, Answer>,
+    pub answers: BTreeMap<u64, ComparisonResponse>,
 }
 
 impl Compared {

@@ -59,7 +59,7 @@ pub struct Compared {
 
 /// A voter's response to a comparison request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct ComparisonResponse {
     /// One result for each digest in the request for which the voter has a digest at the same
     /// index.
     pub compared: Vec<Compared>,
@@ -72,12 +72,12 @@ pub struct Answer {
 }
 
 /// The digests that a member sends, newest first.
-pub fn question(digests: &Digests) -> Vec<Digest> {
+pub fn digests_to_compare(digests: &Digests) -> Vec<Digest> {
     [digests.latest()].into_iter().chain(digests.checkpoint()).collect()
 }
 
-/// Compares the digests of a [`question`] with this member's.
-pub fn answer(question: &[Digest], digests: &Digests, origin: &Origin) -> Answer {
+/// Compares another member's [`digests_to_compare`] with this member's digests.
+pub fn respond(requested: &[Digest], digests: &Digests, origin: &Origin) -> ComparisonResponse {
     let compare = |theirs: &Digest| {
         let Digest { index, revision, keys, leases, users, members } = digests.at(theirs.index)?;
         let parts = [
@@ -99,8 +99,8 @@ pub fn answer(question: &[Digest], digests: &Digests, origin: &Origin) -> Answer
     };
     // Read the `copied` marker last, because the marker is set before a snapshot changes the
     // digests.
-    Answer {
-        compared: question.iter().take(2).filter_map(compare).collect(),
+    ComparisonResponse {
+        compared: requested.iter().take(2).filter_map(compare).collect(),
         copied: origin.get(),
         is_outvoted: false,
     }

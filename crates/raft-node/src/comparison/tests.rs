@@ -37,7 +37,7 @@ fn round(voters: &[u64], sender: u64, answers: &[(u64, char, u64)]) -> Round {
         });
         (
             id,
-            Answer {
+            ComparisonResponse {
                 compared: Vec::from_iter(compared),
                 copied: copy_of(sender),
                 is_outvoted: data == '!',
@@ -224,7 +224,7 @@ impl Replica {
 
     fn compare(&self, asks: &Self) -> Compared {
         let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/"));
-        answer(&question(asks.1.digests()), self.1.digests(), &origin).compared.remove(0)
+        respond(&digests_to_compare(asks.1.digests()), self.1.digests(), &origin).compared.remove(0)
     }
 }
 

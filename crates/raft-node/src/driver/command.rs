@@ -13,7 +13,7 @@ use etch_state::version::Version;
 use crate::{Caller, Done, Node, Output, RaftStatus, Refusal, replica};
 
 /// A callback for a result that is known as soon as its command is handled.
-pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
+pub type Callback<T> = Box<dyn FnOnce(T) + Send>;
 
 /// An input of the node. It has no `Debug`, as it can contain password hashes.
 pub enum Command<T> {
@@ -34,9 +34,9 @@ pub enum Command<T> {
     /// Tell the caller when all applied changes are in the B+tree.
     CommitAll(T),
     /// Transfer the leadership to this voter.
-    TransferLeader(u64, Answer<Result<(), Error>>),
+    TransferLeader(u64, Callback<Result<(), Error>>),
     /// Report raft's state.
-    Status(Answer<RaftStatus>),
+    Status(Callback<RaftStatus>),
     /// A raft message from another member. Messages may be late, repeated or out of order.
     Step(Box<Message>),
     /// The reachable members, each with the time at which its connection was established.
@@ -53,7 +53,7 @@ pub enum Command<T> {
         delivered: bool,
     },
     /// The leader's snapshot and its database. The answer says whether the node takes them.
-    Install(Box<Message>, Box<Incoming>, Answer<Result<bool, Refusal>>),
+    Install(Box<Message>, Box<Incoming>, Callback<Result<bool, Refusal>>),
     /// Makes a read replica follow the source on the connection with this link number.
     Follow(u64),
     /// A message from a read replica or from this replica's source, with the link number.
@@ -151,8 +151,8 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::ConfirmRenewal(lease, caller) => node.confirm_renewal(lease, caller),
         Command::CheckLearner(learner, caller) => node.check_learner(learner, caller),
         Command::CommitAll(caller) => node.commit_all(caller),
-        Command::TransferLeader(to, answer) => answer(node.transfer_leadership(to)),
-        Command::Status(answer) => answer(node.raft_status()),
+        Command::TransferLeader(to, callback) => callback(node.transfer_leadership(to)),
+        Command::Status(callback) => callback(node.raft_status()),
         Command::Step(message) => {
             let from = message.from();
             node.step(*message).map_err(|refusal| (from, refusal))?;
@@ -161,7 +161,9 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::Unreachable(member) => node.unreachable(member),
         Command::ProcessEnded(member) => node.process_ended(member),
         Command::SnapshotSent { member, delivered } => node.snapshot_sent(member, delivered),
-        Command::Install(message, incoming, answer) => answer(node.install(*message, *incoming)),
+        Command::Install(message, incoming, callback) => {
+            callback(node.install(*message, *incoming))
+        }
         Command::Follow(link) => node.follow(link),
         Command::Link(link, message) => node.step_link(link, *message),
         Command::LinkClosed(link) => node.link_closed(link),

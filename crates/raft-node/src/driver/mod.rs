@@ -28,7 +28,7 @@ mod log_writer;
 use etch_api::pb::raftpb;
 use etch_disk::snap::{self, MemberRecord};
 
-pub use command::{Answer, Command, Idle, TurnResult, turn};
+pub use command::{Callback, Command, Idle, TurnResult, turn};
 pub use committer::{CommitStep, Committer};
 pub use installer::{Download, InstallStep, Installer};
 pub use log_writer::{LogStep, LogWriter};

@@ -63,11 +63,11 @@ impl Recovery {
         Ok(offline::consistent_index(&database)? == 0 && offline::latest_revision(&database)? == 0)
     }
 
-    /// Whether there is a WAL, other than that of an interrupted [`Recovery::found`]. A directory that cannot be read is
+    /// Whether there is a WAL, other than that of an interrupted [`Recovery::create_cluster`]. A directory that cannot be read is
     /// an error, so that it is not mistaken for a lost WAL.
     pub(super) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         match wal::segments(disk, &self.wal_dir) {
-            Ok(segments) => Ok(!segments.is_empty() && !self.is_half_founded(disk)),
+            Ok(segments) => Ok(!segments.is_empty() && !self.is_half_created(disk)),
             Err(WalError::Io { error, .. }) if is_absent(&error) => Ok(false),
             Err(error) => Err(error.into()),
         }

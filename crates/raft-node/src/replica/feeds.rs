@@ -14,7 +14,7 @@ use super::message::{End, Heartbeat, Message, Resume, hash};
 use super::transit::Transit;
 use crate::node::Node;
 use crate::policy::send_window::SendWindow;
-use crate::reads::{Asker, PeerRead};
+use crate::reads::{PeerRead, Requester};
 use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_READS_MAX, FEED_RETENTION_MS};
 use crate::{Caller, convert, wire};
 
@@ -140,7 +140,7 @@ impl<T: Caller> Node<T> {
             (Message::Read(id), Some(_)) => {
                 let id = Bytes::copy_from_slice(&id.to_be_bytes());
                 mutant!(ReplicaReadsUnconfirmed, self.feeds.confirm(link, &id, applied));
-                self.reads.push_peer(PeerRead { from: Asker::Replica(link), id });
+                self.reads.push_peer(PeerRead { from: Requester::Replica(link), id });
             }
             // The link has ended, and its driver has yet to close it.
             _ => {}

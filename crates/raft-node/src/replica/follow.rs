@@ -6,7 +6,7 @@ use etch_api::pb::raftpb;
 use raft::eraftpb::{self, MessageType};
 
 use super::message::{End, Message, Resume, hash};
-use crate::comparison::question;
+use crate::comparison::digests_to_compare;
 use crate::node::Node;
 use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS, FEED_PROPOSAL_BYTES_MAX};
 use crate::{Caller, wire};
@@ -18,14 +18,14 @@ const NO_LEADER: u64 = u64::MAX;
 /// The state of a replica.
 #[derive(Default)]
 pub(crate) struct Follower {
-    source: Option<Source>,
+    source: Option<SourceLink>,
     /// Ticks since a source with a leader was last heard. A change of source within the election
     /// timeout is invisible to clients.
     silent_ticks: u64,
 }
 
 #[derive(Default)]
-struct Source {
+struct SourceLink {
     link: u64,
     since_ms: u64,
     stage: Stage,
@@ -78,7 +78,7 @@ impl<T: Caller> Node<T> {
     /// Makes a replica follow the source behind this link. The previous link must be closed.
     pub fn follow(&mut self, link: u64) {
         if let Some(follower) = &mut self.follower {
-            follower.source = Some(Source { link, since_ms: self.now_ms, ..<_>::default() });
+            follower.source = Some(SourceLink { link, since_ms: self.now_ms, ..<_>::default() });
         }
     }
 
@@ -189,8 +189,9 @@ impl<T: Caller> Node<T> {
     /// Sends the source the proposals and read-index requests that raft has addressed to the
     /// leader.
     pub(crate) fn send_to_source(&mut self, messages: Vec<eraftpb::Message>) {
-        let Some(Follower { source: Some(source @ Source { stage: Stage::Follows, .. }), .. }) =
-            &mut self.follower
+        let Some(Follower {
+            source: Some(source @ SourceLink { stage: Stage::Follows, .. }), ..
+        }) = &mut self.follower
         else {
             return;
         };
@@ -231,7 +232,7 @@ impl<T: Caller> Node<T> {
             }
             Stage::Follows if is_due && index > source.acknowledged || ticks >= FEED_ACK_TICKS => {
                 (source.acknowledged, source.unacknowledged) = (index, Unacknowledged::default());
-                Message::Ack { time_ms, index, digests: question(self.state.digests()) }
+                Message::Ack { time_ms, index, digests: digests_to_compare(self.state.digests()) }
             }
             _ => return,
         };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_auto_join::health::{Replica, Vitals};
-use etch_auto_join::{Answer, Evidence, Integrity, Judgment, Row, State, Survey, judge};
+use etch_auto_join::{Evidence, Integrity, Judgment, ProbeResult, Row, State, Survey, judge};
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
@@ -113,7 +113,8 @@ impl Cluster {
 
         // For each member, choose the first peer URL that responded.
         let mut wanted: BTreeMap<&String, Option<&Row>> = BTreeMap::new();
-        let is_silent = |url: &&String| matches!(survey.answers.get(*url), Some(Answer::Silent(_)));
+        let is_silent =
+            |url: &&String| matches!(survey.answers.get(*url), Some(ProbeResult::Silent(_)));
         for row in &rows {
             wanted.extend(row.peer_urls.iter().min_by_key(is_silent).map(|url| (url, Some(row))));
         }
@@ -160,7 +161,7 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
         ..Line::default()
     };
     match survey.answers.get(url) {
-        Some(Answer::Etch(status)) => {
+        Some(ProbeResult::Etch(status)) => {
             (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
             line.reason.clone_from(&status.reason);
             if !matches!(status.state, State::Voter | State::Learner) {
@@ -175,7 +176,7 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
                 };
             }
         }
-        Some(Answer::Etcd(_)) => {
+        Some(ProbeResult::Etcd(_)) => {
             #[derive(Deserialize)]
             struct Versions {
                 etcdserver: String,
@@ -183,7 +184,7 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
             let versions: Option<Versions> = page(member, url, "/version").await;
             (line.program, line.version) = (Some("etcd"), versions.map(|v| v.etcdserver));
         }
-        Some(Answer::Silent(why)) => line.reason = Some(why.clone()),
+        Some(ProbeResult::Silent(why)) => line.reason = Some(why.clone()),
         None => {}
     }
     line

@@ -127,7 +127,8 @@ async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
 
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
-    let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(|why| bad(why.to_string()))?;
+    let query = InitQuery::parse(head.uri.query().unwrap_or_default())
+        .map_err(|why| bad(why.to_string()))?;
     let root_password = match query.enables_auth {
         false => None,
         true => {

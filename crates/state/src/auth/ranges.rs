@@ -71,9 +71,9 @@ impl Node {
 }
 
 /// The contiguous union of the spans that a search has visited.
-struct Seen<'a>(Option<Span<'a>>);
+struct VisitedSpan<'a>(Option<Span<'a>>);
 
-impl<'a> Seen<'a> {
+impl<'a> VisitedSpan<'a> {
     /// Extends the union by `next`. Returns `false` if there is a gap before `next`.
     fn add(&mut self, next: Span<'a>) -> bool {
         let Some(seen) = &mut self.0 else {
@@ -114,7 +114,7 @@ impl Ranges {
             end => end,
         };
         let asked = Span { start: key, end };
-        let mut seen = Seen(None);
+        let mut seen = VisitedSpan(None);
         let whole = self.search(self.root, asked, &mut seen);
         let reaches =
             |seen: Span<'_>| order(seen.end, end).is_ge() && order(seen.start, key).is_le();
@@ -137,7 +137,7 @@ impl Ranges {
     }
 
     /// Visits the spans that overlap `asked`, in order, until there is a gap.
-    fn search<'s>(&'s self, at: u32, asked: Span<'_>, seen: &mut Seen<'s>) -> bool {
+    fn search<'s>(&'s self, at: u32, asked: Span<'_>, seen: &mut VisitedSpan<'s>) -> bool {
         let Some(node) = self.nodes.get(at as usize) else { return true };
         let [left, right] = node.children;
         match asked.side_of(node.span()) {

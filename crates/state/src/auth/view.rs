@@ -33,7 +33,7 @@ pub enum Access {
 
 /// The combined permissions of a user's roles.
 #[derive(Clone, Debug, Default)]
-struct Granted {
+struct Permissions {
     read: Ranges,
     write: Ranges,
 }
@@ -42,7 +42,7 @@ struct Granted {
 #[derive(Clone)]
 pub struct User {
     pub(super) row: authpb::User,
-    granted: Granted,
+    granted: Permissions,
     /// The auth revision at which the user was added or last changed password. It is not stored: a
     /// user loaded from the file gets the file's auth revision.
     password_revision: u64,
@@ -125,7 +125,8 @@ impl View {
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
-            let user = User { row, granted: Granted::default(), password_revision: view.revision };
+            let user =
+                User { row, granted: Permissions::default(), password_revision: view.revision };
             view.users.insert(name(key, "user")?, Arc::new(user));
         }
         view.merge_permissions();
@@ -297,7 +298,7 @@ impl View {
     }
 }
 
-fn granted(names: &[String], roles: &BTreeMap<Box<str>, Arc<authpb::Role>>) -> Granted {
+fn granted(names: &[String], roles: &BTreeMap<Box<str>, Arc<authpb::Role>>) -> Permissions {
     let permissions: Vec<&authpb::Permission> = names
         .iter()
         .filter_map(|name| roles.get(&**name))
@@ -309,5 +310,5 @@ fn granted(names: &[String], roles: &BTreeMap<Box<str>, Arc<authpb::Role>>) -> G
         };
         Ranges::merge(permissions.iter().filter(has).map(|p| (&p.key, &p.range_end)))
     };
-    Granted { read: of(Type::Read), write: of(Type::Write) }
+    Permissions { read: of(Type::Read), write: of(Type::Write) }
 }

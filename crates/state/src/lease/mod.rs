@@ -85,7 +85,7 @@ pub struct Lessor {
     leader: Mutex<Leader>,
     /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
-    ends: Mutex<Ends>,
+    ends: Mutex<Revocations>,
     /// Whether `ends` has an unpublished revocation.
     ending: AtomicBool,
     counts: Counts,
@@ -93,7 +93,7 @@ pub struct Lessor {
 
 /// Revocations in progress. For readers a lease ends only when the deletion of its keys is published.
 #[derive(Default)]
-struct Ends {
+struct Revocations {
     /// The waiters for the revocation of each expired lease.
     waiters: BTreeMap<i64, Vec<Arc<dyn Wake>>>,
     /// Revoked by the batch that is being applied.
@@ -207,7 +207,7 @@ impl Lessor {
         }
         let mut ends = lock(&self.ends);
         self.ending.store(false, Ordering::Release);
-        let Ends { waiters, unpublished } = &mut *ends;
+        let Revocations { waiters, unpublished } = &mut *ends;
         let ended = unpublished.drain(..).filter_map(|id| waiters.remove(&id));
         let woken: Vec<_> = ended.flatten().collect();
         drop(ends);

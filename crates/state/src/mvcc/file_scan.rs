@@ -16,7 +16,7 @@ use etch_disk::backend::{Bucket, Snapshot};
 
 use super::Revision;
 use super::hash::{HashKv, Hasher};
-use super::load::Marks;
+use super::load::CompactionMarks;
 use super::read::ReadError;
 use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
@@ -91,9 +91,9 @@ impl Hash for Id {
 
 /// The identity hasher, for values that are hashes already.
 #[derive(Default)]
-struct Hashed(u64);
+struct IdentityHasher(u64);
 
-impl std::hash::Hasher for Hashed {
+impl std::hash::Hasher for IdentityHasher {
     fn write(&mut self, _: &[u8]) {
         unreachable!("an id is written as one number");
     }
@@ -107,7 +107,7 @@ impl std::hash::Hasher for Hashed {
     }
 }
 
-type Table<V> = HashMap<Id, V, BuildHasherDefault<Hashed>>;
+type Table<V> = HashMap<Id, V, BuildHasherDefault<IdentityHasher>>;
 
 /// A value for the newest change of each key of one pass.
 struct Newest<V> {
@@ -267,7 +267,7 @@ impl Stretch {
 pub struct FileScan {
     snapshot: Snapshot,
     room: usize,
-    marks: Marks,
+    marks: CompactionMarks,
     newest: i64,
 }
 
@@ -277,7 +277,7 @@ impl FileScan {
     /// # Errors
     /// The file is damaged.
     pub fn new(snapshot: Snapshot, room: usize) -> io::Result<Self> {
-        let marks = Marks::read(&Tree::new(snapshot.clone()))?;
+        let marks = CompactionMarks::read(&Tree::new(snapshot.clone()))?;
         let mut rows = snapshot.cursor(Bucket::Key)?;
         let last = rows.last()?.map(|(key, value)| Row::read(key, value)).transpose()?;
         let newest = marks.newest(last.map_or(1, |row| row.revision.main.max(1)));

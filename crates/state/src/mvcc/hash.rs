@@ -82,14 +82,14 @@ fn after(revision: Revision) -> Revision {
 }
 
 /// What a compaction keeps of the versions at or below some revision.
-struct Kept {
+struct KeptVersions {
     /// The revisions of the kept versions, in ascending order.
     revisions: Vec<Revision>,
     /// Whether any version is kept, even one above the compacted revision.
     any: bool,
 }
 
-impl Kept {
+impl KeptVersions {
     /// If nothing is kept, etcd hashes everything.
     fn contains(&self, revision: Revision) -> bool {
         !self.any || self.revisions.binary_search(&revision).is_ok()
@@ -214,9 +214,9 @@ impl Store {
         hashes.drain(..surplus);
     }
 
-    fn kept(&self, view: &Pinned<'_>, to: i64) -> io::Result<Kept> {
+    fn kept(&self, view: &Pinned<'_>, to: i64) -> io::Result<KeptVersions> {
         let compacted = view.compact_revision();
-        let mut kept = Kept { revisions: Vec::new(), any: false };
+        let mut kept = KeptVersions { revisions: Vec::new(), any: false };
         if compacted < 0 {
             return Ok(kept);
         }

@@ -33,14 +33,14 @@ pub struct Loaded {
 
 /// The compaction revisions in the bucket `meta`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Marks {
+pub(super) struct CompactionMarks {
     /// The revision of the last requested compaction.
     pub scheduled: Option<i64>,
     /// The revision of the last completed compaction.
     pub finished: Option<i64>,
 }
 
-impl Marks {
+impl CompactionMarks {
     pub fn read(tree: &Tree) -> io::Result<Self> {
         let scheduled = tree.meta_revision(SCHEDULED)?;
         Ok(Self { scheduled, finished: tree.meta_revision(FINISHED)? })
@@ -69,7 +69,7 @@ pub(crate) struct Content {
     index: Index,
     revision: i64,
     attachments: Vec<(Bytes, i64)>,
-    marks: Marks,
+    marks: CompactionMarks,
     unknown: BTreeMap<Revision, Bytes>,
 }
 
@@ -125,7 +125,7 @@ impl Rows {
 impl Content {
     /// Builds the in-memory content from a database snapshot and its collected rows.
     pub fn new(snapshot: Snapshot, rows: Rows) -> io::Result<Self> {
-        let marks = Marks::read(&Tree::new(snapshot))?;
+        let marks = CompactionMarks::read(&Tree::new(snapshot))?;
         if let Some(error) = rows.damage {
             return Err(error);
         }
@@ -186,7 +186,7 @@ pub(crate) fn schedule_compaction(batch: &mut Batch, at: i64) {
 
 /// The revision of the store in a file whose newest row has the revision `last`.
 pub(crate) fn stored_revision(snapshot: &Snapshot, last: i64) -> io::Result<i64> {
-    Ok(Marks::read(&Tree::new(snapshot.clone()))?.newest(last))
+    Ok(CompactionMarks::read(&Tree::new(snapshot.clone()))?.newest(last))
 }
 
 impl Store {

@@ -13,7 +13,7 @@ use etch_api::pb::raftpb::Entry;
 use etch_disk::backend::{Backend, Batch, Bucket, Damage, Snapshot};
 
 use super::index::Walked;
-use super::load::{FINISHED, Marks, SCHEDULED};
+use super::load::{CompactionMarks, FINISHED, SCHEDULED};
 use super::store::put_meta_revision;
 use super::tree::{Tree, revision_of};
 use super::{KeyValue, Paging, Revision, Store, View as _, WALK, resolve};
@@ -91,7 +91,7 @@ pub fn from_files(
     state.is_detached = true;
     // A gap up to the compacted revision makes no key doubtful: the compaction has removed the
     // versions that the lost changes replaced.
-    let compacted = Marks::read(&Tree::new(root.clone()))?.finished.unwrap_or(0);
+    let compacted = CompactionMarks::read(&Tree::new(root.clone()))?.finished.unwrap_or(0);
     let last_gap = losses.gaps.last().filter(|(_, to)| *to > compacted);
     let doubtful_until = last_gap.map_or(0, |(from, _)| *from);
     let commit = |state: &mut State| {

@@ -278,7 +278,7 @@ impl Selection {
         unknown.map_or(Ok(()), |at| view.store().unknown.check(at))?;
         (self.count, self.passed) = (count, passed);
         self.add(block);
-        Ok(self.found(view, query, walked))
+        Ok(self.phase_after_walk(view, query, walked))
     }
 
     /// Collects keys for a custom order.
@@ -328,11 +328,11 @@ impl Selection {
             self.heads.push(Reverse((first.rank.clone(), self.runs.len())));
             self.runs.push(run.into_iter());
         }
-        Ok(self.found(view, query, walked))
+        Ok(self.phase_after_walk(view, query, walked))
     }
 
     /// The next phase after a step that has collected keys.
-    fn found(&mut self, view: &impl View, query: Query<'_>, walked: Walked) -> Phase {
+    fn phase_after_walk(&mut self, view: &impl View, query: Query<'_>, walked: Walked) -> Phase {
         if let Walked::More(key) = walked {
             self.after = Some(key);
             return Phase::Find;

@@ -1,6 +1,6 @@
 //! The status pages of members, the decisions that are based on them, and the query of `cluster init`.
 
-use etch_auto_join::{Answer, Evidence, InitQuery, Status, Survey};
+use etch_auto_join::{Evidence, InitQuery, ProbeResult, Status, Survey};
 
 use crate::Target;
 
@@ -16,11 +16,14 @@ fn run(input: &[u8]) {
     let mut pages = text.lines();
     let answers = list.entries().iter().map(|entry| {
         let page = serde_json::from_str(pages.next().unwrap_or_default());
-        (entry.url.clone(), page.map_or_else(|why| Answer::Silent(why.to_string()), Answer::Etch))
+        (
+            entry.url.clone(),
+            page.map_or_else(|why| ProbeResult::Silent(why.to_string()), ProbeResult::Etch),
+        )
     });
     let survey = Survey { answers: answers.collect(), list };
     let _ = etch_auto_join::judge(&survey, &Evidence { now_ms: 1000, ..Evidence::default() });
-    let _ = (etch_auto_join::check_founding(&survey), etch_auto_join::plan_recovery(&survey));
+    let _ = (etch_auto_join::check_may_create(&survey), etch_auto_join::plan_recovery(&survey));
 }
 
 /// The page of member `id`. All its counters, sizes and times are `number`.

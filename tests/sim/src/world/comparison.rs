@@ -1,7 +1,7 @@
 //! Drives the server's comparison of state digests (`etch_raft_node::comparison`) with simulator events.
 //! Any difference is a violation, unless a test has forged a member's data.
 
-use etch_raft_node::comparison::{Method, Round, Verdict, answer, question};
+use etch_raft_node::comparison::{Method, Round, Verdict, digests_to_compare, respond};
 use etch_state::digest::Digest;
 
 use super::member::Process;
@@ -59,7 +59,7 @@ impl World {
 
     fn ask_voters(&self, member: usize) -> Option<Round> {
         let us = self.members[member].process.as_ref().filter(|p| p.has_digest())?;
-        let digests = question(us.node.state().digests());
+        let digests = digests_to_compare(us.node.state().digests());
         let (voters, _) = us.node.state().members().voters_and_learners();
         let ask = |id: &u64| {
             let other = self.peer(member, *id).filter(|other| *other != member)?;
@@ -68,7 +68,7 @@ impl World {
                 && self.reaches(member, other)
                 && self.reaches(other, member);
             let them = m.process.as_ref().filter(|p| answers && p.has_digest())?;
-            Some((*id, answer(&digests, them.node.state().digests(), &them.origin)))
+            Some((*id, respond(&digests, them.node.state().digests(), &them.origin)))
         };
         let answers = voters.iter().filter_map(ask).collect();
         Some(Round { us: us.id, voters, copied: us.origin.get(), answers })

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use etch_raft_node::corruption::{self, Answer, Compared, PeerHash, Witnesses};
+use etch_raft_node::corruption::{self, CompactionCheck, MemberHash, PeerHash, Witnesses};
 use etch_state::mvcc::HashKv;
 
 use super::member::{Caller, Command, Process};
@@ -24,7 +24,7 @@ struct Round {
     purpose: Purpose,
     ours: HashKv,
     unasked: Vec<u64>,
-    answers: Vec<Answer>,
+    answers: Vec<MemberHash>,
 }
 
 enum Purpose {
@@ -147,9 +147,9 @@ impl World {
             }
             Purpose::Compaction(older) => {
                 match corruption::compare(&witnesses, &ours, &answers) {
-                    Compared::Equal => process.checks.checked = ours.hash_revision,
-                    Compared::Incomplete => process.begin_compaction_round(older),
-                    Compared::Corrupt(members) => corrupt = members,
+                    CompactionCheck::Equal => process.checks.checked = ours.hash_revision,
+                    CompactionCheck::Incomplete => process.begin_compaction_round(older),
+                    CompactionCheck::Corrupt(members) => corrupt = members,
                 }
                 "corruption checks: compactions"
             }

@@ -97,7 +97,7 @@ fn a_reader_keeps_the_end_of_the_file_and_then_it_goes() {
     assert!(bolt.file_size().unwrap() >= old.size(), "the reader may still look there");
     let file = disk.open(db(), Open::Read).unwrap();
     let again = super::super::snapshot::Root::new(
-        old.root.source.clone(),
+        old.root.shared.clone(),
         file.map(old.size()).unwrap(),
         old.root.meta,
         Default::default(),

@@ -31,13 +31,13 @@ const VIEWS: usize = 2;
 type Sector = [u8; SECTOR];
 
 /// Decides for each unsynced change whether it survives a crash.
-pub struct Coin {
+pub struct CrashDecider {
     how: Crash,
     state: u64,
     unit: u32,
 }
 
-impl Coin {
+impl CrashDecider {
     pub fn new(how: Crash) -> Self {
         let state = if let Crash::Seed(seed) = how { seed } else { 0 };
         Self { how, state, unit: 0 }
@@ -181,7 +181,7 @@ impl Image {
     }
 
     /// Changes the content to what a restart would find after a crash.
-    pub fn crash(&mut self, coin: &mut Coin) {
+    pub fn crash(&mut self, coin: &mut CrashDecider) {
         for (index, versions) in std::mem::take(&mut self.dirty) {
             if let Some(version) = versions.get(coin.pick(versions.len() + 1)) {
                 self.store(index, version);

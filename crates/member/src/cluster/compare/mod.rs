@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use etch_config::{Config, Mode};
 use etch_os::{log_error, log_info, log_warn};
-use etch_raft_node::comparison::{Answer, Method, Round, Verdict, question};
+use etch_raft_node::comparison::{ComparisonResponse, Method, Round, Verdict, digests_to_compare};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
@@ -206,7 +206,7 @@ async fn ask_voters(member: &Member) -> (Round, bool) {
     let (voters, _) = member.members().voters_and_learners();
     // Read the digests first, because the `copied` marker is set before a snapshot changes the
     // digests.
-    let digests = question(&shared.digests);
+    let digests = digests_to_compare(&shared.digests);
     let copied = shared.origin.get();
     let connected = voters.iter().filter(|id| member.peers.transport.active_since(**id).is_some());
     let asked = connected.map(async |id| (*id, pages::ask_digests(member, *id, &digests).await));
@@ -217,7 +217,7 @@ async fn ask_voters(member: &Member) -> (Round, bool) {
         lacks_digests |= matches!(answer, Err(Unanswered::NoPage));
         match answer {
             Ok(answer) => round.answers.insert(id, answer),
-            Err(Unanswered::NoPage) => round.answers.insert(id, Answer::default()),
+            Err(Unanswered::NoPage) => round.answers.insert(id, ComparisonResponse::default()),
             Err(Unanswered::Failed) => continue,
         };
     }

@@ -68,7 +68,7 @@ pub(super) async fn ask_digests(
     member: &Member,
     to: u64,
     digests: &[Digest],
-) -> Result<comparison::Answer, Unanswered> {
+) -> Result<comparison::ComparisonResponse, Unanswered> {
     let time = APPLY_TIMEOUT + Duration::from_millis(member.election_ms);
     ask(member, to, (DIGEST, time), digests).await
 }
@@ -163,7 +163,7 @@ pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>,
                 return Err(DAMAGED);
             }
         }
-        let mut answer = comparison::answer(&question, &shared.digests, &shared.origin);
+        let mut answer = comparison::respond(&question, &shared.digests, &shared.origin);
         answer.is_outvoted = shared.judge().is_outvoted();
         serde_json::to_vec(&answer)
     } else if member.backend.is_damaged() {

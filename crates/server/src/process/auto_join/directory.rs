@@ -88,7 +88,7 @@ impl Directory {
 
     /// Initializes the data directory for a new cluster whose only member has this name and peer
     /// URL. A restored cluster gets a revision above `highest_archived`.
-    pub(super) async fn found(
+    pub(super) async fn create_cluster(
         self: Arc<Self>,
         (name, url): (&str, &str),
         init: Init,
@@ -107,7 +107,7 @@ impl Directory {
         let us = Row::new(name, &[url.to_owned()], &token, None);
         blocking(move || {
             let snapshot = self.snapshot_file(&init.data, init.source, highest_archived);
-            let founded = self.recovery.found(&self.disk, us, snapshot.as_ref(), root_hash.as_deref());
+            let founded = self.recovery.create_cluster(&self.disk, us, snapshot.as_ref(), root_hash.as_deref());
             let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);
             log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());
             Ok(())

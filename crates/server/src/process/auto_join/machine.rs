@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
-    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode,
+    Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode, ProbeResult,
     Report, Roster, Row, Settings, Start, Stored,
 };
 use etch_member::Member;
@@ -180,7 +180,7 @@ impl Machine for Process {
         }
     }
 
-    async fn probe(&self, urls: &[String]) -> Vec<Answer> {
+    async fn probe(&self, urls: &[String]) -> Vec<ProbeResult> {
         probe(&self.peers, urls, &self.join.config).await
     }
 
@@ -220,10 +220,12 @@ impl Machine for Process {
 
     async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()> {
         let join = Arc::clone(&self.join);
-        blocking(move || room::check(&join.config, database_bytes)).await.map_err(anyhow::Error::msg)
+        blocking(move || room::check(&join.config, database_bytes))
+            .await
+            .map_err(anyhow::Error::msg)
     }
 
-    async fn found(&self) -> Result<(), CommandError> {
+    async fn create_cluster(&self) -> Result<(), CommandError> {
         let init = self.init.take().ok_or("no command has asked for a cluster")?;
         #[cfg(feature = "archive")]
         let init =
@@ -235,7 +237,7 @@ impl Machine for Process {
         let is_restored = init.source.is_some();
         let Settings { name, url, .. } = &self.settings;
         let directory = Arc::clone(&self.directory);
-        directory.found((name, url), init, highest_archived, &self.passwords).await?;
+        directory.create_cluster((name, url), init, highest_archived, &self.passwords).await?;
         if is_restored {
             self.warn_if_open().await;
         }

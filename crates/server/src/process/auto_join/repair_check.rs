@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_auto_join::{Answer, CallError, Row};
+use etch_auto_join::{CallError, ProbeResult, Row};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, probe};
 use etch_os::{log_info, log_warn};
@@ -90,7 +90,8 @@ async fn reaches_itself(join: &JoinState) -> Result<(), String> {
     let peers = etch_raft_transport::Client::new(dialer.ok_or("no member runs")?);
     let urls = etch_config::urls::strings(&join.config.initial_advertise_peer_urls);
     let answers = probe(&peers, &urls, &join.config).await;
-    Answer::check_own(answers.first(), &urls.concat(), join.current().instance).map_err(|why| why.to_string())
+    ProbeResult::check_own(answers.first(), &urls.concat(), join.current().instance)
+        .map_err(|why| why.to_string())
 }
 
 /// Repeats the dry run of a repair and publishes the results. Never returns.

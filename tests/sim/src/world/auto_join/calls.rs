@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::PutRequest;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_auto_join::{Added, Answer, CallError, Mode, Roster, Status};
+use etch_auto_join::{Added, CallError, Mode, ProbeResult, Roster, Status};
 use etch_state::Reply;
 use etch_state::members::Admission;
 
@@ -61,7 +61,7 @@ impl World {
 
 impl Sim {
     /// Fetches the status of each URL. Virtual time passes between the fetches.
-    pub async fn probe(&self, from: usize, urls: &[String]) -> Vec<Answer> {
+    pub async fn probe(&self, from: usize, urls: &[String]) -> Vec<ProbeResult> {
         let mut answers = Vec::new();
         let mut timeout = 0;
         for url in urls {
@@ -70,11 +70,11 @@ impl Sim {
             self.sleep(transit.unwrap_or(0)).await;
             answers.push(
                 match transit.map(|_| self.world().status(to).filter(|status| status.url == *url)) {
-                    Some(Some(status)) => Answer::Etch(Box::new(status)),
-                    Some(None) => Answer::Silent("connection refused".into()),
+                    Some(Some(status)) => ProbeResult::Etch(Box::new(status)),
+                    Some(None) => ProbeResult::Silent("connection refused".into()),
                     None => {
                         timeout = PROBE_TIMEOUT_MS;
-                        Answer::Silent("timeout".into())
+                        ProbeResult::Silent("timeout".into())
                     }
                 },
             );

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use etch_api::KeyRange;
 use etch_auto_join::health::Evidence;
-use etch_auto_join::{Answer, Row, Survey, judge};
+use etch_auto_join::{ProbeResult, Row, Survey, judge};
 use etch_raft_node::Recovered;
 
 use super::{Health, NAMES, OBSERVER, World};
@@ -138,7 +138,7 @@ impl World {
 
     /// Checks that no machine has data when a cluster is created. That data could belong to a
     /// cluster that still accepts writes.
-    pub fn check_founding(&mut self, host: usize) {
+    pub fn check_may_create(&mut self, host: usize) {
         // A learner that has never heard from its leader has an ID, but neither a vote nor an entry.
         let has_data = |other: &usize| {
             let host = &self.auto.hosts[*other];
@@ -192,7 +192,8 @@ impl World {
     pub fn check_health(&mut self) {
         let size = self.auto.truth.listed.0;
         let answer = |host| {
-            self.status(host).map_or(Answer::Silent("down".into()), |s| Answer::Etch(s.into()))
+            self.status(host)
+                .map_or(ProbeResult::Silent("down".into()), |s| ProbeResult::Etch(s.into()))
         };
         let is_asked = |host: &usize| {
             *host < size

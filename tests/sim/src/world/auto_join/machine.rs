@@ -5,8 +5,8 @@ use anyhow::anyhow;
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
-    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
-    Roster, Row, Settings, Start, Stored,
+    Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, ProbeResult,
+    Report, Roster, Row, Settings, Start, Stored,
 };
 use etch_disk::fs::mem::Crash;
 use etch_raft_node::{RecoverError, Recovery, SnapshotFile};
@@ -125,7 +125,7 @@ impl Machine for Simulated {
         self.agent(|agent| agent.answer = Some(result));
     }
 
-    async fn probe(&self, urls: &[String]) -> Vec<Answer> {
+    async fn probe(&self, urls: &[String]) -> Vec<ProbeResult> {
         self.sim.probe(self.host, urls).await
     }
 
@@ -177,9 +177,9 @@ impl Machine for Simulated {
         if is_full { Err(anyhow!("has no room")) } else { Ok(()) }
     }
 
-    async fn found(&self) -> Result<(), CommandError> {
+    async fn create_cluster(&self) -> Result<(), CommandError> {
         let found = |w: &mut World| {
-            w.check_founding(self.host);
+            w.check_may_create(self.host);
             let Settings { name, url, .. } = &self.settings;
             let token =
                 w.auto.backup.as_mut().and_then(Backup::token).unwrap_or_else(|| w.rng.number());
@@ -187,7 +187,7 @@ impl Machine for Simulated {
             let path = w.restore_latest(self.host).or_else(|| w.upload_snapshot(self.host));
             let unix_ms = w.unix_ms();
             let snapshot = path.map(|path| SnapshotFile { path, unix_ms, ..Default::default() });
-            w.directory().found(&w.disk(self.host), us, snapshot.as_ref(), None)?;
+            w.directory().create_cluster(&w.disk(self.host), us, snapshot.as_ref(), None)?;
             w.auto.first_disk = Some(w.members[self.host].disk.crash(Crash::KeepAll));
             w.read_directory(self.host);
             Ok(())

@@ -97,7 +97,7 @@ impl World {
         let disk = MemDisk::new();
         let us = Row::new("default", &["http://localhost:2380".into()], "", None);
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-        self.directory().found(&shared, us, None, None).expect("the disk is empty");
+        self.directory().create_cluster(&shared, us, None, None).expect("the disk is empty");
         disk
     }
 

@@ -147,12 +147,12 @@ impl World {
     fn is_archived(&mut self) -> bool {
         let archive = self.backup().archive();
         let Some(range) = self.own_ranges(&archive).pop() else { return false };
-        let is_unfounded = self.backup().wrong.is_unfounded(&range.timeline);
+        let is_unanchored = self.backup().wrong.is_unanchored(&range.timeline);
         let Some(member) = self.running(0) else { return false };
         // A single member cannot resolve a dispute over a wrong first base snapshot without the
         // operator.
         let is_settled = findings(&archive, &range.timeline).disputed().is_none()
-            || is_unfounded && member.node.state().members().iter().count() == 1;
+            || is_unanchored && member.node.state().members().iter().count() == 1;
         (range.timeline.cluster, range.last().revision)
             == (member.cluster, member.node.view().position().revision)
             && is_verified(&archive, &range)

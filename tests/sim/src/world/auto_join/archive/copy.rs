@@ -52,7 +52,8 @@ impl World {
         let files = self.directory();
         let us = Row::new("copy", &["http://copy:2380".into()], "", None);
         let snapshot = SnapshotFile { path: to.path, unix_ms, ..SnapshotFile::default() };
-        let identity = files.found(&disk, us, Some(&snapshot), None).expect("the disk is empty");
+        let identity =
+            files.create_cluster(&disk, us, Some(&snapshot), None).expect("the disk is empty");
         disk.create_dir_all(WORK_DIR.as_ref()).expect("memory can be written");
         let backend = Bolt::open(Arc::clone(&disk), &files.snap_dir.join("db"), Options::default());
         let copy = Restored {

@@ -115,7 +115,7 @@ pub fn start(sim: &Sim) {
 /// Starts the archive's threads in the member that has just started on this machine.
 pub fn start_member(sim: &Sim, host: usize) {
     let Some((run, settings)) = sim.with(|w| w.archive_settings(host)) else { return };
-    let source = Source { sim: sim.clone(), host, run };
+    let source = ArchivingMember { sim: sim.clone(), host, run };
     let shared = Arc::<Shared>::default();
     sim.world().backup().progress.insert(host, Arc::clone(&shared));
     let archive = || Archive::new(Box::new(Faulty(source.clone())), Codec::unencrypted());
@@ -185,13 +185,13 @@ impl World {
 
 /// One run of a member, as the archive sees it.
 #[derive(Clone)]
-struct Source {
+struct ArchivingMember {
     sim: Sim,
     host: usize,
     run: u64,
 }
 
-impl Source {
+impl ArchivingMember {
     fn member<T>(&self, read: impl FnOnce(&Process) -> T) -> Option<T> {
         let world = self.sim.world();
         world.running(self.host).filter(|_| world.members[self.host].epoch == self.run).map(read)
@@ -218,7 +218,7 @@ impl Source {
     }
 }
 
-impl Member for Source {
+impl Member for ArchivingMember {
     fn now_ms(&self) -> u64 {
         self.sim.world().now_ms()
     }

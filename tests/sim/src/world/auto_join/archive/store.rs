@@ -9,7 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use etch_archive::{Member as _, Store};
 
-use super::Source;
+use super::ArchivingMember;
 use crate::rng::Rng;
 use crate::world::auto_join::tasks::Sim;
 
@@ -109,7 +109,7 @@ enum Fault {
 }
 
 /// One member's client of the object store, which injects faults and delays.
-pub struct Faulty(pub(super) Source);
+pub struct Faulty(pub(super) ArchivingMember);
 
 impl Faulty {
     fn request<T>(&self, act: impl FnOnce(&Objects) -> io::Result<T> + 'static) -> io::Result<T> {

@@ -21,7 +21,7 @@ pub struct Wrong {
     /// The member ID and timestamp of each wrong base snapshot.
     bases: BTreeSet<(u64, u64)>,
     /// The timelines in which a wrong base may have had no earlier one to be compared with.
-    unfounded: BTreeSet<u32>,
+    unanchored: BTreeSet<u32>,
 }
 
 impl Wrong {
@@ -33,14 +33,14 @@ impl Wrong {
         self.bases.contains(&(base.member, base.time_ms))
     }
 
-    pub fn is_unfounded(&self, timeline: &Timeline) -> bool {
-        self.unfounded.contains(&timeline.number)
+    pub fn is_unanchored(&self, timeline: &Timeline) -> bool {
+        self.unanchored.contains(&timeline.number)
     }
 
     /// Checks the findings of a timeline, and the base from which a restore has begun.
     pub fn check(&self, archive: &Archive, timeline: &Timeline, used: Base) -> anyhow::Result<()> {
         let findings = findings(archive, timeline);
-        if self.is_unfounded(timeline) {
+        if self.is_unanchored(timeline) {
             Ok(())
         } else if let Some(good) = findings.good.filter(|good| self.has(good)) {
             Err(anyhow!("the wrong {good:?} is verified"))
@@ -70,15 +70,16 @@ impl World {
         }
         let archive = self.backup().archive();
         let timelines = archive.timelines().expect("this store never fails");
-        let is_unfounded = |timeline: &&Timeline| findings(&archive, timeline).good.is_none();
-        if timelines.iter().last().filter(is_unfounded).is_some() && self.backup().rng.chance(700) {
+        let is_unanchored = |timeline: &&Timeline| findings(&archive, timeline).good.is_none();
+        if timelines.iter().last().filter(is_unanchored).is_some() && self.backup().rng.chance(700)
+        {
             return database;
         }
         self.count_fault("wrong base", host);
         let time_ms = self.now_ms() + self.backup().epoch_ms;
         let wrong = &mut self.backup().wrong;
         wrong.bases.insert((member, time_ms));
-        wrong.unfounded.extend(timelines.iter().filter(is_unfounded).map(|t| t.number));
+        wrong.unanchored.extend(timelines.iter().filter(is_unanchored).map(|t| t.number));
         let name = format!("wrong-{member:x}-{}", self.members[host].era);
         with_role(&database, &name).expect("memory can be written")
     }

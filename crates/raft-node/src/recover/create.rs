@@ -19,7 +19,7 @@ use crate::restore::{NewDirectory, digest, parent, sync_parents};
 
 /// The name of the `member` directory while a new cluster is being created. A restore uses another
 /// name, because an unfinished restore must prevent startup.
-const FOUNDING: &str = "member.founding";
+const WORK_DIR: &str = "member.founding";
 
 /// The snapshot file from which a new cluster is restored.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +45,7 @@ impl Recovery {
     ///
     /// # Errors
     /// [`RecoverError::Refused`] if the directory is not empty, or the snapshot is damaged or of a newer version.
-    pub fn found(
+    pub fn create_cluster(
         &self,
         disk: &Arc<dyn Disk>,
         us: Member,
@@ -57,15 +57,15 @@ impl Recovery {
             return Err(RecoverError::Refused(why));
         }
         let _lock = self.lock(disk.as_ref())?;
-        self.remove_half_founded(disk.as_ref())?;
+        self.remove_half_created(disk.as_ref())?;
         wal::remove(disk.as_ref(), &self.wal_dir)?;
         remove_durably(disk.as_ref(), self.member_dir())?;
         let members = [us];
-        let work = self.founding_dir();
+        let work = self.work_dir();
         let new = NewDirectory { work: &work, members: &members, us: members[0].id };
         let built = self.build(disk, &new, snapshot, root_hash);
         // If the cleanup fails too, the next start or attempt removes the incomplete directory.
-        built.inspect_err(|_| drop(self.remove_half_founded(disk.as_ref())))?;
+        built.inspect_err(|_| drop(self.remove_half_created(disk.as_ref())))?;
         Ok(Identity { member: new.us, cluster: cluster_id(&members) })
     }
 
@@ -122,25 +122,25 @@ impl Recovery {
         State::open(backend, &self.state).map(drop)
     }
 
-    fn founding_dir(&self) -> PathBuf {
-        self.member_dir().with_file_name(FOUNDING)
+    fn work_dir(&self) -> PathBuf {
+        self.member_dir().with_file_name(WORK_DIR)
     }
 
     /// Whether the creation of a new cluster was interrupted. A WAL outside of `member` is then a
     /// leftover too.
-    pub(super) fn is_half_founded(&self, disk: &dyn Disk) -> bool {
-        disk.exists(&self.founding_dir()) && !disk.exists(self.member_dir())
+    pub(super) fn is_half_created(&self, disk: &dyn Disk) -> bool {
+        disk.exists(&self.work_dir()) && !disk.exists(self.member_dir())
     }
 
-    /// Removes what an interrupted [`Recovery::found`] has left.
-    pub(super) fn remove_half_founded(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        if self.is_half_founded(disk) {
+    /// Removes what an interrupted [`Recovery::create_cluster`] has left.
+    pub(super) fn remove_half_created(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        if self.is_half_created(disk) {
             // A crash must not bring back a `member` that was renamed back after an error.
             let data_dir = parent(self.member_dir());
             sync_dir_above(disk, data_dir).map_err(at(data_dir))?;
             wal::remove(disk, &self.wal_dir)?;
         }
-        remove_durably(disk, &self.founding_dir())
+        remove_durably(disk, &self.work_dir())
     }
 }
 

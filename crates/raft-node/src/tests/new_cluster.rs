@@ -42,13 +42,14 @@ fn snapshot_file() -> SnapshotFile {
 }
 
 fn restore(disk: &MemDisk, root_hash: Option<&[u8]>) -> Result<crate::Identity, RecoverError> {
-    small().found(&shared(disk), founder(), Some(&snapshot_file()), root_hash)
+    small().create_cluster(&shared(disk), founder(), Some(&snapshot_file()), root_hash)
 }
 
 #[test]
 fn a_new_cluster_begins_with_a_raft_snapshot_and_serves() {
     let disk = MemDisk::new();
-    let identity = small().found(&shared(&disk), founder(), None, None).expect("it is empty");
+    let identity =
+        small().create_cluster(&shared(&disk), founder(), None, None).expect("it is empty");
     assert_eq!((identity.member, small().identity(&disk)), (founder().id, Some(identity)));
     let mut world = lead(disk, &small());
     assert_eq!((world.node.view().snapshot_index(), world.revision()), (1, 1));
@@ -59,14 +60,14 @@ fn a_new_cluster_begins_with_a_raft_snapshot_and_serves() {
 }
 
 #[test]
-fn a_crash_while_founding_leaves_an_empty_directory_or_the_whole_cluster() {
+fn a_crash_while_creating_a_cluster_leaves_an_empty_directory_or_the_whole_cluster() {
     let database = database(|_, _| ());
     for recovery in layouts() {
         // The member has begun to join before, and has a blank WAL.
         let before = with_snapshot(&database);
         drop(Recovery { joins: Some(7), ..recovery.clone() }.open(&shared(&before)));
         let found = |disk: &Arc<dyn Disk>| {
-            recovery.found(disk, founder(), Some(&snapshot_file()), Some(b"hash"))
+            recovery.create_cluster(disk, founder(), Some(&snapshot_file()), Some(b"hash"))
         };
         interrupt(&before, found, |disk, is_done| {
             if recovery.is_empty(&disk) {
@@ -114,7 +115,7 @@ fn a_restore_is_above_the_archive_and_records_its_source() {
     let disk = with_snapshot(&database(|_, _| ()));
     let file = SnapshotFile { highest_archived: 50, source: "monday".into(), ..snapshot_file() };
     let identity =
-        small().found(&shared(&disk), founder(), Some(&file), None).expect("it is whole");
+        small().create_cluster(&shared(&disk), founder(), Some(&file), None).expect("it is whole");
     let last = small().inspect(&disk).expect("it is whole").last_raise;
     assert_eq!((last.revision, last.recoveries), (1_000_000_050, 0));
     assert_eq!(last.restore_of(identity.cluster).expect("it was restored").source, "monday");
@@ -183,7 +184,7 @@ fn root_gets_the_rows_that_the_requests_write() {
     }
     by_requests.settle();
     let disk = MemDisk::new();
-    small().found(&shared(&disk), founder(), None, Some(b"hash")).expect("it is empty");
+    small().create_cluster(&shared(&disk), founder(), None, Some(b"hash")).expect("it is empty");
     let founded = lead(disk, &small());
     assert!(founded.node.state().auth().is_enabled());
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
@@ -239,9 +240,9 @@ fn a_bad_snapshot_is_refused_and_leaves_nothing() {
 }
 
 #[test]
-fn a_directory_with_data_is_never_founded_again() {
+fn a_directory_with_data_gets_no_new_cluster() {
     let disk = with_keys(&small(), 1);
-    let refused = small().found(&shared(&disk), founder(), None, None);
+    let refused = small().create_cluster(&shared(&disk), founder(), None, None);
     assert!(matches!(refused, Err(RecoverError::Refused(_))), "{refused:?}");
     assert_eq!(disk.calls(), 0);
 }

@@ -6,7 +6,7 @@ const BLOCK: u64 = 64 * WORDS as u64;
 
 /// A set of integers in `0..len`, stored as a bitmap.
 #[derive(Clone, Default)]
-pub(super) struct Bits {
+pub(super) struct BitSet {
     words: Vec<u64>,
     /// How many bits are set in each block of [`BLOCK`].
     counts: Vec<u16>,
@@ -14,7 +14,7 @@ pub(super) struct Bits {
     ones: u64,
 }
 
-impl Bits {
+impl BitSet {
     /// An empty set of numbers below `len`.
     pub fn new(len: u64) -> Self {
         let mut bits = Self { words: Vec::new(), counts: Vec::new(), len: 0, ones: 0 };
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn agrees_with_a_plain_list() {
-        let mut bits = Bits::new(20_000);
+        let mut bits = BitSet::new(20_000);
         let mut plain = vec![false; 20_000];
         let mut seed = 1u64;
         for _ in 0..4_000 {

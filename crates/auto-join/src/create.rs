@@ -1,4 +1,4 @@
-//! Creates ("founds") a cluster exactly once.
+//! Creates a cluster exactly once.
 //!
 //! Empty disks look the same on the first day and after a total data loss. A member therefore
 //! creates a cluster only on the operator's command, and only if every listed member reports an
@@ -7,11 +7,11 @@
 use etch_mutant::mutant;
 
 use crate::agent::Agent;
-use crate::{Answer, CommandError, Entry, Machine, Mode, State, Survey};
+use crate::{CommandError, Entry, Machine, Mode, ProbeResult, State, Survey};
 
 /// Why `cluster init` must not create a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FoundingError {
+pub enum CreateError {
     /// A listed member runs in the cluster with this id.
     #[error("cluster {0:x} exists already")]
     Exists(u64),
@@ -23,9 +23,9 @@ pub enum FoundingError {
     Refused(String),
 }
 
-impl From<FoundingError> for CommandError {
-    fn from(error: FoundingError) -> Self {
-        Self { is_temporary: !matches!(error, FoundingError::Refused(_)), why: error.to_string() }
+impl From<CreateError> for CommandError {
+    fn from(error: CreateError) -> Self {
+        Self { is_temporary: !matches!(error, CreateError::Refused(_)), why: error.to_string() }
     }
 }
 
@@ -35,19 +35,19 @@ impl From<FoundingError> for CommandError {
 /// # Errors
 /// Returns the cause, with the member's name. An error that needs the operator takes precedence
 /// over a temporary error.
-pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
+pub fn check_may_create(survey: &Survey) -> Result<Vec<u64>, CreateError> {
     if let Some(conflict) = survey.conflict() {
-        return Err(FoundingError::Refused(conflict));
+        return Err(CreateError::Refused(conflict));
     }
     if let Some(why) = survey.held() {
-        return Err(FoundingError::Refused(why));
+        return Err(CreateError::Refused(why));
     }
     if let Some(cluster) = survey.clusters().into_keys().next() {
-        return Err(FoundingError::Exists(cluster));
+        return Err(CreateError::Exists(cluster));
     }
     let unlisted = survey.answers.iter().find_map(|(url, answer)| Some((url, answer.table()?.0)));
     if let Some((url, cluster)) = unlisted {
-        return Err(FoundingError::Refused(format!(
+        return Err(CreateError::Refused(format!(
             "cluster {cluster:x} runs on {}, which is not listed. To move a cluster, list its old and its new members \
              until the new ones vote",
             survey.name(url)
@@ -57,7 +57,7 @@ pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
         survey.status(url).is_some_and(|s| s.state == State::Removed && s.mode == Mode::AutoJoin)
     };
     if let Some(url) = survey.answers.keys().find(is_removed) {
-        return Err(FoundingError::Refused(format!(
+        return Err(CreateError::Refused(format!(
             "{} has data of a cluster (removed). To use it, list that member on all and run `etchctl cluster recover`; \
              to give it up, stop it and move its data directory away",
             survey.name(url)
@@ -65,14 +65,14 @@ pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
     }
     let checked: Vec<_> = survey.list.entries().iter().map(|e| check_empty(survey, e)).collect();
     let mut errors = checked.iter().filter_map(|checked| checked.as_ref().err());
-    if let Some(refused) = errors.find(|error| matches!(error, FoundingError::Refused(_))) {
+    if let Some(refused) = errors.find(|error| matches!(error, CreateError::Refused(_))) {
         return Err(refused.clone());
     }
     checked.into_iter().collect()
 }
 
-fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, FoundingError> {
-    use FoundingError::{NotYet, Refused};
+fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, CreateError> {
+    use CreateError::{NotYet, Refused};
     mutant!(
         FoundsBesideSilent,
         if survey.status(url).is_none() {
@@ -80,8 +80,10 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Foun
         }
     );
     let status = match survey.answers.get(url) {
-        Some(Answer::Etch(status)) => status,
-        Some(Answer::Silent(why)) => return Err(NotYet(format!("{name} does not answer: {why}"))),
+        Some(ProbeResult::Etch(status)) => status,
+        Some(ProbeResult::Silent(why)) => {
+            return Err(NotYet(format!("{name} does not answer: {why}")));
+        }
         _ => return Err(NotYet(format!("{name} does not answer"))),
     };
     if status.mode != Mode::AutoJoin {
@@ -116,10 +118,10 @@ impl<M: Machine> Agent<'_, M> {
     /// A process never goes from having data to being empty under one instance ID. So if two
     /// surveys find the same empty instances, all disks were empty at one moment between the
     /// surveys, and no cluster of these members is left.
-    pub async fn found(&mut self) -> Result<(), CommandError> {
+    pub async fn create_cluster(&mut self) -> Result<(), CommandError> {
         let callers = self.machine.callers().await;
         let first = self.survey_with(self.machine.probers()).await;
-        let instances = check_founding(&first)?;
+        let instances = check_may_create(&first)?;
         if instances.first() != Some(&self.machine.instance()) {
             let founder = first.list.entries().first().map_or("", |entry| &entry.name);
             return Err(
@@ -134,12 +136,12 @@ impl<M: Machine> Agent<'_, M> {
             )
             .into());
         }
-        if check_founding(&self.survey().await)? != instances {
+        if check_may_create(&self.survey().await)? != instances {
             return Err(CommandError::temporary("a member has restarted meanwhile"));
         }
         self.report(State::Starting, None, false);
-        self.machine.found().await?;
-        self.is_founding = true;
+        self.machine.create_cluster().await?;
+        self.is_new_cluster = true;
         Ok(())
     }
 }
