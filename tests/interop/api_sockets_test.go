@@ -319,6 +319,51 @@ func TestStopWaitsForCalls(t *testing.T) {
 	}
 }
 
+// While a call delays a stop, open streams still renew leases, and the peer port stays open for forwarded renewals.
+func TestStopRenewsLeasesUntilTheLastCall(t *testing.T) {
+	t.Parallel()
+	// The long election timeout gives the calls 25 s to end.
+	c := newCluster(t, []string{"etch"}, "--election-timeout=10000")
+	c.start(t)
+	s, client := c.members[0], c.client(t)
+	lease := newLease(t, client, 600)
+	putValue(t, client, "held/holder", "")
+	renewals := ok[pb.Lease_LeaseKeepAliveClient](t)(pb.NewLeaseClient(dial(t, s)).LeaseKeepAlive(timeout()))
+	renew := func() error {
+		renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease})
+		_, err := renewals.Recv()
+		return err
+	}
+	fine(t, renew())
+	call, cancel := context.WithCancel(timeout())
+	defer cancel()
+	go lockpb.NewLockClient(dial(t, s)).Lock(call, &lockpb.LockRequest{Name: []byte("held"), Lease: lease})
+	awaitKeyCount(t, client, "held/", 2)
+
+	s.cmd.Process.Signal(syscall.SIGTERM)
+	// Without the call, the stream would be closed after 0.5 s.
+	for end := time.Now().Add(2 * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+		fine(t, renew())
+	}
+	ok[*http.Response](t)(http.Get(c.peers[0] + "/version")).Body.Close()
+	cancel()
+	s.AwaitExit(t)
+}
+
+// A leader that stops tries the other follower if the first one does not take over.
+func TestStopHandsOverPastAFrozenFollower(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	// The leader first tries the follower that has been connected for the longest time.
+	c.exchange(t, 2, "etch")
+	c.lead(t, 0)
+	healthy := c.id(t, 2)
+	c.members[1].cmd.Process.Signal(syscall.SIGSTOP)
+	defer c.members[1].cmd.Process.Signal(syscall.SIGCONT)
+	c.members[0].Stop(t, syscall.SIGTERM)
+	logs(t, c.members[0].Log, fmt.Sprintf(`"transferee-member-id":"%x"`, healthy))
+}
+
 // TestSharedPort has a server listen on a port that somebody else has, who shares it.
 func TestSharedPort(t *testing.T) {
 	t.Parallel()

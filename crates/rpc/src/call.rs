@@ -136,6 +136,13 @@ pub trait Handler: 'static {
         false
     }
 
+    /// Called in a graceful shutdown when only waiting streams remain, and their grace period has
+    /// ended. The connection stays open until the future completes, or until
+    /// [`Limits::drain_grace`](crate::Limits::drain_grace) has passed.
+    fn keep_waiting_streams(&self) -> LocalFuture<()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Called after a connection has dispatched all unary calls that it read in one iteration of
     /// its event loop.
     fn batch_end(&self) {}

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::call::{Handler, Peer};
+use crate::call::{Handler, LocalFuture, Peer};
 use crate::clock::{Clock, Due, now};
 use crate::closed::Closed;
 use crate::codec::frame::{FrameHead, HEAD, ProtocolError, Reason};
@@ -153,19 +153,37 @@ struct DrainDeadlines {
     /// Whether any requests other than waiting streams, such as watches, were open at the last
     /// check.
     was_busy: bool,
+    /// The future of [`Handler::keep_waiting_streams`], once `idle` has passed.
+    kept: Option<LocalFuture<()>>,
 }
 
 impl DrainDeadlines {
     fn new(now: Instant, limits: &Limits) -> DrainDeadlines {
-        DrainDeadlines { latest: now + limits.drain_grace, idle: now, was_busy: true }
+        DrainDeadlines { latest: now + limits.drain_grace, idle: now, was_busy: true, kept: None }
     }
 
     /// Updates and returns the deadline of the graceful shutdown.
-    fn ends(&mut self, now: Instant, is_busy: bool, limits: &Limits) -> Instant {
+    fn ends(
+        &mut self,
+        now: Instant,
+        is_busy: bool,
+        limits: &Limits,
+        handler: &impl Handler,
+        cx: &mut Context<'_>,
+    ) -> Instant {
         if std::mem::replace(&mut self.was_busy, is_busy) {
             self.idle = now + limits.drain_idle_grace;
         }
-        if is_busy { self.latest } else { self.latest.min(self.idle) }
+        if is_busy {
+            return self.latest;
+        }
+        if now >= self.idle {
+            let kept = self.kept.get_or_insert_with(|| handler.keep_waiting_streams());
+            if kept.as_mut().poll(cx).is_pending() {
+                return self.latest;
+            }
+        }
+        self.latest.min(self.idle)
     }
 }
 
@@ -315,7 +333,10 @@ where
         let limits = &self.shared.limits;
         let due = Due {
             blocked: self.wire.blocked_since(),
-            drain_ends: self.ending.as_mut().map(|ending| ending.ends(now, is_busy, limits)),
+            drain_ends: self
+                .ending
+                .as_mut()
+                .map(|ending| ending.ends(now, is_busy, limits, &*self.handler, cx)),
             deadline: self.shared.deadlines.borrow().next(),
         };
         let closed = self.clock.poll(cx, now, &self.shared, &due);

@@ -24,6 +24,7 @@
 mod archive;
 mod auth;
 mod calls;
+mod clients;
 mod cluster;
 mod console;
 mod features;

@@ -34,8 +34,6 @@ use crate::{gauges, judgment, limits_thread, memory};
 /// How long a removed member keeps its connections to the other members, as in etcd. The others may
 /// still have to learn from it that the removal is committed.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
-/// How often a stop checks whether all clients are gone.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A lifecycle event for the program that owns the process, which may install signal handlers or
 /// notify systemd.
@@ -132,6 +130,7 @@ pub fn serve(
         shared,
         running,
         stop,
+        stop_peers: watch::Sender::new(false),
         network,
     };
     let net_threads = supervisor.spawn_network(config, limits(config), mailboxes, tasks)?;
@@ -146,8 +145,11 @@ struct Supervisor {
     running: Running,
     #[cfg(feature = "archive")]
     archiver: Option<Archiver>,
-    /// Tells the ports to drain.
+    /// Tells all ports but the peer ports to drain.
     stop: watch::Sender<bool>,
+    /// Tells the peer ports to drain. They close last, because a member that is still the leader
+    /// must answer the lease renewals that the other members forward.
+    stop_peers: watch::Sender<bool>,
     network: Vec<Finished>,
 }
 
@@ -165,7 +167,7 @@ impl Supervisor {
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
         gauges::add_integrity(&self.shared.member, config.integrity.scrub_interval);
         gauges::add_sources(&self.shared, stats.clone());
-        let new_thread = |number: usize| {
+        let new_thread = |number: usize, stop: &watch::Sender<bool>| {
             let (sender, accepted) = mpsc::unbounded_channel();
             let connections = Arc::new(AtomicUsize::new(0));
             let thread = NetThread {
@@ -177,17 +179,17 @@ impl Supervisor {
                 stats: Arc::clone(&stats[number]),
                 connections: Arc::clone(&connections),
                 limits: limits.clone(),
-                stop: self.stop.subscribe(),
+                stop: stop.subscribe(),
             };
             (thread, NetThreadHandle { sender, connections })
         };
         let mut clients = Vec::new();
         for number in 0..mailboxes.len() - 1 {
-            let (thread, handle) = new_thread(number);
+            let (thread, handle) = new_thread(number, &self.stop);
             self.network.push(lifecycle.spawn(&format!("net-{number}"), || thread.run(async {}))?);
             clients.push(handle);
         }
-        let (thread, peers) = new_thread(clients.len());
+        let (thread, peers) = new_thread(clients.len(), &self.stop_peers);
         let shared = Arc::clone(&self.shared);
         let config = config.clone();
         let run_tasks = async move || {
@@ -215,17 +217,21 @@ impl Supervisor {
     ) -> Result<Sender<()>, String> {
         let member = &self.shared.member;
         let threads = Arc::new(threads);
-        let acceptor = |listeners| {
+        let acceptor = |listeners, stop: &watch::Sender<bool>| {
             let threads = Arc::clone(&threads);
             let log = member.log.clone();
-            let stop = self.stop.subscribe();
+            let stop = stop.subscribe();
             || accept::run(listeners, threads, log, stop)
         };
-        let (early, clients) = all.into_iter().partition(|l| l.port.kind.opens_early());
-        let early = acceptor(early);
-        let clients = acceptor(clients);
+        let (early, clients): (Vec<_>, _) =
+            all.into_iter().partition(|l| l.port.kind.opens_early());
+        let (peers, pages) = early.into_iter().partition(|l| l.port.kind == PortKind::Peer);
+        let peers = acceptor(peers, &self.stop_peers);
+        let pages = acceptor(pages, &self.stop);
+        let clients = acceptor(clients, &self.stop);
         let (open_ports, opened) = channel();
-        self.network.push(member.lifecycle.spawn("accept-pages", early)?);
+        self.network.push(member.lifecycle.spawn("accept-peers", peers)?);
+        self.network.push(member.lifecycle.spawn("accept-pages", pages)?);
         let lifecycle = Arc::clone(&member.lifecycle);
         self.network.push(member.lifecycle.spawn("accept", move || {
             if opened.recv().is_ok() {
@@ -329,7 +335,7 @@ impl Supervisor {
 
     /// Finishes the running calls, then stops the member. After a halt each step returns at once.
     fn drain(self, keep_peers_until: Instant) {
-        let Self { shared, running, stop, network, .. } = self;
+        let Self { shared, running, stop, stop_peers, network, .. } = self;
         shared.usage.budgets.stop();
         stop.send_replace(true);
         if let Some(join) = &shared.join {
@@ -339,9 +345,7 @@ impl Supervisor {
         }
         // Keep the raft transport running until all clients are gone, since their calls may need
         // other members.
-        while shared.clients.load(Ordering::Relaxed) > 0 {
-            thread::sleep(DRAIN_POLL_INTERVAL);
-        }
+        shared.clients.drain();
         #[cfg(feature = "archive")]
         if let Some(archiver) =
             self.archiver.filter(|_| !shared.member.lifecycle.progress().is_halted)
@@ -350,6 +354,7 @@ impl Supervisor {
         }
         let grace = keep_peers_until.saturating_duration_since(Instant::now());
         drop(shared.member.lifecycle.wait(grace, |progress| progress.is_halted));
+        stop_peers.send_replace(true);
         shared.member.peers.transport.stop();
         network.into_iter().for_each(Finished::wait);
         running.stop();

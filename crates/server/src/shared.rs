@@ -15,6 +15,7 @@ use etch_member::clock::unix_ms;
 use etch_state::Reply;
 
 use crate::auth::Guard;
+use crate::clients::Clients;
 use crate::health::Health;
 use crate::memory::Memory;
 use crate::process::join_state::{JoinState, bare_status, random};
@@ -114,7 +115,7 @@ pub struct Shared {
     pub vitals: vitals::Sources,
     monitored: Mutex<Monitored>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
-    pub clients: AtomicUsize,
+    pub clients: Clients,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
     pub removal_calls: tokio::sync::RwLock<()>,
     /// The next lease id.
@@ -153,7 +154,7 @@ impl Shared {
             slow: Recent::default(),
             vitals: vitals::Sources::default(),
             monitored: Mutex::default(),
-            clients: AtomicUsize::new(0),
+            clients: Clients::default(),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })

@@ -14,17 +14,23 @@ const ABORT_MARGIN: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Transfers the leadership to another voter before a stop, so that the cluster need not wait for an election.
+/// If a voter does not take over in time, the next connected voter is tried.
 pub fn hand_over_leadership(member: &Member) {
-    let us = member.identity.member;
-    let voters = member.members().voters_and_learners().0;
-    if !member.is_leader() || voters.len() < 2 {
-        return;
+    let mut candidates = member.members().voters_and_learners().0;
+    candidates.retain(|id| *id != member.identity.member);
+    while member.is_leader() && !candidates.is_empty() {
+        let Some(to) = member.peers.connected_longest(candidates.iter().copied()) else {
+            log_warn!(member.log, "leadership transfer failed", "error" => Error::Unhealthy.message());
+            return;
+        };
+        candidates.retain(|id| *id != to);
+        transfer(member, to);
     }
-    let to = member.peers.connected_longest(voters.into_iter().filter(|id| *id != us));
-    let Some(to) = to else {
-        log_warn!(member.log, "leadership transfer failed", "error" => Error::Unhealthy.message());
-        return;
-    };
+}
+
+/// Starts a transfer to one voter, and waits until the transfer has finished or timed out.
+fn transfer(member: &Member, to: u64) {
+    let us = member.identity.member;
     let ids = (format!("{us:x}"), format!("{to:x}"));
     log_info!(member.log, "leadership transfer starting", "current-leader-member-id" => ids.0, "transferee-member-id" => ids.1);
     let (answer, answered) = answer_channel();

@@ -262,7 +262,7 @@ fn overview(history: &History, net: &Net, samples: usize) -> Overview {
         keys: member.store.current_keys(),
         leases: member.lessor.len(),
         watchers: member.hub.counters().watchers.load(Ordering::Relaxed),
-        connections: net.shared.clients.load(Ordering::Relaxed),
+        connections: net.shared.clients.count(),
         size,
         in_use,
         quota: u64::try_from(net.shared.quota()).ok(),

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -226,7 +226,7 @@ async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End
     let (link, outbox) = member.peers.links.open(&member.inbox, None);
     // Count the replica as a client, so that shutdown keeps the raft transport running for its last
     // proposals.
-    let _client = Counted::new(&shared.clients);
+    let _client = shared.clients.add();
     let mut receiving = std::pin::pin!(receive(member, trust, &link, from));
     let why = tokio::select! {
         biased;
@@ -244,22 +244,6 @@ async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End
     };
     let _ = timeout(CLOSE_TIMEOUT, closing).await;
     why
-}
-
-/// A guard that increments the count of client connections until it is dropped.
-struct Counted<'a>(&'a AtomicUsize);
-
-impl<'a> Counted<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for Counted<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 async fn receive(

@@ -99,6 +99,17 @@ impl Handler for NetHandler {
         )
     }
 
+    fn keep_waiting_streams(&self) -> LocalFuture<()> {
+        // Without a stop, the connection drains because its client should move to another member.
+        let is_stopping = *self.stop.borrow();
+        let shared = Arc::clone(&self.net.shared);
+        Box::pin(async move {
+            if is_stopping {
+                shared.clients.wait_for_others().await;
+            }
+        })
+    }
+
     fn batch_end(&self) {
         self.net.schedule_flush();
     }

@@ -54,7 +54,7 @@ pub struct NetThread {
     pub connections: Arc<AtomicUsize>,
     /// The limits of each connection.
     pub limits: Limits,
-    /// Turns true when the server stops.
+    /// Turns true when the thread must drain its connections.
     pub stop: watch::Receiver<bool>,
 }
 
@@ -115,10 +115,11 @@ impl NetThread {
                 accepted = self.accepted.recv() => {
                     let Some(accepted) = accepted else { break };
                     let is_client = accepted.port.kind != PortKind::Peer;
-                    let open = ConnectionGuard::new(&self.connections, is_client.then_some(&self.shared));
+                    let open = ConnectionGuard(Arc::clone(&self.connections));
+                    let client = is_client.then(|| self.shared.clients.add());
                     let serving = connection::serve(accepted, Rc::clone(&thread), self.stop.clone());
                     connections.spawn_local(async move {
-                        let _open = open;
+                        let _guards = (open, client);
                         serving.await;
                     });
                 }
@@ -148,29 +149,13 @@ pub fn runtime() -> io::Result<LocalRuntime> {
         .build_local(LocalOptions::default())
 }
 
-/// Counts a connection as open until its task ends or is aborted.
-struct ConnectionGuard {
-    connections: Arc<AtomicUsize>,
-    /// For a client connection: the owner of the server-wide count.
-    clients: Option<Arc<Shared>>,
-}
-
-impl ConnectionGuard {
-    /// The acceptor has already incremented `connections`.
-    fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Shared>>) -> Self {
-        if let Some(shared) = clients {
-            shared.clients.fetch_add(1, Ordering::Relaxed);
-        }
-        Self { connections: Arc::clone(connections), clients: clients.map(Arc::clone) }
-    }
-}
+/// Decrements the thread's count of connections, which the acceptor has incremented, when a
+/// connection's task ends or is aborted.
+struct ConnectionGuard(Arc<AtomicUsize>);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.connections.fetch_sub(1, Ordering::Relaxed);
-        if let Some(shared) = &self.clients {
-            shared.clients.fetch_sub(1, Ordering::Relaxed);
-        }
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
