@@ -213,6 +213,27 @@ func TestExportOfKubernetes(t *testing.T) {
 	}
 }
 
+// TestExportOfGrowingValues: etcd 3.5 has no RangeStream, so the export reads pages. The small values make the pages long
+// before the large values begin.
+func TestExportOfGrowingValues(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, oldEtcd(t, "3.5"), "--unsafe-no-fsync")
+	client := newClient(t, s)
+	var want strings.Builder
+	for at := range 1300 {
+		key, value := fmt.Sprintf("k/%04d", at), "small"
+		if at >= 700 {
+			value = strings.Repeat("x", 200_000)
+		}
+		ok[*clientv3.PutResponse](t)(client.Put(timeout(), key, value))
+		fmt.Fprintf(&want, `{"key":"%s","value":"%s"}`+"\n", key, value)
+	}
+	want.WriteString(`{"count":1300}` + "\n")
+	if _, got, _ := strings.Cut(outputWithin100MB(t, fileCommand(t, s, "ctl export k/"), ""), "\n"); got != want.String() {
+		t.Error("the export differs from the keys")
+	}
+}
+
 // TestExportMemory: ETCH_EXPORT_KEYS sets another number than a million.
 func TestExportMemory(t *testing.T) {
 	skipUnlessNightly(t, "writes a million keys")

@@ -12,8 +12,12 @@ use crate::fail::failed;
 use crate::get::in_time;
 use crate::{bad_args, exit, program, words};
 
+/// The amount of output that is collected before it is printed. Escapes can make the output of a
+/// chunk several times as large as the chunk.
+const BUFFER_BYTES: usize = 256 << 10;
+
 const LONG: &str = "Prints the keys with a prefix as they are at one revision, as lines of JSON that `import` reads.
-The empty prefix is all keys. Nothing is hidden: the output has the data of Secrets too.";
+The empty prefix selects all keys. Nothing is hidden: the output also contains the data of Kubernetes Secrets.";
 
 /// Returns the definition of the `export` command.
 pub fn command() -> Command {
@@ -23,7 +27,7 @@ pub fn command() -> Command {
         run,
     )
     .long(LONG)
-    .example("  etchctl export /shop/ > shop.jsonl")
+    .example("  etchctl export shop/ > shop.jsonl")
     .group(program::KV)
     .own()
     .flags(vec![Flag::int("rev", 0, "Revision to export (default: the present one)")])
@@ -55,8 +59,13 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let mut pieces = ctl.client.get(prefix).prefix().rev(revision).stream();
     while let Some(piece) = ctl.run(in_time(&ctl, pieces.next()))? {
         let kvs = piece.map_err(failed)?.kvs;
-        let lines: String =
-            kvs.iter().map(|kv| export::line(&kv.key, &kv.value, kv.lease)).collect();
+        let mut lines = String::new();
+        for kv in &kvs {
+            lines += &export::line(&kv.key, &kv.value, kv.lease);
+            if lines.len() >= BUFFER_BYTES {
+                print(std::mem::take(&mut lines).as_bytes())?;
+            }
+        }
         print(lines.as_bytes())?;
         count += kvs.len() as u64;
         progress.iter_mut().for_each(|progress| progress.add(kvs.len() as u64));

@@ -40,6 +40,8 @@ pub struct CallOptions {
     /// A token to send instead of the client's own.
     pub token: Option<Arc<str>>,
     pub(crate) skip_damaged: bool,
+    /// A limit for the size of a unary response, in addition to the limit in the configuration.
+    pub(crate) max_response_bytes: Option<usize>,
 }
 
 debug_fields!(CallOptions { timeout, require_leader, skip_damaged; token });

@@ -331,6 +331,9 @@ impl Core {
             request.set_timeout(limit.saturating_duration_since(Instant::now()));
         }
         let mut grpc = self.grpc(picked);
+        if let Some(max) = options.max_response_bytes {
+            grpc = grpc.max_decoding_message_size(max.min(self.config.max_call_recv_msg_size));
+        }
         let path = PathAndQuery::from_static(method.path());
         match grpc.unary(request, path, codec).await {
             Ok(answer) => Ok(answer.into_inner()),

@@ -4,6 +4,7 @@ mod compare;
 mod core;
 mod delete;
 mod get;
+mod pages;
 mod put;
 mod stream;
 mod txn;

@@ -5,13 +5,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::Code;
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
 use futures_core::Stream;
-use pb::range_request::{SortOrder, SortTarget};
+use pb::range_request::SortTarget;
 
+use super::pages::pages;
 use super::{BoxStream, Kv};
 use crate::call::{CallOptions, Core, broken};
 use crate::error::{Error, Result};
@@ -19,12 +19,12 @@ use crate::kv::CoreKv;
 use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
 
-/// The default number of keys in each page of a paginated read.
+/// The default limit for the number of keys in each page of a paginated read.
 const PAGE: i64 = 1000;
 
 /// The chunks of a range, all at one revision.
 ///
-/// Take `header`, `more` and `count` from the last chunk.
+/// Take `header`, `more` and `count` from the last chunk. A chunk may have no keys.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -81,7 +81,8 @@ impl RangeStream {
         })
     }
 
-    /// Sets the keys per page, for a read that uses pages.
+    /// Sets the maximum number of keys per page, for a read that uses pages. The first pages have
+    /// fewer keys, and so do pages with large values.
     pub fn page(mut self, keys: u32) -> RangeStream {
         if let State::New(_, page) = &mut self.state {
             *page = i64::from(keys.max(1));
@@ -224,73 +225,4 @@ impl RangeCall {
         core.check_cluster(piece.header.as_ref())?;
         Ok(Some(piece))
     }
-}
-
-/// Reads a range page by page, with all pages at the revision of the first page.
-fn pages(
-    kv: Arc<dyn Kv>,
-    options: CallOptions,
-    request: pb::RangeRequest,
-    page: i64,
-) -> BoxStream<Result<pb::RangeResponse>> {
-    let by_key = request.sort_target == SortTarget::Key as i32;
-    let up = request.sort_order != SortOrder::Descend as i32;
-    // Only a range in ascending key order can be paginated. Any other read is sent as one request.
-    let pageable = by_key && up && !request.count_only && !request.range_end.is_empty();
-    let left = (request.limit > 0).then_some(request.limit);
-    let pager = Pager { kv, options, request, page, pageable, left, count: None };
-    Box::pin(futures_util::stream::unfold(Some(pager), |pager| async {
-        let mut pager = pager?;
-        match pager.next().await {
-            Ok((piece, true)) => Some((Ok(piece), None)),
-            Ok((piece, false)) => Some((Ok(piece), Some(pager))),
-            Err(error) => Some((Err(error), None)),
-        }
-    }))
-}
-
-struct Pager {
-    kv: Arc<dyn Kv>,
-    options: CallOptions,
-    request: pb::RangeRequest,
-    page: i64,
-    pageable: bool,
-    /// How many keys the caller still wants.
-    left: Option<i64>,
-    /// The number of keys in the whole range, as reported with the first page.
-    count: Option<i64>,
-}
-
-impl Pager {
-    /// Reads the next page, and also returns whether it is the last page.
-    async fn next(&mut self) -> Result<(pb::RangeResponse, bool)> {
-        if self.pageable {
-            self.request.limit = self.left.map_or(self.page, |left| left.min(self.page));
-        }
-        let mut piece = self.kv.range(self.options.clone(), self.request.clone()).await?;
-        if !self.pageable {
-            return Ok((piece, true));
-        }
-        let got = piece.kvs.len() as i64;
-        let count = *self.count.get_or_insert(piece.count);
-        self.left = self.left.map(|left| left - got);
-        let wanted_is_here = self.left.is_some_and(|left| left <= 0);
-        let last = !piece.more || wanted_is_here;
-        piece.count = count;
-        if let Some(key) = piece.kvs.last().map(|kv| &kv.key) {
-            self.request.key = after(key);
-        }
-        if self.request.revision <= 0 {
-            self.request.revision = piece.header.as_ref().map_or(0, |h| h.revision);
-        }
-        Ok((piece, last))
-    }
-}
-
-/// The smallest key after this one.
-fn after(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
 }
