@@ -41,9 +41,13 @@ test('the range of a prefix ends where the next one begins', () => {
 });
 
 test('a value is edited as text only if a text field gives it back unchanged', () => {
-  assert.ok(bytes.isEditable(of('two\nlines\tü')));
-  for (const value of [of('a\r\nb'), Uint8Array.of(0xff), of('\u0000'), of('\u202e')]) {
-    assert.ok(!bytes.isEditable(value));
+  for (const text of ['two\nlines\tü', 'a=1\r\nb=2\r\n', '12\u00a0€', 'می\u200cخواهم', '👩\u200d💻', '\ufeffa', '']) {
+    const editable = bytes.asEditable(of(text));
+    assert.ok(editable && !editable.text.includes('\r'), text);
+    assert.deepEqual(bytes.fromEditable(editable), of(text));
+  }
+  for (const value of [of('a\r\nb\n'), of('a\rb'), of('a\r\r\n'), Uint8Array.of(0xff), of('\u0000'), of('\u202e')]) {
+    assert.equal(bytes.asEditable(value), null);
     assert.deepEqual(bytes.parseHex(bytes.toHex(value)), value);
   }
   assert.equal(bytes.parseHex('0f a'), null);

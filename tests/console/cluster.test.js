@@ -74,6 +74,10 @@ test('objects of Kubernetes have their fields, and Secrets are hidden until aske
   const stored = JSON.parse(first.ctl('get', POD, '-w', 'json')).kvs[0].value;
   assert.equal(readFileSync(await file.path(), 'base64'), stored);
 
+  await page.goto(`${first.console}/#/keys//registry/pods/default/`);
+  await page.getByRole('row', { name: 'web (Pod)' }).waitFor();
+  await page.goto(`${first.console}/#/keys//registry/secrets/default/`);
+  await page.getByRole('row', { name: 'web (hidden)' }).waitFor();
   await page.goto(`${first.console}/#/key/${SECRET}`);
   await value.getByText('password: (hidden)').waitFor();
   assert.doesNotMatch((await page.getByRole('main').textContent()) ?? '', PASSWORD);
@@ -177,6 +181,7 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   const authorization = (await page.evaluate(() => sessionStorage.getItem('token'))) ?? '';
   for (const [route, request] of Object.entries({
     versions: { key: btoa(SECRET) },
+    previews: { keys: [btoa(POD)] },
     search: { part: btoa('web') },
     sizes: { names: [[btoa('/registry/'), true]] },
   })) {
@@ -232,7 +237,8 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   const [name, behind, other] = isLeader ? ['db2', members[1], members[2]] : ['db3', members[2], members[1]];
   behind.signal('SIGSTOP');
   first.ctl(ROOT, '--command-timeout=30s', 'put', 'missed', 'x');
-  await health.getByText(`${name}: no answer`).waitFor();
+  await health.getByText(`${name} is down. The cluster works, but cannot lose another member.`).waitFor();
+  await row(name).locator('[data-title=State]').getByText('Down').waitFor();
   await row(name)
     .locator('[data-title=Lag]')
     .getByText(/^[1-9]/)
@@ -246,7 +252,8 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   await Promise.all([behind.kill(), other.kill()]);
   await events.getByText('The leader was lost.').first().waitFor();
   await page.getByRole('link', { name: 'Keys', exact: true }).click();
-  await health.locator('.emergency').getByText('Start or reconnect the others').waitFor();
+  await health.getByText(/^db2 and db3 are down\. .*There is no leader/).waitFor();
+  assert.match(await health.locator('.emergency').innerText(), /Start or reconnect the others/);
   await look(page, 'no-leader');
   await page.getByRole('button', { name: 'Log out' }).click();
   await page.locator('.login .emergency').getByText('There is no leader').waitFor();

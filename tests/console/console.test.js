@@ -276,6 +276,62 @@ test('a user logs in, and changes what its roles allow', async () => {
   await done();
 });
 
+test('ordinary text is edited as text, and only the typed bytes change', async () => {
+  const { page, done } = await visit(closed, '#/keys/shop/');
+  await logIn(page, 'ann', 'a');
+  await page.getByRole('button', { name: 'Log out' }).waitFor();
+  const mixed = '\ufeff12\u00a0€ می\u200cخواهم 👩\u200d💻\n';
+  for (const [name, value, added] of [
+    ['windows', 'name=shop\r\nport=80\r\n', 'x\r\ny'],
+    ['unicode', mixed, 'x\ny'],
+  ]) {
+    closed.ctl('--user=root:r', 'put', `shop/${name}`, value);
+    await page.goto(`${closed.console}/#/key/shop/${name}`);
+    await page.getByRole('heading', { name: `shop/${name}` }).waitFor();
+    await page.getByRole('button', { name: 'Edit' }).click();
+    const field = page.locator('textarea');
+    assert.equal(await field.inputValue(), value.replaceAll('\r', ''));
+    await page.getByLabel('as hexadecimal bytes').check();
+    await page.getByLabel('as hexadecimal bytes').uncheck();
+    await field.press('Control+End');
+    await page.keyboard.type('x\ny');
+    await page.getByRole('button', { name: 'Save' }).click();
+    await page.getByRole('button', { name: 'Edit' }).waitFor();
+    assert.equal(closed.ctl('--user=root:r', 'get', `shop/${name}`, '--print-value-only'), `${value}${added}\n`);
+  }
+  await done();
+});
+
+test('the list of keys shows the start of each value, and the browser gets no more', async () => {
+  const values = {
+    binary: Uint8Array.of(1, 254),
+    empty: '',
+    lines: 'a=1\r\nb=2',
+    markup: MARKUP,
+    object: '{"apiVersion":"v1","kind":"Secret","stringData":{"a":"hunter2"}}',
+    secrets: 'hunter2',
+    // Together, these values exceed what the server reads for one request.
+    ...Object.fromEntries(Array.from({ length: 10 }, (_, at) => [`z${at}`, `a${'ü'.repeat(500_000)}`])),
+  };
+  for (const [name, value] of Object.entries(values)) {
+    await open.put(`values/${name}`, value);
+  }
+  const { page, done } = await visit(open, '#/users');
+  /** @type {Promise<string>[]} */
+  const bodies = [];
+  page.on('response', (response) => /previews|range/.test(response.url()) && bodies.push(response.text()));
+  await page.goto(`${open.console}/#/keys/values/`);
+  await page.getByRole('row', { name: /^z9 aü/ }).waitFor();
+  assert.deepEqual(await page.locator('[data-title=Value]').allTextContents(), [
+    ...['\\x01\\xfe', '(empty)', 'a=1 b=2', MARKUP, '(hidden)', '(hidden)'],
+    ...Array(10).fill(`a${'ü'.repeat(79)}…`),
+  ]);
+  assert.ok((await Promise.all(bodies)).join('').length < 20_000);
+  await look(page, 'values');
+  open.ctl('del', 'values/', '--prefix');
+  await done();
+});
+
 test('what was typed is there after a login that came between', async () => {
   closed.ctl('--user=root:r', 'put', 'shop/note', 'old');
   const { page, done } = await visit(closed, '#/key/shop/note');

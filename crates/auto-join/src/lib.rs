@@ -50,7 +50,7 @@ pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
     RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
-pub use survey::{ProbeResult, Roster, Survey};
+pub use survey::{ProbeResult, Roster, Survey, enumerate};
 
 /// Returns the entries of `list` that are not voters among `rows`.
 fn without_vote<'a>(list: &'a List, rows: &'a [Row]) -> impl Iterator<Item = &'a Entry> {

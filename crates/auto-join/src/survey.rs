@@ -229,3 +229,11 @@ pub(crate) fn labels<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<String>
     labels.sort();
     labels
 }
+
+/// Joins names as English text: `a`, `a and b`, or `a, b and c`.
+pub fn enumerate(names: &[String]) -> String {
+    match names {
+        [most @ .., last] if !most.is_empty() => format!("{} and {last}", most.join(", ")),
+        _ => names.concat(),
+    }
+}

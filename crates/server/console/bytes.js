@@ -113,14 +113,28 @@ export function parse(text) {
   return Uint8Array.from(out);
 }
 
+/** Control characters other than tab and LF, and the two characters that reverse the order of the text after them. */
+const CONTROL = /(?![\t\n])[\p{Cc}\u202d\u202e]/u;
+
+/** @typedef {{ text: string, usesCrlf: boolean }} Editable text whose lines end with LF, and how they end when stored */
+
 /**
- * Whether a text field gives these bytes back unchanged, and shows all of them.
+ * The text for a text field, which knows only LF as a line end. `fromEditable` restores exactly the same bytes.
  * @param {Uint8Array} bytes
+ * @returns {Editable | null} nothing for invalid UTF-8, control characters, or a mix of LF and CRLF
  */
-export function isEditable(bytes) {
-  const text = asText(bytes);
-  return text !== null && !HIDDEN.test(text.replace(/[\n\t]/g, ''));
+export function asEditable(bytes) {
+  const stored = asText(bytes);
+  if (stored === null) {
+    return null;
+  }
+  const usesCrlf = stored.includes('\r\n') && !/(?<!\r)\n/.test(stored);
+  const text = usesCrlf ? stored.replaceAll('\r\n', '\n') : stored;
+  return CONTROL.test(text) ? null : { text, usesCrlf };
 }
+
+/** @param {Editable} editable */
+export const fromEditable = ({ text, usesCrlf }) => encoder.encode(usesCrlf ? text.replaceAll('\n', '\r\n') : text);
 
 /**
  * Lines of sixteen bytes: where they are, the bytes, and what of them is ASCII.

@@ -15,8 +15,8 @@ import { ago, bytes, count, millis, moment, rate } from './format.js';
  *   damage: string | null, difference: string | null, uncompared: string | null }} Integrity
  */
 /**
- * @typedef {{ name: string, id: string | null, clientUrls: string[], peerUrl: string, role: string, isSelf: boolean,
- *   program: string | null, version: string | null, reason: string | null, lag: number | null, size: number | null,
+ * @typedef {{ name: string, id: string | null, clientUrls: string[], peerUrl: string, state: string, role: string,
+ *   isSelf: boolean, program: string | null, version: string | null, reason: string | null, lag: number | null, size: number | null,
  *   load: number | null, syncMs: number | null, vitals: Vitals | null, integrity: Integrity | null }} Member
  */
 /**
@@ -80,13 +80,13 @@ export function replicaCard(replicas) {
 export function memberTable(members) {
   const hasCertificates = members.some(({ vitals }) => vitals?.certificate);
   const columns = [
-    ...['Name', 'Role', 'Program'].map((title) => ({ title })),
+    ...['Name', 'State', 'Role', 'Program'].map((title) => ({ title })),
     ...['Lag', 'Size', 'Sync time', 'Requests', 'Memory', 'Up for'].map((title) => ({ title, kind: NUMBER })),
     ...['Scrubbed', 'Compared'].map((title) => ({ title, kind: NUMBER })),
     ...(hasCertificates ? [{ title: 'Certificate until', kind: NUMBER }] : []),
   ];
   const rows = members.map((member) => {
-    const { role, program, reason, vitals } = member;
+    const { state, role, program, reason, vitals } = member;
     const address = [member.id, ...member.clientUrls, member.peerUrl].filter(Boolean).join(' · ');
     return [
       h(
@@ -96,9 +96,16 @@ export function memberTable(members) {
         member.isSelf && ' (this member)',
         h('small', {}, visible(address)),
       ),
-      h('div', {}, role[0].toUpperCase() + role.slice(1), program && reason && h('small', {}, visible(reason))),
-      program ? visible(`${program} ${member.version ?? ''}`) : h('span', { class: 'bad', title: reason }, 'no answer'),
-      known(member.lag, count),
+      h(
+        'div',
+        { title: program ? null : reason },
+        h('span', { class: state === 'Working' ? null : 'bad' }, state),
+        program && reason && h('small', {}, visible(reason)),
+      ),
+      role[0].toUpperCase() + role.slice(1),
+      program ? visible(`${program} ${member.version ?? ''}`) : '–',
+      // The lag of a member that is down is only a lower bound.
+      known(program ? member.lag : member.lag || null, count),
       known(member.size, bytes),
       known(member.syncMs, millis),
       known(member.load, rate),

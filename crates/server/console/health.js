@@ -12,7 +12,7 @@ import { counted } from './format.js';
 const PAUSE = 2500;
 /** An older answer says nothing about now. A poll takes some seconds if other members hang. */
 const MAX_AGE = 10_000;
-const OLD = { isEmergency: false, text: 'What is shown is old.', advice: 'Waiting for an answer of this member.' };
+const OLD = { isEmergency: false, text: 'What is shown is old.', advice: 'This member has not answered yet.' };
 const SILENT = {
   isEmergency: true,
   text: 'This member does not answer, so what is shown is old.',
@@ -81,7 +81,7 @@ function draw([worst, ...others], members = 0, notes = []) {
         'div',
         { class: worst.isEmergency ? 'emergency' : 'warning' },
         ...words(worst),
-        others.length > 0 && h('details', { open }, h('summary', {}, counted(others.length, 'more problem')), list),
+        others.length > 0 && h('details', { open }, h('summary', {}, `Details (${others.length})`), list),
       )
     : h(
         'div',

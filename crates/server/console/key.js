@@ -2,7 +2,7 @@
 // names the revision that it is based on, so that changes of others are not overwritten unseen.
 
 import { call, Refused, throttled } from './api.js';
-import { asText, equal, fromBase64, isEditable, parse, parseHex, show, toBase64, toHex } from './bytes.js';
+import { asEditable, equal, fromBase64, fromEditable, parse, parseHex, show, toBase64, toHex } from './bytes.js';
 import { confirm, h, problem, replace } from './dom.js';
 import { bytes, count } from './format.js';
 import { keyHistory } from './history.js';
@@ -12,7 +12,7 @@ import { isSecret, valueCard } from './value.js';
 import { watch } from './watch.js';
 
 /** @typedef {import('./watch.js').KeyValue} KeyValue */
-/** @typedef {{ kv?: KeyValue, name: string, text: string, isHex: boolean }} Draft a form that was not saved */
+/** @typedef {{ kv?: KeyValue, name: string, text: string, isHex: boolean, usesCrlf: boolean }} Draft an unsaved form */
 /** @typedef {import('./main.js').Kept} Kept */
 
 /** Milliseconds between two drawings of a key that keeps changing. Each costs requests. */
@@ -163,7 +163,9 @@ async function change(name, seen, operation) {
 function editor({ name, kv, done, signal, kept }) {
   const old = fromBase64(kv?.value);
   const { draft } = kept;
-  const isHex = draft?.isHex ?? !isEditable(old);
+  const editable = asEditable(old);
+  const isHex = draft?.isHex ?? !editable;
+  let usesCrlf = draft?.usesCrlf ?? editable?.usesCrlf ?? false;
   const key = h('input', {
     id: 'name',
     value: draft?.name ?? show(name),
@@ -172,20 +174,33 @@ function editor({ name, kv, done, signal, kept }) {
     required: true,
   });
   const field = h('textarea', { id: 'value', rows: 14, spellcheck: 'false' });
-  field.value = draft?.text ?? (isHex ? toHex(old) : (asText(old) ?? ''));
+  field.value = draft?.text ?? editable?.text ?? toHex(old);
   const hex = h('input', { id: 'hex', type: 'checkbox', onchange: () => turn() });
   hex.checked = isHex;
   const problems = h('div', {});
   const say = /** @param {unknown} error */ (error) => replace(problems, problem(error));
-  const read = () => (hex.checked ? parseHex(field.value) : new TextEncoder().encode(field.value));
+  const lineEnds = h(
+    'small',
+    { hidden: isHex || !usesCrlf },
+    'The lines of this value end with CRLF (Windows). New lines get the same ending.',
+  );
+  const readText = () => fromEditable({ text: field.value, usesCrlf });
+  const read = () => (hex.checked ? parseHex(field.value) : readText());
   const turn = () => {
-    const bytes = hex.checked ? new TextEncoder().encode(field.value) : parseHex(field.value);
-    if (!bytes || (!hex.checked && !isEditable(bytes))) {
-      hex.checked = true;
-      return say('These bytes are no text that can be edited.');
+    if (hex.checked) {
+      field.value = toHex(readText());
+    } else {
+      const bytes = parseHex(field.value);
+      const converted = bytes && asEditable(bytes);
+      if (!converted) {
+        hex.checked = true;
+        return say('These bytes cannot be edited as text.');
+      }
+      field.value = converted.text;
+      usesCrlf = converted.usesCrlf;
     }
+    lineEnds.hidden = hex.checked || !usesCrlf;
     replace(problems);
-    field.value = hex.checked ? toHex(bytes) : (asText(bytes) ?? '');
   };
   const save = async (/** @type {Event} */ event) => {
     event.preventDefault();
@@ -216,6 +231,7 @@ function editor({ name, kv, done, signal, kept }) {
     !kv && key,
     h('label', { for: 'value' }, 'Value'),
     field,
+    lineEnds,
     h('label', { class: 'check' }, hex, 'as hexadecimal bytes'),
     problems,
     h(
@@ -228,7 +244,7 @@ function editor({ name, kv, done, signal, kept }) {
   kept.draft = undefined;
   signal.addEventListener('abort', () => {
     if (form.isConnected) {
-      kept.draft = { kv, name: key.value, text: field.value, isHex: hex.checked };
+      kept.draft = { kv, name: key.value, text: field.value, isHex: hex.checked, usesCrlf };
     }
   });
   return form;

@@ -6,6 +6,7 @@ import { h, popUp, problem, replace, table } from './dom.js';
 import { bytes, clock, count, counted } from './format.js';
 import { folderLink, keyLink, newKeyLink, SEPARATORS, separator, setSeparator } from './links.js';
 import { grants, readable } from './permissions.js';
+import { Previews } from './previews.js';
 import { search } from './search.js';
 import { range } from './users.js';
 import { difference, preview } from './value.js';
@@ -173,9 +174,12 @@ export async function keys(view, signal, { argument: prefix, session }) {
   find();
 
   let most = PAGE;
+  const previews = new Previews();
   const load = async () => {
     const listing = await list(prefix, most, signal);
     const sizes = await sizesOf(listing.rows, signal);
+    const kvs = listing.rows.flatMap(({ kv }) => kv ?? []);
+    const values = previews.cells(kvs, signal);
     const more = () => {
       most += PAGE;
       load();
@@ -183,7 +187,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
     replace(sum, counted(listing.total, 'key'));
     replace(
       rows,
-      listing.rows.length > 0 && rowTable(prefix, listing.rows, sizes),
+      listing.rows.length > 0 && rowTable(prefix, listing.rows, sizes, values),
       listing.hasMore && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
     );
     return listing;
@@ -296,12 +300,14 @@ async function sizesOf(rows, signal) {
  * @param {Uint8Array} prefix
  * @param {Row[]} rows
  * @param {number[]} sizes
+ * @param {Map<KeyValue, HTMLElement>} values
  */
-function rowTable(prefix, rows, sizes) {
+function rowTable(prefix, rows, sizes, values) {
   const start = prefix.lastIndexOf(separator()) + 1;
   const number = /** @type {const} */ ('number');
   const columns = [
     { title: 'Name' },
+    { title: 'Value' },
     { title: 'Keys', kind: number },
     { title: 'Size', kind: number },
     { title: 'Version', kind: number },
@@ -316,6 +322,7 @@ function rowTable(prefix, rows, sizes) {
     );
     return [
       link,
+      kv && values.get(kv),
       keys && count(keys),
       sizes[at] > 0 && bytes(sizes[at]),
       kv && count(kv.version),

@@ -1,7 +1,7 @@
 // A value as an object of Kubernetes, JSON, text or bytes, and the difference between two. The server decodes objects.
 
 import { post } from './api.js';
-import { asText, fromBase64, hexDump, indentJson, isEditable, short, show, toBase64 } from './bytes.js';
+import { asEditable, asText, fromBase64, hexDump, indentJson, short, show, toBase64 } from './bytes.js';
 import { h, problem, replace } from './dom.js';
 import { bytes } from './format.js';
 
@@ -224,7 +224,7 @@ function beginning(whole, size) {
 }
 
 /**
- * Text with its own line ends, and everything else that cannot be seen as escapes.
+ * Text with its own line ends. A line with control characters is shown with escapes.
  * @param {Uint8Array} part
  */
 function lines(part) {
@@ -232,8 +232,7 @@ function lines(part) {
   if (text === null) {
     return show(part);
   }
-  return text
-    .split('\n')
-    .map((line) => (isEditable(new TextEncoder().encode(line)) ? line : show(new TextEncoder().encode(line))))
-    .join('\n');
+  const showLine = /** @param {Uint8Array} line */ (line) => asEditable(line)?.text ?? show(line);
+  const encoded = () => text.split('\n').map((line) => new TextEncoder().encode(line));
+  return asEditable(part)?.text ?? encoded().map(showLine).join('\n');
 }

@@ -18,6 +18,10 @@ pub struct Checks {
     /// The last test of whether the process could repair its member. `None` if no test has run with
     /// the current set of users.
     pub repair: Option<RepairTest>,
+    /// When the process has replaced damaged data, in seconds since 1970, oldest first. The list
+    /// survives a restart.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repaired_at: Vec<u64>,
     /// The time since the member's last linearizable read. `None` until the member has begun to
     /// serve.
     pub read_age_ms: Option<u64>,

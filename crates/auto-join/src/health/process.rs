@@ -10,6 +10,8 @@ const READ_AGE_MAX_MS: u64 = 20_000;
 /// The maximum age of a self-repair test result. The test takes this long only if the disk hangs.
 const REPAIR_TEST_AGE_MAX_MS: u64 = 120_000;
 const MINUTE_MS: u64 = 60_000;
+/// For how long a repair is reported, as by the alert `EtchDataRepaired`.
+const REPAIR_WARNING_SECONDS: u64 = 86_400;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, answer) in &view.survey.answers {
@@ -38,6 +40,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             }
             if let Some(checks) = &status.checks {
                 self_repair(view, status, checks, out);
+                recent_repairs(checks, view.evidence.now_ms / 1000, out);
             }
         }
         for finding in &mut out.findings[first..] {
@@ -160,6 +163,28 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
     if !data.is_on {
         out.add(Level::Warning, "does not check its data (--integrity-checks=off)");
     }
+}
+
+/// Warns of the repairs of the last day. The cluster is healthy again, but the hardware that caused
+/// the damage may be failing.
+fn recent_repairs(checks: &Checks, now_seconds: u64, out: &mut Judgment) {
+    // The member's clock may be ahead of this clock.
+    let is_recent = |at: &&u64| at.abs_diff(now_seconds) < REPAIR_WARNING_SECONDS;
+    let recent = || checks.repaired_at.iter().filter(is_recent);
+    let Some(last) = recent().max() else { return };
+    let when = match now_seconds.saturating_sub(*last) / 60 {
+        0..2 => "a moment ago".to_owned(),
+        minutes @ 2..120 => format!("{minutes} minutes ago"),
+        minutes => format!("{} hours ago", minutes / 60),
+    };
+    let text = match recent().count() {
+        1 => format!("the member replaced its damaged data {when}"),
+        count => format!(
+            "the member replaced its damaged data {count} times in the last day, most recently {when}"
+        ),
+    };
+    out.add(Level::Warning, text)
+        .advise("Check the disk and the memory of its machine. Its log describes the damage.");
 }
 
 fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judgment) {

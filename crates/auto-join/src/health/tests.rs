@@ -220,6 +220,17 @@ fn load_and_early_warnings_leave_a_cluster_healthy() {
     expect(true, "does not check", with_c(|c| data(c).is_on = false));
 }
 
+#[test]
+fn a_repair_is_a_warning_for_a_day() {
+    let repaired = |minutes_ago: &[u64]| {
+        let times = minutes_ago.iter().map(|minutes| 100 * DAY_MS / 1000 - minutes * 60);
+        with_c(|c| checks(c).repaired_at = times.clone().collect())
+    };
+    expect(true, "c: the member replaced its damaged data 23 hours ago", repaired(&[1439]));
+    expect(true, "2 times in the last day, most recently 5 minutes ago", repaired(&[2000, 90, 5]));
+    assert_eq!(said(&repaired(&[1440])), (true, String::new()));
+}
+
 /// Gives the archive to the member a alone.
 fn archived_by_a(mode: Mode, archive: Archive) -> Survey {
     with_all(|status| {

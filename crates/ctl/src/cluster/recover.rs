@@ -5,7 +5,8 @@ use std::io::{IsTerminal as _, stdin};
 use bytes::Bytes;
 use etch_auto_join::health::Replica;
 use etch_auto_join::{
-    Entry, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
+    Entry, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, enumerate,
+    plan_recovery,
 };
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
@@ -128,14 +129,6 @@ fn replica_advice(survey: &Survey, plan: &Plan) -> Option<String> {
         );
     }
     Some(advice)
-}
-
-/// Joins names as English text: `a`, `a and b`, or `a, b and c`.
-fn enumerate(names: &[String]) -> String {
-    match names {
-        [most @ .., last] if !most.is_empty() => format!("{} and {last}", most.join(", ")),
-        _ => names.concat(),
-    }
 }
 
 fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {

@@ -24,7 +24,7 @@ use serde::Serialize;
 use super::cluster::{Line, Round};
 use super::events::Event;
 use super::history::{Columns, History};
-use super::{Console, browse, top};
+use super::{Console, browse, summary, top};
 use crate::calls::{Net, claim, internal};
 use crate::http::pairs;
 use crate::slow_requests::SlowRequest;
@@ -144,7 +144,7 @@ struct Problem {
 #[derive(Serialize)]
 struct Cluster {
     healthy: bool,
-    /// Problems and warnings, most severe first.
+    /// Problems and warnings, most severe first. If a member does not work, a summary comes first.
     problems: Vec<Problem>,
     notes: Vec<Problem>,
     members: Vec<Line>,
@@ -156,7 +156,7 @@ struct Cluster {
 
 async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
     let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
-    console.events.note_starts(&members);
+    console.events.note_members(&members);
     if let Some(join) = &net.shared.join
         && !net.member.mode.is_member()
         && net.member.view.leader() == 0
@@ -174,6 +174,9 @@ async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
         });
     }
     judgment.findings.sort_by_key(|f| (f.level, !f.is_emergency, f.member.is_some()));
+    if let Some(headline) = summary::headline(&members, &judgment.findings) {
+        judgment.findings.insert(0, headline);
+    }
     let show = |f: &Finding| Problem {
         is_emergency: f.is_emergency,
         text: format!("{}.", f.to_string().trim_end_matches('.')),

@@ -17,10 +17,12 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use super::previews::previews;
 use crate::calls::{Net, internal};
 
 /// The paths of the routes for browsing keys.
-pub const PATHS: [&str; 4] = ["/api/versions", "/api/search", "/api/sizes", "/api/show"];
+pub const PATHS: [&str; 5] =
+    ["/api/previews", "/api/versions", "/api/search", "/api/sizes", "/api/show"];
 /// The maximum number of key versions in one response.
 const VERSIONS: usize = 50;
 /// The maximum number of keys in one response.
@@ -56,6 +58,8 @@ struct Request {
     after: Option<Base64>,
     /// For `/api/sizes`: each key, and whether it is a prefix.
     names: Vec<(Base64, bool)>,
+    /// For `/api/previews`: the keys whose values are shown.
+    keys: Vec<Base64>,
     /// For `/api/show`: the value to display or to compare with `before`. `None` means that the key
     /// does not exist.
     value: Option<Base64>,
@@ -118,8 +122,13 @@ pub async fn answer(
                 json!({ "keys": keys.collect::<Value>(), "next": found.next.map(|key| STANDARD.encode(key)) })
             })
         }
-        "/api/sizes" if request.names.len() > KEYS => {
+        _ if request.names.len().max(request.keys.len()) > KEYS => {
             return Err(invalid(format!("more than {KEYS} names")));
+        }
+        "/api/previews" => {
+            request.keys.iter().try_for_each(|key| range(key, false).map(drop))?;
+            let keys: Vec<Bytes> = request.keys.into_iter().map(|key| key.0).collect();
+            pool.run(move || previews(&store, &keys)).await
         }
         "/api/sizes" => {
             let size = |(key, is_prefix): &(Base64, bool)| {

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use super::summary::Condition;
 use crate::judgment;
 use crate::shared::Shared;
 use crate::vitals::VITALS_PATH;
@@ -39,9 +40,17 @@ pub struct Line {
     pub id: Option<String>,
     pub client_urls: Vec<String>,
     pub peer_url: String,
-    /// `leader`, `follower`, or the name of a [`State`].
+    pub state: Condition,
+    /// `leader`, `follower`, `learner` or `observer`; `voter` for a voter that takes no part in raft
+    /// at present; `none` for a machine that is not in the member table.
     pub role: &'static str,
     pub is_voter: bool,
+    /// Whether the member runs and knows a leader.
+    #[serde(skip)]
+    pub is_in_contact: bool,
+    /// When the member has replaced damaged data, in seconds since 1970.
+    #[serde(skip)]
+    pub repaired_at: Vec<u64>,
     pub is_self: bool,
     /// `etch` or `etcd`; `None` if the member does not answer.
     pub program: Option<&'static str>,
@@ -61,8 +70,9 @@ pub struct Line {
     pub has_synced: bool,
     pub vitals: Option<Vitals>,
     pub integrity: Option<Integrity>,
+    /// The last known applied index.
     #[serde(skip)]
-    applied: Option<u64>,
+    pub applied: Option<u64>,
 }
 
 /// The result of polling the status of all members once.
@@ -145,14 +155,23 @@ impl Cluster {
 async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) -> Line {
     let member = &shared.member;
     let name = row.map(|row| row.name.as_str()).filter(|name| !name.is_empty());
+    let answer = survey.answers.get(url);
+    let is_in_contact = match answer {
+        Some(ProbeResult::Etch(status)) => status.member.as_ref().is_some_and(|us| us.leader != 0),
+        Some(ProbeResult::Etcd(_)) => true,
+        Some(ProbeResult::Silent(_)) | None => false,
+    };
     let mut line = Line {
+        state: Condition::of(answer),
+        is_in_contact,
         name: name.unwrap_or_else(|| survey.name(url)).to_owned(),
         id: row.map(|row| format!("{:x}", row.id)),
         client_urls: row.map(|row| row.client_urls.clone()).unwrap_or_default(),
         peer_url: url.to_owned(),
         role: match row {
-            None => "listed",
+            None => "none",
             Some(row) if row.is_learner => "learner",
+            Some(_) if !is_in_contact => "voter",
             Some(row) if row.id == member.view.leader() => "leader",
             Some(_) => "follower",
         },
@@ -160,12 +179,15 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
         is_self: row.is_some_and(|row| row.id == member.identity.member),
         ..Line::default()
     };
-    match survey.answers.get(url) {
+    match answer {
         Some(ProbeResult::Etch(status)) => {
             (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
             line.reason.clone_from(&status.reason);
-            if !matches!(status.state, State::Voter | State::Learner) {
+            if status.state == State::Observer {
                 line.role = status.state.name();
+            }
+            if let Some(checks) = &status.checks {
+                line.repaired_at.clone_from(&checks.repaired_at);
             }
             if let Some(running) = &status.member {
                 (line.applied, line.size) = (Some(running.applied), Some(running.db_size));

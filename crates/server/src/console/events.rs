@@ -1,5 +1,5 @@
 //! The events that this member has seen since its start: elections, changes of members, lost
-//! connections, restarts and alarms. Its state is polled, so what lasts less than the interval may
+//! connections, restarts, repairs and alarms. Its state is polled, so what lasts less than the interval may
 //! be missing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,6 +36,8 @@ struct Inner {
     events: VecDeque<Event>,
     /// The last known start time of each member, by peer URL.
     starts: BTreeMap<String, u64>,
+    /// The time of each member's last repair that has an event, by peer URL.
+    repairs: BTreeMap<String, u64>,
 }
 
 impl Inner {
@@ -56,11 +58,19 @@ impl Events {
         self.lock().events.iter().cloned().collect()
     }
 
-    /// Records an event for each member that has started or restarted since the last call.
-    pub fn note_starts(&self, lines: &[Line]) {
+    /// Records an event for each member that has started, restarted or replaced damaged data since the
+    /// last call.
+    pub fn note_members(&self, lines: &[Line]) {
         let mut inner = self.lock();
         inner.starts.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
+        inner.repairs.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
         for line in lines {
+            let noted = inner.repairs.get(&line.peer_url).copied().unwrap_or(0);
+            for &at in line.repaired_at.iter().filter(|at| **at > noted) {
+                let text = format!("{} found damaged data, and began to replace it.", line.name);
+                inner.add(at.saturating_mul(1000), text);
+                inner.repairs.insert(line.peer_url.clone(), at);
+            }
             let Some(started) = line.vitals.as_ref().map(|vitals| vitals.started) else { continue };
             match inner.starts.insert(line.peer_url.clone(), started) {
                 None => inner.add(started, format!("{} has started.", line.name)),
@@ -92,7 +102,7 @@ impl Events {
         let ask = async {
             loop {
                 connected.notified().await;
-                self.note_starts(&cluster.round(shared).await.lines);
+                self.note_members(&cluster.round(shared).await.lines);
             }
         };
         join(poll, ask).await;

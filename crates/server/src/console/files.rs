@@ -48,6 +48,7 @@ files! {
     "/login.js" SCRIPT "login.js"
     "/overview.js" SCRIPT "overview.js"
     "/permissions.js" SCRIPT "permissions.js"
+    "/previews.js" SCRIPT "previews.js"
     "/search.js" SCRIPT "search.js"
     "/top.js" SCRIPT "top.js"
     "/users.js" SCRIPT "users.js"

@@ -10,6 +10,8 @@ mod cluster;
 mod events;
 mod files;
 mod history;
+mod previews;
+mod summary;
 mod top;
 
 use std::rc::Rc;
@@ -20,7 +22,8 @@ use etch_rpc::{Handler, Peer, PlainBody, Status};
 use etch_transcode::{JsonHandler, PREFIX};
 use futures_util::future::join;
 use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, REFRESH,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
@@ -86,6 +89,20 @@ pub async fn respond(
         finish(&head, own(console, net, peer, &head, body).await).map(whole)
     };
     protect(response.headers_mut());
+    response
+}
+
+/// The page that a console port shows while no member runs, with the reason `why`. The browser
+/// reloads the page, so the console appears once the member serves clients.
+pub fn waiting_page(why: &str) -> Response<Bytes> {
+    let text = format!(
+        "The console of this member is not available at present.\n\n\
+         The reason: {why}.\n\n\
+         This page reloads every 3 seconds. To see all members, open the console of another member,\n\
+         or run `etchctl cluster status`."
+    );
+    let mut response = error(StatusCode::SERVICE_UNAVAILABLE, &text);
+    response.headers_mut().insert(REFRESH, HeaderValue::from_static("3"));
     response
 }
 

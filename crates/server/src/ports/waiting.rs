@@ -28,6 +28,7 @@ use super::failover::{Dismissal, Failover};
 use super::operator::{self, Process};
 use super::peer;
 use super::port::PortKind;
+use crate::console;
 use crate::http::{
     Http1Limits, Pages, Settings, error, finish, metrics_page, page, serve_streaming, text,
     unhealthy, whole,
@@ -155,7 +156,8 @@ impl Refuser {
             }
             Pages::Client => self.client_page(&head),
             Pages::Metrics => self.probe_page(&head),
-            Pages::None | Pages::Console => None,
+            Pages::Console => Some(console::waiting_page(&self.why())),
+            Pages::None => None,
         };
         // Never answer 403 or 410: an etcd peer would conclude that it was removed, and stop.
         let unavailable = || error(StatusCode::SERVICE_UNAVAILABLE, &self.why());

@@ -13,6 +13,7 @@ use etch_auto_join::{ArchivedMoment, CommandError, List, Mode, ReasonKind, Repor
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
+use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
 use etch_os::logging::{Level, Logger};
 use etch_os::metrics::Counter;
@@ -20,6 +21,7 @@ use etch_os::{log_at, log_info, log_warn};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+use crate::process::repair_log;
 use crate::process::replica_state::{Lag, SearchingReplicas};
 
 /// The member list in `--auto-join-file` is read at most this often.
@@ -155,6 +157,8 @@ pub struct Current {
     /// Whether this replica has discarded data that must not be served. Its downstream replicas
     /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,
+    /// When the process has replaced damaged data. See [`Checks::repaired_at`].
+    repaired_at: Vec<u64>,
     /// Since when the process is neither a voter nor an observer.
     waiting_since: Option<Instant>,
 }
@@ -193,6 +197,7 @@ impl Current {
         let tested = self.tested.as_ref().filter(|tested| Some(&tested.admins) == admins.as_ref());
         Checks {
             list_error,
+            repaired_at: self.repaired_at.clone(),
             searching_replicas: self.searching_replicas.list(),
             waiting_ms: self.waiting_since.map_or(0, age),
             repair: tested
@@ -239,7 +244,11 @@ impl JoinState {
             source_quota: AtomicI64::new(0),
             source_needs_certificates: AtomicBool::new(false),
             list: Mutex::new(list),
-            current: Mutex::new(Current { instance: random(), ..Current::default() }),
+            current: Mutex::new(Current {
+                instance: random(),
+                repaired_at: repair_log::read(&config.data_dir),
+                ..Current::default()
+            }),
         };
         Ok((Arc::new(state), queue))
     }
@@ -290,6 +299,16 @@ impl JoinState {
             Mode::Manual | Mode::AutoJoin | Mode::Observer => "auto-join state",
         };
         log_at!(self.log, level, message, "state" => state.name(), "reason" => reason.unwrap_or_default());
+    }
+
+    /// Records that the process is replacing damaged data now. Blocks while it writes a file.
+    pub fn record_repair(&self) {
+        let mut repairs = self.current().repaired_at.clone();
+        repair_log::add(&mut repairs, unix_ms() / 1000);
+        if let Err(error) = repair_log::write(&self.config.data_dir, &repairs) {
+            log_warn!(self.log, "cannot record the repair in the data directory", "error" => error.to_string());
+        }
+        self.current().repaired_at = repairs;
     }
 
     /// The state and its reason in one line.

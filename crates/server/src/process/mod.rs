@@ -7,6 +7,7 @@
 pub mod auto_join;
 pub mod host;
 pub mod join_state;
+mod repair_log;
 pub mod replica;
 pub mod replica_state;
 mod room;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
     Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode, ProbeResult,
-    Report, Roster, Row, Settings, Start, Stored,
+    Report, Roster, Row, Settings, Start, State, Stored,
 };
 use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
@@ -245,6 +245,11 @@ impl Machine for Process {
     }
 
     async fn set_aside(&self) -> anyhow::Result<()> {
+        // The data of a removed member is set aside too, but that is not a repair.
+        if self.join.report.borrow().state == State::Damaged {
+            let join = Arc::clone(&self.join);
+            blocking(move || join.record_repair()).await;
+        }
         Arc::clone(&self.directory).set_aside().await.map_err(anyhow::Error::msg)
     }
 
