@@ -271,21 +271,68 @@ fn the_demo_repairs_its_members_and_leaves_nothing() {
     let [get, backup] = ["Keys", "Backup"].map(|label| {
         demo.wait_for(|line| line.starts_with(label)).split_once("etch ").unwrap().1.to_owned()
     });
-    let list = get.replace("get --prefix /", "member list --command-timeout=60s");
+    let list = get.replace("get --prefix shop/", "member list --command-timeout=60s");
     let founders = String::from_utf8(dir.command(&list).output().unwrap().stdout).unwrap();
     assert_eq!(founders.lines().count(), 3);
     demo.enter("damage m2");
-    while demo.wait_for(|line| line.contains("file of m2")).ends_with("try later") {
+    while demo
+        .wait_for(|line| line.contains("database file") && !line.starts_with(' '))
+        .ends_with("try later")
+    {
         demo.enter("damage m2");
     }
     demo.wait_for_new_id("m2", &founders);
     demo.enter("wipe m3");
     demo.wait_for_new_id("m3", &founders);
     dir.succeeds(&backup, "");
+    // The repair of m2 is still reported after its restart, but the loss of a disk is not a repair.
+    demo.enter("stop m2");
+    demo.enter("start m2");
+    demo.wait_for(|line| line == "Started m2.");
+    demo.wait_for_new_id("m2", &founders);
+    demo.enter("status");
+    demo.enter("help");
+    let repair = demo.wait_for(|line| line.contains("replaced its damaged data"));
+    assert!(repair.starts_with("m2: "));
+    demo.wait_for(|line| {
+        assert!(!line.contains("replaced its damaged data"));
+        line.starts_with("Type one")
+    });
     demo.enter("stop m1");
     demo.wait_for(|line| line == "m1 is stopped.");
     dir.succeeds(&format!("{get} --command-timeout=60s"), "balance=1000000");
     let endpoint = get.split(',').nth(1).unwrap();
     demo.interrupt();
     assert!(dir.is_empty() && TcpStream::connect(endpoint).is_err());
+}
+
+#[test]
+fn the_demo_allows_editing_and_survives_the_loss_of_most_and_of_all_members() {
+    let dir = Dir::new();
+    let mut demo = Demo::start(&dir);
+    let keys = demo.wait_for(|line| line.starts_with("Keys"));
+    let get = format!("{} --command-timeout=60s", keys.split_once("etch ").unwrap().1);
+    let get_as_root = format!("{get} --user root:demo --dial-timeout=60s");
+    demo.enter("edit");
+    demo.wait_for(|line| line.starts_with("Authentication is on"));
+    dir.expect(&get, false, "user name is empty");
+    // Stop m2 first, so that m1 cannot rejoin in between.
+    for command in ["stop m2", "wipe m1", "wipe m2"] {
+        demo.enter(command);
+    }
+    demo.wait_for(|line| line.contains("type `recover`"));
+    // The recovery is refused until m3 has noticed that it has no leader.
+    demo.enter("recover");
+    while demo
+        .wait_for(|line| line.starts_with("Error") || line.starts_with("Recovered"))
+        .starts_with("Error")
+    {
+        demo.enter("recover");
+    }
+    dir.succeeds(&get_as_root, "balance=1000000");
+    demo.enter("restore");
+    demo.enter("help");
+    demo.wait_for(|line| line.starts_with("Type one"));
+    dir.succeeds(&get_as_root, "balance=1000000");
+    demo.interrupt();
 }

@@ -88,8 +88,8 @@ impl Member {
 
     /// Starts the member's process with its own flags and the `shared` flags.
     pub fn start(&mut self, shared: &[String]) -> Result<()> {
-        if self.process.is_some() {
-            return Err(format!("{} is running already", self.name).into());
+        if self.is_running() {
+            return Err(format!("{} is already running.", self.name).into());
         }
         let own = [
             format!("--name={}", self.name),
@@ -101,6 +101,10 @@ impl Member {
             File::options().create(true).append(true).open(self.data.with_extension("log"))?;
         self.process = Some(Process::spawn(&[&own, shared].concat(), log)?);
         Ok(())
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some()
     }
 
     /// Kills the member's process.
@@ -127,9 +131,10 @@ impl Member {
         let copies: Vec<_> = (0..bytes.len()).filter(is_copy).collect();
         if copies.is_empty() {
             let name = &self.name;
-            return Err(
-                format!("{BALANCE} is not in the database file of {name}; try later").into()
-            );
+            return Err(format!(
+                "{name} has not written {BALANCE} to its database file yet; try later"
+            )
+            .into());
         }
         let file = File::options().write(true).open(path)?;
         for at in copies {
@@ -146,7 +151,8 @@ impl Member {
         self.stop();
         let log = fs::read_to_string(self.data.with_extension("log"))?;
         let last = log.lines().last().unwrap_or_default();
-        Err(format!("{} has ended ({status}); its log ends with: {last}", self.name).into())
+        Err(format!("{} has exited ({status}). The last line of its log is: {last}", self.name)
+            .into())
     }
 
     /// Returns a status line if the member responds and its state has changed since the last call.

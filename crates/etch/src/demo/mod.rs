@@ -1,12 +1,14 @@
 //! `etch demo`: three members in a temporary directory, and commands that break them. The members
 //! repair themselves like any member with `--auto-join`.
 
+mod commands;
 mod member;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
@@ -16,27 +18,34 @@ use etch_cli::{Args, Command, Program};
 use signal_hook::consts::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use tempfile::TempDir;
 
+use self::commands::hint;
 pub use self::member::end_with_parent;
 use self::member::{BALANCE, Member, Process, url};
 use crate::tool::{Result, failure, say};
 
-const ABOUT: &str = "Runs three members on 127.0.0.1, without TLS or users, in a temporary directory that Ctrl-C deletes.";
+const ABOUT: &str = "Runs a cluster of three members on 127.0.0.1, without TLS or authentication. The data is in a temporary directory, which is deleted when you quit.";
 
-const COMMANDS: &str = "Type a command, for m1, m2 or m3:
-  stop m2      kill the member
-  start m2     start it again
-  wipe m2      kill it, delete its data, and start it again
-  damage m2    change a value in its database file
-  status       show all members
-  quit         or Ctrl-C: stop all members, and delete their data";
+const COMMANDS: &str = "Type one of these commands. Instead of m2, you can name m1 or m3.
+  stop m2      Kill the member.
+  start m2     Start the member again.
+  wipe m2      Kill the member, delete its data, and start it again.
+  damage m2    Change a value in the member's database file.
+  status       Show the state of all members.
+  edit         Turn on authentication, so that you can edit keys in the consoles.
+  recover      Recover the cluster from one member, after you have lost the other two.
+  restore      Delete the data of all members, and restore the cluster from its backup.
+  quit         Stop all members and delete their data. Ctrl-C does the same.";
 
 const KEYS: [(&str, &str); 5] = [
-    ("/shop/accounts/7", BALANCE),
-    ("/shop/config", r#"{"currency":"EUR","replicas":2}"#),
-    ("/shop/config", r#"{"currency":"EUR","replicas":3}"#),
-    ("/shop/services/web-1", "10.0.0.21:8080"),
-    ("/shop/services/web-2", "10.0.0.22:8080"),
+    ("shop/accounts/7", BALANCE),
+    ("shop/config", r#"{"currency":"EUR","replicas":2}"#),
+    ("shop/config", r#"{"currency":"EUR","replicas":3}"#),
+    ("shop/services/web-1", "10.0.0.21:8080"),
+    ("shop/services/web-2", "10.0.0.22:8080"),
 ];
+
+/// Root's password after the command `edit`.
+const PASSWORD: &str = "demo";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -71,6 +80,8 @@ struct Demo {
     /// Declared before `dir`, so that the members are killed before their directory is removed.
     members: Vec<Member>,
     dir: TempDir,
+    /// The file with root's password, once the command `edit` has written it.
+    password_file: Option<PathBuf>,
     /// Keeps a second demo off our ports, also while members are stopped.
     _reservation: TcpListener,
 }
@@ -91,7 +102,7 @@ impl Demo {
         let dir = tempfile::Builder::new().prefix("etch-demo-").permissions(mode).tempdir()?;
         fs::create_dir(dir.path().join("archive"))?;
         let members = (1..=3).map(|number| Member::new(number, base, dir.path())).collect();
-        Ok(Self { members, dir, _reservation })
+        Ok(Self { members, dir, password_file: None, _reservation })
     }
 
     fn list(&self, item: impl Fn(&Member) -> String) -> String {
@@ -109,6 +120,9 @@ impl Demo {
         // With the default scrub interval, finding damage that no client reads takes up to a day.
         flags.push("--scrub-interval=2s".into());
         flags.extend(self.archive_flags());
+        if let Some(path) = &self.password_file {
+            flags.push(format!("--auto-join-password-file={}", path.display()));
+        }
         flags
     }
 
@@ -116,27 +130,46 @@ impl Demo {
         say(&format!("Starting three members in {} ...", self.dir.path().display()))?;
         let flags = self.server_flags();
         self.members.iter_mut().try_for_each(|member| member.start(&flags))?;
-        self.cluster("init")?;
-        let endpoints = self.list(|m| format!("127.0.0.1:{}", m.client_port));
-        for (key, value) in KEYS {
-            self.ctl(&["put", key, value, "--endpoints", &endpoints, "--command-timeout=30s"])?;
-        }
+        self.cluster(&["init"])?;
+        self.put_keys()?;
+        let endpoints = self.endpoints();
         let consoles = self.list(|m| url(m.console_port)).replace(',', "  ");
         say(&format!(
             "\nConsoles  {consoles}\n\
-             Keys      etch ctl --endpoints {endpoints} get --prefix /\n\
+             Keys      etch ctl --endpoints {endpoints} get --prefix shop/\n\
              Backup    etch archive list {}\n\n{COMMANDS}\n",
             self.archive_flags().join(" ")
         ))
     }
 
-    fn cluster(&mut self, command: &str) -> Result<String> {
-        self.ctl(&["cluster", command, "--peer-url", &self.list(|m| url(m.peer_port))])
+    fn endpoints(&self) -> String {
+        self.list(|m| format!("127.0.0.1:{}", m.client_port))
+    }
+
+    fn put_keys(&mut self) -> Result<()> {
+        KEYS.iter().try_for_each(|&(key, value)| self.client(&["put", key, value]).map(drop))
+    }
+
+    /// Runs a command of `etch ctl` on the client ports.
+    fn client(&mut self, words: &[&str]) -> Result<String> {
+        let endpoints = self.endpoints();
+        // The dial timeout also limits the login, which waits for a leader.
+        let flags = ["--endpoints", &endpoints, "--dial-timeout=30s", "--command-timeout=30s"];
+        self.ctl(&[words, &flags].concat())
+    }
+
+    /// Runs a subcommand of `etch ctl cluster` on the peer ports.
+    fn cluster(&mut self, words: &[&str]) -> Result<String> {
+        let peer_urls = self.list(|m| url(m.peer_port));
+        self.ctl(&[&["cluster"], words, &["--peer-url", &peer_urls]].concat())
     }
 
     /// Runs `etch ctl` and returns its output, as an error if the command fails.
     fn ctl(&mut self, words: &[&str]) -> Result<String> {
-        let args: Vec<_> = ["ctl"].iter().chain(words).map(|word| (*word).to_owned()).collect();
+        let mut args: Vec<_> = ["ctl"].iter().chain(words).map(|word| (*word).to_owned()).collect();
+        if self.password_file.is_some() {
+            args.push(format!("--user=root:{PASSWORD}"));
+        }
         let path = self.dir.path().join("ctl.log");
         let mut process = Process::spawn(&args, File::create(&path)?)?;
         while !is_ending() {
@@ -155,46 +188,34 @@ impl Demo {
         // Keep one sender alive, so that `recv_timeout` below still blocks after stdin has closed.
         let of_reader = sender.clone();
         thread::spawn(move || read_lines(&of_reader));
+        let mut last_hint = None;
         while !is_ending() {
             for member in &mut self.members {
                 let ended = member.check_alive().err().map(|why| why.to_string());
                 if let Some(line) = ended.or_else(|| member.news()) {
                     say(&format!("  {line}"))?;
+                    // Several members report the same trouble, so each hint is shown only once.
+                    if let Some(hint) = hint(&line).filter(|hint| last_hint != Some(*hint)) {
+                        last_hint = Some(hint);
+                        say(hint)?;
+                    }
                 }
             }
             let line = lines.recv_timeout(POLL_INTERVAL).unwrap_or_default();
             let answer = match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] => continue,
                 ["quit" | "exit"] => break,
-                ["status"] => self.cluster("status"),
+                ["status"] => Ok(self.status()),
+                ["edit"] => self.enable_editing(),
+                ["recover"] => self.recover(),
+                ["restore"] => self.restore(),
                 [verb, name] => self.change(verb, name),
                 _ => Ok(COMMANDS.into()),
             };
+            last_hint = None;
             say(&answer.unwrap_or_else(|why| why.to_string()))?;
         }
         Ok(())
-    }
-
-    fn change(&mut self, verb: &str, name: &str) -> Result<String> {
-        let flags = self.server_flags();
-        let member = self.members.iter_mut().find(|member| member.name == name).ok_or(COMMANDS)?;
-        match verb {
-            "stop" => {
-                member.stop();
-                Ok(format!("{name} is stopped."))
-            }
-            "start" => member.start(&flags).map(|()| format!("Started {name}.")),
-            "wipe" => {
-                member.wipe()?;
-                member.start(&flags)?;
-                Ok(format!("Deleted the data of {name}, and started it again."))
-            }
-            "damage" => {
-                member.damage()?;
-                Ok(format!("Changed {BALANCE} to 9000000 in the database file of {name}."))
-            }
-            _ => Ok(COMMANDS.into()),
-        }
     }
 }
 
