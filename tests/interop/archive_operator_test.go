@@ -101,7 +101,7 @@ func TestArchiveDeleteAfterARestore(t *testing.T) {
 		s.Stop(t, syscall.SIGKILL)
 		s.wipe(t)
 	}
-	a.prints(t, "delete 2", "timeline 2 is the current one", "repeat with --apply --force")
+	a.prints(t, "delete 2", "timeline 2 is the current timeline", "repeat with --apply --force")
 	a.refuses(t, "delete 2 --apply", "nothing was deleted")
 
 	// Until the new timeline has a base, the old one has the only backup.

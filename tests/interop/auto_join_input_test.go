@@ -72,7 +72,7 @@ func TestAutoJoinInputListsDiffer(t *testing.T) {
 		return nil
 	})
 	c.launch(t, 1)
-	c.staysOut(t, 1, 1, "the lists differ: that of m0 lacks this member")
+	c.staysOut(t, 1, 1, "the lists differ: the list of m0 lacks this member")
 }
 
 // TestAutoJoinInputReusedAddress: a new member also answers at the URL of a listed voter, as behind an outdated DNS record.
@@ -125,7 +125,7 @@ func TestAutoJoinInputForeignCluster(t *testing.T) {
 	password := filepath.Join(t.TempDir(), "password")
 	renew(t, password, []byte("unused"))
 	c.relaunch(t, i, "--initial-cluster="+c.list(0, i), "--auto-join-password-file="+password)
-	c.staysOut(t, i, 2, "may be a foreign one: the list lacks its voter m1")
+	c.staysOut(t, i, 2, "may be the wrong cluster: the list lacks its voter m1")
 
 	other := runCluster(t, []string{"etch"})
 	c.relaunch(t, i, "--initial-cluster="+c.list(0, 1, i)+",other="+other.peers[0])

@@ -80,7 +80,7 @@ func TestAutoJoinWrongDirectories(t *testing.T) {
 	right := c.members[0].Dir
 	c.members[0].Dir = single.Dir
 	c.relaunchAll(t, 0)
-	c.awaitHeld(t, 0, "as after a rollback")
+	c.awaitHeld(t, 0, "a volume was rolled back")
 	c.members[0].Dir = right
 	c.relaunchAll(t, 0)
 
@@ -111,7 +111,7 @@ func TestAutoJoinWrongDirectories(t *testing.T) {
 	c.awaitHeld(t, i, "the process at "+c.peers[1]+" has member")
 	c.members[1].Stop(t, syscall.SIGKILL)
 	c.relaunch(t, i, "--initial-cluster="+c.list(i))
-	c.awaitHeld(t, i, "is of the cluster at")
+	c.awaitHeld(t, i, "belongs to the cluster at")
 	c.members[0].Stop(t, syscall.SIGKILL)
 	c.members[2].Stop(t, syscall.SIGKILL)
 	c.awaitHeld(t, i, "the list lacks some of its voters")

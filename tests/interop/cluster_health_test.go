@@ -37,7 +37,7 @@ func TestHealthShowsWhatWillFailLater(t *testing.T) {
 	clusterPrints(t, c, 1, "its authentication is off", "init", peer, "--enable-auth")
 
 	renew(t, list, []byte(c.list(0, 1)+"\nm2 http://m2:2380\n"))
-	status(1, "m1: cannot use its list")
+	status(1, "m1: the member cannot use its list")
 	renew(t, list, []byte("\ufeff"+c.list(0, 1)))
 	status(0, "leader")
 
@@ -58,14 +58,14 @@ func TestHealthShowsWhatWillFailLater(t *testing.T) {
 	if out, _, code := clusterCommand(t, "status", peer); code == 0 {
 		t.Errorf("healthy by a test from before the change\n%s", out)
 	}
-	status(1, "m1: cannot repair itself: the cluster refuses the password")
+	status(1, "m1: the member cannot repair itself: the cluster refuses the password")
 	metricIs(t, c.members[0], "etch_cluster_healthy", "0")
 	renew(t, password, []byte("secret \n"))
 	status(0, "leader")
 
 	// A directory in place of the file with which the member tests, since root may write anywhere.
 	until(t, "mkdir", func() error { return os.Mkdir(filepath.Join(c.members[1].Dir, ".touch"), 0o700) })
-	status(1, "m1: cannot repair itself: cannot write")
+	status(1, "m1: the member cannot repair itself: cannot write")
 }
 
 // Up to 3.5.19, the client URLs are not in the database.

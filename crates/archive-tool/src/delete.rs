@@ -25,17 +25,19 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         is_current = has_just_begun || heads == [number];
         if is_current {
             warn(&format!(
-                "timeline {number} is the current one. Without it, `latest` restores older data, or none"
+                "timeline {number} is the current timeline. Without it, `latest` restores older data, or nothing"
             ));
         } else if heads.contains(&number) {
             warn(&format!(
-                "the archive has several histories, and timeline {number} is the end of one. Check that its cluster is not the one that you keep"
+                "the archive has several histories, and timeline {number} is the end of one of them. Make sure that it does not belong to the cluster that you keep"
             ));
         }
     }
     if !matches.is_on("apply") {
         let flags = if is_current { "--apply --force" } else { "--apply" };
-        return print_line(&format!("To delete timeline {number} for good, repeat with {flags}"));
+        return print_line(&format!(
+            "To delete timeline {number} permanently, repeat with {flags}"
+        ));
     }
     if is_current && !matches.is_on("force") {
         return Err(fail("nothing was deleted: the current timeline also needs --force"));

@@ -59,7 +59,7 @@ pub fn program() -> Program {
         ),
         Flag::switch(
             "archive-single-writer",
-            "the store has no conditional puts (default: ETCD_ARCHIVE_SINGLE_WRITER)",
+            "the store does not support conditional writes (default: ETCD_ARCHIVE_SINGLE_WRITER)",
         ),
         Flag::switch(
             "archive-read-only",
@@ -91,8 +91,12 @@ fn commands() -> Vec<Command> {
         )
     };
     // The name `--key` is taken by the flag for the TLS client key.
-    let exact_key =
-        || Flag::texts("exact-key", "only this key, beside those of --prefix; may be repeated");
+    let exact_key = || {
+        Flag::texts(
+            "exact-key",
+            "only this key, in addition to the keys of --prefix; may be repeated",
+        )
+    };
     let put_back_flags = vec![
         prefix(),
         exact_key(),
@@ -102,7 +106,7 @@ fn commands() -> Vec<Command> {
         Flag::int(
             "unchanged-since",
             0,
-            "plan with the cluster's keys at this revision, and leave those alone that have changed since",
+            "plan with the cluster's keys at this revision, and skip the keys that have changed since then",
         ),
         timeline(),
         work_dir(),
@@ -118,7 +122,7 @@ fn commands() -> Vec<Command> {
             .args(Args::Exactly(1))
             .flags(vec![
                 Flag::text("output", "", "the snapshot file, which must not exist").required(),
-                Flag::switch("keep-revision", "keep the revision and the history, to study them; clients of such a cluster can miss changes"),
+                Flag::switch("keep-revision", "keep the revision and the history, for inspection only; clients of a cluster restored from this file can miss changes"),
                 timeline(),
             ]),
         Command::new("diff <moment> <moment>", "Shows the keys that differ between two moments", diff::run)
@@ -134,43 +138,43 @@ fn commands() -> Vec<Command> {
             .long(VERIFY)
             .args(Args::None)
             .flags(vec![
-                Flag::switch("accept", "declare the newest base right although it is suspect"),
-                Flag::switch("all", "try all bases, not only those since the last trial"),
+                Flag::switch("accept", "accept the newest base snapshot as correct although it is suspect"),
+                Flag::switch("all", "verify all base snapshots, not only the snapshots since the last trial restore"),
                 timeline(),
                 work_dir(),
             ]),
         Command::new("delete <timeline>", "Deletes a timeline", delete::run)
             .long(DELETE)
             .args(Args::Exactly(1))
-            .flags(vec![Flag::switch("apply", "delete it"), Flag::switch("force", "allow it for the current timeline")]),
+            .flags(vec![Flag::switch("apply", "delete it"), Flag::switch("force", "allow deleting the current timeline")]),
     ]
 }
 
 const ABOUT: &str = "Lists, restores and verifies the continuous backup of a cluster.
 
-A moment is latest, rev:N, a time with a zone such as 2026-12-27T10:51:00Z, or a time ago such as -10m.
+A moment is latest, rev:N, a time with a zone such as 2026-12-27T10:51:00Z, or a relative time such as -10m.
 The endpoint, region and keys of S3 are in the usual AWS_* variables.";
 
 const RESTORE: &str = "Writes a snapshot file of a moment, with its users and leases and without alarms, for
-`etchctl cluster init --snapshot`, `etchutl snapshot restore` or etcdutl. It needs no cluster.
+`etchctl cluster init --snapshot`, `etchutl snapshot restore` or etcdutl. The command needs no running cluster.
 
-The revision is raised above all of the archive and the history is compacted, so that clients read everything again.";
+The revision is raised above every revision in the archive, and the history is compacted, so that clients read everything again.";
 
 const PUT_BACK: &str = "Creates the keys that existed at a moment and are missing in a running cluster of etch or etcd.
-Without --apply it only shows the plan. It connects as etchctl does: with --endpoints, --cacert, --cert, --key and
+Without --apply, the command only shows the plan. It connects as etchctl does: with --endpoints, --cacert, --cert, --key and
 --user, or the ETCDCTL_* variables.
 
 The keys get new revisions, and watchers see ordinary events. A key that changes meanwhile, or that the cluster refuses,
-is reported and left alone, and the exit status is then 1. A key whose lease has ended is skipped. The whole is not
-atomic: a signal stops it after the running transaction, and it prints how to go on.";
+is reported and left alone, and the exit status is then 1. A key whose lease has ended is skipped. The command is not
+atomic. A signal stops the command after the running transaction, and the command then prints how to continue.";
 
-const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
-there. Then it replays to the end, checks that no older object is missing, and stores the result in the archive.
+const VERIFY: &str = "Replays the log from each base snapshot to the next, and compares the result with the data of the live member
+at that point. Then the command replays the log to its end, checks that no older object is missing, and stores the result in the archive.
 The result is not stored if the key file does not decrypt an object, since the members may have its key.
-Exit status: 1 if the trial fails, or if some moment within the retention cannot be restored.
+The exit status is 1 if the trial restore fails, or if some moment within the retention cannot be restored.
 
-A base that differs is suspect: restores pass over it, and later trials begin at the last good one.";
+A base snapshot that differs is marked as suspect. Restores skip it, and later trials begin at the last good snapshot.";
 
-const DELETE: &str = "Deletes a timeline, such as that of another cluster at the same URL. Without --apply it only shows what
-would be lost. The current timeline, which has the latest state, also needs --force. A cluster that still writes to
-the timeline begins a new one.";
+const DELETE: &str = "Deletes a timeline, such as the timeline of another cluster at the same URL. Without --apply, the command only
+shows what would be lost. The current timeline, which has the latest state, also needs --force. A cluster that still writes to
+the deleted timeline begins a new timeline.";

@@ -63,11 +63,11 @@ pub fn remark(timeline: u32, findings: &Findings) {
     }
     if let Some(Base { revision, member, .. }) = findings.disputed() {
         eprintln!(
-            "Timeline {timeline}: the base at rev:{revision} of member {member:x} is suspect. Restores replay from the last good one."
+            "Timeline {timeline}: the base at rev:{revision} of member {member:x} is suspect. Restores replay from the last good base."
         );
     } else if let Some(Base { revision, .. }) = findings.good.filter(|_| !findings.is_compared) {
         eprintln!(
-            "Timeline {timeline}: the base at rev:{revision} can be read, but was not compared with a replay from an earlier one."
+            "Timeline {timeline}: the base at rev:{revision} can be read, but was not compared with a replay from an earlier base."
         );
     }
 }

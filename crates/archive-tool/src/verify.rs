@@ -13,7 +13,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let timeline = tool.locate("latest")?.timeline;
     let timelines = archive.timelines().map_err(failed)?;
     if let Some(next) = timelines.iter().rfind(|next| next.parent == Some(timeline.number)) {
-        eprintln!("Warning: timeline {} has followed this one, and is not tried", next.number);
+        eprintln!("Warning: timeline {} follows this timeline, and is not verified", next.number);
     }
     let scope = match (matches.is_on("all"), matches.is_on("accept")) {
         (true, true) => return Err(fail("give either --all or --accept")),

@@ -38,12 +38,14 @@ impl<M: Machine> Agent<'_, M> {
         let what = format!("change its peer URL from {} to {own}", row.peer_urls.join(","));
         let survey = self.survey().await;
         self.find_moved(&survey, us);
-        self.check_own_url(&survey).map_err(|why| format!("cannot {what}: {why}"))?;
+        self.check_own_url(&survey).map_err(|why| format!("the member cannot {what}: {why}"))?;
         if let Some(other) = us.members.iter().find(|row| row.peer_urls.contains(own)) {
             let name = label(other);
             let id = other.id;
-            let advice = format!("give it another with `etchctl member update {id:x} --peer-urls`");
-            return Err(format!("cannot {what}: {name} has that URL; {advice}").into());
+            let advice = format!(
+                "give that member another URL with `etchctl member update {id:x} --peer-urls`"
+            );
+            return Err(format!("the member cannot {what}: {name} has that URL; {advice}").into());
         }
         self.machine.update_url(us.id, own).await.map_err(|error| Wait::failed(&what, error))
     }
@@ -84,7 +86,7 @@ impl<M: Machine> Agent<'_, M> {
         let list = self.machine.list();
         let new = list.entries().iter().find(|e| (e.name == own.name) != (e.url == own.url))?;
         Some(format!(
-            "runs as {}={}, and becomes {}={} when it is restarted",
+            "the member runs as {}={}, and becomes {}={} when it is restarted",
             own.name, own.url, new.name, new.url
         ))
     }

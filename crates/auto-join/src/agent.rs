@@ -219,14 +219,18 @@ impl Wait {
         Self { reason: kind.prefix().into(), kind, is_denied: false }
     }
 
-    /// Describes a failed call to the cluster as "cannot `what`", followed by the error.
+    /// Describes a failed call to the cluster as "the member cannot `what`", followed by the error.
     pub fn failed(what: &str, error: CallError) -> Self {
         let is_denied = matches!(error, CallError::Denied(_));
         let why = match error {
             CallError::TooManyLearners => "too many learners".into(),
             CallError::Denied(why) | CallError::Other(why) => why,
         };
-        Self { reason: format!("cannot {what}: {why}"), kind: ReasonKind::Other, is_denied }
+        Self {
+            reason: format!("the member cannot {what}: {why}"),
+            kind: ReasonKind::Other,
+            is_denied,
+        }
     }
 }
 

@@ -48,8 +48,8 @@ pub fn check_may_create(survey: &Survey) -> Result<Vec<u64>, CreateError> {
     let unlisted = survey.answers.iter().find_map(|(url, answer)| Some((url, answer.table()?.0)));
     if let Some((url, cluster)) = unlisted {
         return Err(CreateError::Refused(format!(
-            "cluster {cluster:x} runs on {}, which is not listed. To move a cluster, list its old and its new members \
-             until the new ones vote",
+            "cluster {cluster:x} runs on {}, which is not listed. To move a cluster, list both its old and its new \
+             members until the new members are voters",
             survey.name(url)
         )));
     }
@@ -58,8 +58,8 @@ pub fn check_may_create(survey: &Survey) -> Result<Vec<u64>, CreateError> {
     };
     if let Some(url) = survey.answers.keys().find(is_removed) {
         return Err(CreateError::Refused(format!(
-            "{} has data of a cluster (removed). To use it, list that member on all and run `etchctl cluster recover`; \
-             to give it up, stop it and move its data directory away",
+            "{} has data of a cluster (removed). To use the data, add that member to the list of every member and \
+             run `etchctl cluster recover`. To discard the data, stop that member and move its data directory away",
             survey.name(url)
         )));
     }
@@ -99,13 +99,13 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Crea
         let theirs = &status.list;
         let ours = &survey.list;
         return Err(Refused(format!(
-            "the lists differ: {name} has {theirs}, another member {ours}"
+            "the lists differ: {name} has {theirs}, but another member has {ours}"
         )));
     }
     match status.state {
         State::Empty => Ok(status.instance),
         State::Damaged => Err(Refused(format!(
-            "{name} has data of a cluster ({}); to give that up, move its data directory away",
+            "{name} has data of a cluster ({}); to discard the data, move its data directory away",
             status.state.name()
         ))),
         state => Err(NotYet(format!("{name} is {}", state.name()))),
@@ -124,15 +124,16 @@ impl<M: Machine> Agent<'_, M> {
         let instances = check_may_create(&first)?;
         if instances.first() != Some(&self.machine.instance()) {
             let founder = first.list.entries().first().map_or("", |entry| &entry.name);
-            return Err(
-                format!("only {founder}, the first name of the list, founds the cluster").into()
-            );
+            return Err(format!(
+                "only {founder}, the first member in the list, can create the cluster"
+            )
+            .into());
         }
         // Incoming raft requests show that a cluster exists. Its other members may be missing from
         // the survey because the list was shortened.
         if let Some(caller) = callers.first() {
             return Err(format!(
-                "{caller} has data of a cluster and calls this member; stop it first"
+                "{caller} has data of a cluster and calls this member; stop {caller} first"
             )
             .into());
         }

@@ -76,7 +76,9 @@ impl<M: Machine> Agent<'_, M> {
         self.repair = Some(Repair { why: why.into(), from });
         let survey = self.survey().await;
         if substitute(us, &survey).is_none() {
-            let reason = format!("no intact voter can take its place; the damage: {why}");
+            let reason = format!(
+                "no intact voter can take its place, so the member keeps its data; the damage: {why}"
+            );
             self.report(State::Damaged, Some(reason), true);
             return Ok(());
         }
@@ -91,7 +93,7 @@ impl<M: Machine> Agent<'_, M> {
 
     async fn resign(&self, us: &MemberStatus, survey: &Survey, from: u64) -> Result<(), Wait> {
         if us.leader == us.id {
-            return Err("hands over its leadership".into());
+            return Err("the member hands over its leadership".into());
         }
         // Ask the cluster for the member table: the local table is outdated if the damage keeps
         // this member from applying entries.
@@ -99,7 +101,7 @@ impl<M: Machine> Agent<'_, M> {
         let roster = self.roster(survey, us.cluster, &via).await?;
         let Some(own) = roster.members.iter().find(|row| row.id == us.id) else { return Ok(()) };
         let Some(waited) = self.machine.now_ms().checked_sub(from) else {
-            return Err("was repaired a short time ago, and backs off; check its disk".into());
+            return Err("the member was repaired a short time ago, and waits before the next repair; check its disk".into());
         };
         if !own.is_learner {
             check_quorum_without(us.id, survey, &roster)?;
@@ -123,7 +125,7 @@ fn check_quorum_without(us: u64, survey: &Survey, roster: &Roster) -> Result<(),
         return Ok(());
     }
     let down: Vec<String> = down.into_iter().map(label).collect();
-    Err(format!("the quorum needs its vote until {} is back", down.join(" or ")).into())
+    Err(format!("the quorum needs this member's vote until {} is back", down.join(" or ")).into())
 }
 
 /// Fails if another member must be repaired first. Members that are still joining go first, and
@@ -143,5 +145,7 @@ fn check_turn(us: u64, survey: &Survey) -> Result<(), Wait> {
         })
     };
     let first = survey.answers.keys().find(goes_first);
-    first.map_or(Ok(()), |url| Err(format!("waits until {} has its data", survey.name(url)).into()))
+    first.map_or(Ok(()), |url| {
+        Err(format!("the repair waits until {} has its data", survey.name(url)).into())
+    })
 }

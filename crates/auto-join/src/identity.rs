@@ -10,7 +10,8 @@ use crate::{
     List, MemberStatus, Mode, ProbeResult, Row, Settings, State, Status, Stored, Survey, majority,
 };
 
-const MOVE_AWAY: &str = "stop it, move `member` out of its data directory, and start it again";
+const MOVE_AWAY: &str =
+    "stop the member, move `member` out of its data directory, and start the member again";
 
 /// Whether the data directory belongs to this process's entry in the auto-join list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +66,8 @@ pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: 
     mutant!(ForeignDirectoryUsed, is_foreign = false);
     if is_foreign {
         return Claim::Refused(format!(
-            "its data directory is that of {} ({}). If volumes were swapped, stop it and give each member its own; if \
-             this is a copy, {MOVE_AWAY}",
+            "the data directory is that of {} ({}). If volumes were swapped, stop the member and give each member \
+             its own volume. If the directory is a copy, {MOVE_AWAY}",
             label(row),
             row.peer_urls.join(","),
         ));
@@ -74,8 +75,9 @@ pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: 
     let has_no_key = us.revision == 1 && us.applied == us.last_index;
     if us.is_sole_voter() && has_no_key && list.entries().len() > 1 {
         return Claim::Refused(format!(
-            "its data directory is that of a single server without keys ({}), as a start without settings leaves it; \
-             {MOVE_AWAY}. If it has users that you need, start it once with a list of only itself instead",
+            "the data directory is that of a single server without keys ({}), probably from a start without \
+             settings. To discard the data, {MOVE_AWAY}. If the data has users that you need, start the member once \
+             with a list that names only this member instead",
             row.listed()
         ));
     }
@@ -162,7 +164,7 @@ impl IdentityCheck<'_> {
             let is_starting = || competitor(answer, ours).is_some_and(is_same);
             if is_running || is_starting() {
                 let why = format!(
-                    "the process at {url} has member {:x} too; if this one is the copy, {MOVE_AWAY}",
+                    "the process at {url} has member {:x} too; if this data directory is the copy, {MOVE_AWAY}",
                     us.id
                 );
                 return Err(Objection { why, is_final: is_running });
@@ -191,8 +193,9 @@ impl IdentityCheck<'_> {
         let mut in_our_cluster = unlisted.iter().filter(|(_, cluster)| *cluster == us.cluster);
         if let Some((url, _)) = in_our_cluster.find(|(url, _)| self.is_unrelated_voter(url)) {
             return Err(Objection::temporary(format!(
-                "its data directory is of the cluster at {url}, which is not listed, and does not list this member. Check \
-                 the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
+                "the data directory belongs to the cluster at {url}, which is not listed, and does not list this \
+                 member. Check the list and the volume. To move a member, first add its new URL to the lists of the \
+                 other members, or keep their URLs in its list"
             )));
         }
         // The lists may have changed on all members before the first one restarts.
@@ -201,8 +204,9 @@ impl IdentityCheck<'_> {
         }
         if list.entries().len() < us.voters().count() {
             return Err(Objection::temporary(
-                "all URLs of its cluster are new, and the list lacks some of its voters, which it would still dial. \
-                To move a cluster, list all of them; for a copy, use `etchctl cluster init --snapshot`",
+                "all URLs of its cluster are new, and the list lacks some of its voters, which the member would \
+                 still dial at their old URLs. To move a cluster, list all voters. To copy a cluster, use `etchctl \
+                 cluster init --snapshot`",
             ));
         }
         if !listed.is_empty() {
@@ -211,7 +215,7 @@ impl IdentityCheck<'_> {
         match self.unreported().join(", ").as_str() {
             "" => Ok(()),
             names => Err(Objection::temporary(format!(
-                "all URLs of its cluster are new, so it waits for answers from {names}"
+                "all URLs of its cluster are new, so the member waits for answers from {names}"
             ))),
         }
     }
@@ -252,7 +256,7 @@ impl IdentityCheck<'_> {
             let is_expected_here = self.has_own_url(row) || self.is_listed_by(status);
             if is_peer_ahead && has_new_urls && !is_expected_here {
                 return Err(Objection::temporary(format!(
-                    "its data directory is an old copy: according to {}, this member has moved to {}",
+                    "the data directory is an old copy: according to {}, this member has moved to {}",
                     self.survey.name(url),
                     row.peer_urls.join(",")
                 )));
@@ -337,8 +341,8 @@ impl IdentityCheck<'_> {
             return Ok(());
         }
         Err(Objection::temporary(format!(
-            "is the only voter in its data, and waits to hear that there is no other cluster on {}; start them, or \
-             take them out of the list if they have never run",
+            "the member is the only voter in its data, and waits to hear that there is no other cluster on {}. \
+             Start those members, or remove them from the list if they have never run",
             silent.join(", ")
         )))
     }
@@ -347,15 +351,18 @@ impl IdentityCheck<'_> {
         let name = self.survey.name(url);
         let what = match cluster == us.cluster {
             true => {
-                format!("its data is not from the history that {name} has, as after a rollback")
+                format!(
+                    "the member's data is not from the history that {name} has, for example because a volume was rolled back"
+                )
             }
             false => format!(
-                "the listed members are in different clusters: its data is of {:x}, and that of {name} of {cluster:x}",
+                "the listed members are in different clusters: this member's data belongs to cluster {:x}, and the \
+                 data of {name} to cluster {cluster:x}",
                 us.cluster
             ),
         };
         Objection::temporary(format!(
-            "{what}. Check the list. Then decide whose data is not wanted; {MOVE_AWAY}"
+            "{what}. Check the list. Then decide whose data is not wanted. To discard a member's data, {MOVE_AWAY}"
         ))
     }
 }

@@ -4,15 +4,20 @@
 //! learner. Each round begins by querying the cluster, so a crash at any step needs no journal.
 //! `serve` promotes the learner afterwards.
 
+use std::collections::BTreeSet;
+
 use etch_mutant::mutant;
 
 use crate::absence::Absence;
 use crate::agent::{Agent, Wait};
 use crate::survey::{label, labels};
-use crate::{CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
+use crate::{
+    CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey, enumerate, majority,
+};
 
-const OUTLIVED_RECOVERY: &str = "had a quorum while another member recovered the cluster, and may have writes that the \
-    recovered one lacks. To keep them, stop it and run `etchutl salvage` on its data directory. It joins after a restart";
+const OUTLIVED_RECOVERY: &str = "the member had a quorum while another member recovered the cluster, and may have \
+    writes that the recovered cluster lacks. To keep these writes, stop the member and run `etchutl salvage` on its \
+    data directory. The member joins the recovered cluster after a restart";
 
 impl<M: Machine> Agent<'_, M> {
     /// Waits until this process has joined, created or recovered a cluster, and returns how to
@@ -90,7 +95,9 @@ impl<M: Machine> Agent<'_, M> {
         self.check_listed(survey, &roster)?;
         let is_damaged = |row: &Row| survey.is_damaged(row);
         if !matches!(absence, Absence::Empty) && via.iter().all(is_damaged) {
-            return Err("keeps its data, since all voters that answer are damaged".into());
+            return Err(
+                "the member keeps its data, since all voters that answer are damaged".into()
+            );
         }
         self.machine.check_room(survey.database_bytes(cluster)).await?;
         // Remove the old member by ID, never by name. Do not reuse its ID either: the old member
@@ -101,7 +108,10 @@ impl<M: Machine> Agent<'_, M> {
                 return Err(format!("the voter {old} has the peer URL of this observer").into());
             }
             if let Some(url) = survey.find(cluster, old.id) {
-                return Err(format!("the member with its peer URL runs at {url}").into());
+                return Err(format!(
+                    "the member that has this peer URL in the member table runs at {url}"
+                )
+                .into());
             }
             mutant!(OldSelfKept, break);
             mutant!(OldIdTakenOver, break);
@@ -144,7 +154,7 @@ impl<M: Machine> Agent<'_, M> {
         {
             let names = names.join(", ");
             return Err(format!(
-                "the data directory is of cluster {stored:x}, but {cluster:x} runs on {names}"
+                "the data directory belongs to cluster {stored:x}, but cluster {cluster:x} runs on {names}"
             )
             .into());
         }
@@ -152,9 +162,9 @@ impl<M: Machine> Agent<'_, M> {
         match absence {
             _ if machine.now_ms() >= until || is_recovering => Ok(cluster),
             Absence::Removed { .. } => {
-                Err("was removed, and joins again after a delay unless it is stopped".into())
+                Err("the member was removed, and joins again after a delay unless it is stopped".into())
             }
-            _ => Err("was repaired a short time ago, and backs off; check its disk".into()),
+            _ => Err("the member was repaired a short time ago, and waits before the next repair; check its disk".into()),
         }
     }
 
@@ -174,15 +184,23 @@ impl<M: Machine> Agent<'_, M> {
             survey.rows(cluster).filter(|row| !row.is_learner && !survey.may_run(cluster, row));
         let mut lost = labels(lost);
         lost.dedup();
+        let voters = survey.rows(cluster).filter(|row| !row.is_learner);
+        let voters: BTreeSet<u64> = voters.map(|row| row.id).collect();
+        let names = enumerate(&lost);
+        let (is, has) =
+            if lost.len() == 1 { ("is", "has lost its") } else { ("are", "have lost their") };
         Err(match error {
             CallError::Other(_) if !lost.is_empty() && survey.held().is_some() => {
-                format!("no quorum: the voters {} are held or down", lost.join(", ")).into()
+                format!("no quorum: {names} {is} held or down").into()
             }
-            CallError::Other(why) if !lost.is_empty() => format!(
-                "no quorum: the voters {} are down or have lost their data ({why})",
-                lost.join(", ")
-            )
-            .into(),
+            CallError::Other(why) if !lost.is_empty() => {
+                // The error of the call adds nothing if lost or starting voters explain the failure.
+                let mut statuses = survey.answers.values().filter_map(|answer| answer.status());
+                let is_explained = voters.len().saturating_sub(lost.len()) < majority(voters.len())
+                    || statuses.any(|status| status.state == State::Starting);
+                let cause = if is_explained { String::new() } else { format!(" ({why})") };
+                format!("no quorum: {names} {is} down or {has} data{cause}").into()
+            }
             error => Wait::failed("list the members", error),
         })
     }
@@ -199,9 +217,10 @@ impl<M: Machine> Agent<'_, M> {
             if !status.list.has_url(&settings.url) {
                 let name = survey.name(url);
                 let list = &status.list;
-                return Err(
-                    format!("the lists differ: that of {name} lacks this member ({list})").into()
-                );
+                return Err(format!(
+                    "the lists differ: the list of {name} lacks this member ({list})"
+                )
+                .into());
             }
             is_expected = true;
         }
@@ -210,7 +229,7 @@ impl<M: Machine> Agent<'_, M> {
             .find(|row| !survey.list.has_any_url(&row.peer_urls) && !self.is_ours(survey, row))
         {
             Some(stranger) if !is_expected => Err(format!(
-                "cluster {:x} may be a foreign one: the list lacks its voter {}",
+                "cluster {:x} may be the wrong cluster: the list lacks its voter {}",
                 roster.cluster,
                 stranger.listed()
             )
@@ -247,7 +266,11 @@ impl<M: Machine> Agent<'_, M> {
             survey.status(url).is_some_and(|s| s.mode == Mode::AutoJoin && waits(s.state))
         };
         if is_observer && let Some(url) = survey.answers.keys().find(needs_slot) {
-            return Err(format!("leaves the learner's place to {}", survey.name(url)).into());
+            return Err(format!(
+                "the observer waits, because {} needs to join as a learner first",
+                survey.name(url)
+            )
+            .into());
         }
         mutant!(
             OldIdTakenOver,
@@ -291,7 +314,11 @@ impl<M: Machine> Agent<'_, M> {
         let names = labels(learners);
         match names.as_slice() {
             [] => "another learner has just joined".into(),
-            _ => format!("the learner's place is taken by {}", names.join(", ")).into(),
+            _ => format!(
+                "the cluster allows no more learners, so the member waits for {}",
+                names.join(", ")
+            )
+            .into(),
         }
     }
 }
@@ -300,6 +327,6 @@ fn no_cluster(survey: &Survey, is_observer: bool) -> Wait {
     match crate::check_may_create(survey) {
         _ if is_observer => "no listed member runs in a cluster".into(),
         Ok(_) => Wait::for_init(),
-        Err(why) => format!("has found no cluster: {why}").into(),
+        Err(why) => format!("no running cluster answers: {why}").into(),
     }
 }

@@ -51,7 +51,7 @@ impl<M: Machine> Agent<'_, M> {
             let has_no_vote = crate::without_vote(&survey.list, &us.members).next();
             if let Some(entry) = has_no_vote {
                 return Err(format!(
-                    "{} is not listed, and leaves once {} votes",
+                    "{} is not listed, and leaves once {} is a voter",
                     label(row),
                     entry.name
                 )
@@ -71,7 +71,9 @@ impl<M: Machine> Agent<'_, M> {
         let wanted = others.iter().filter(|row| is_wanted(row)).count();
         let keeps_listed_quorum = others.iter().filter(stays).count() >= majority(wanted);
         if !keeps_quorum || !keeps_listed_quorum {
-            return Err(format!("{} is not listed, but the quorum needs it", label(leaving)).into());
+            return Err(
+                format!("{} is not listed, but the quorum needs its vote", label(leaving)).into()
+            );
         }
         if leaving.id == us.leader {
             if let Some(to) = others.iter().find(stays).filter(|_| leaving.id == us.id) {
@@ -126,7 +128,7 @@ fn explain(
 ) -> Result<(), Wait> {
     if let Some(row) = silent.first() {
         return Err(format!(
-            "{} is not listed, and is removed after 5 minutes of silence",
+            "{} is not listed, and is removed after 5 minutes without an answer",
             label(row)
         )
         .into());
@@ -141,10 +143,11 @@ fn explain(
         .into());
     }
     match us.voters().find(|row| !is_listed(survey, &survey.list, row)) {
-        Some(row) => {
-            Err(format!("the lists differ: {} is not in this one, but in another", label(row))
-                .into())
-        }
+        Some(row) => Err(format!(
+            "the lists differ: {} is in another member's list, but not in this member's list",
+            label(row)
+        )
+        .into()),
         None => Ok(()),
     }
 }

@@ -37,7 +37,7 @@ pub enum PlanError {
     /// The most advanced survivor is not a listed member with `--auto-join`.
     #[error(
         "{name} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
-             to do without its last writes"
+         to give up its last writes"
     )]
     NotManaged {
         /// The name of that survivor.
@@ -73,8 +73,12 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
     });
     mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
-        return Err(PlanError::Refused("no member that answers has data; list removed members that still have some, or restore a backup with \
-             `cluster init --snapshot`".into()));
+        return Err(PlanError::Refused(
+            "no member that answers has data; list the removed members that still have \
+         data, or restore a backup with \
+             `cluster init --snapshot`"
+                .into(),
+        ));
     };
     let (up, lost): (Vec<_>, Vec<_>) =
         chosen.voters().partition(|row| survey.may_run(chosen.cluster, row));
@@ -124,7 +128,7 @@ fn check_trusted(
     if chosen.is_outvoted() {
         return Err(PlanError::Refused(format!(
             "a majority of the voters had other data than {name}, and no survivor is intact; restore a backup, or \
-             delete its file member/outvoted and restart it to use its data all the same"
+             delete its file member/outvoted and restart it to use its data anyway"
         )));
     }
     if survivors.iter().all(|member| member.damage().is_some() || member.is_outvoted()) {
@@ -136,7 +140,11 @@ fn check_trusted(
     if survivors.iter().filter(|member| member.is_in_doubt() && !member.is_outvoted()).count() > 1
         && chosen.is_in_doubt()
     {
-        return Err(PlanError::Refused("the survivors have different data, and their logs name the keys; stop all but one that is right".into()));
+        return Err(PlanError::Refused(
+            "the survivors have different data, and their logs name the keys; keep one \
+         survivor with the right data running, and stop the others"
+                .into(),
+        ));
     }
     Ok(())
 }
@@ -185,7 +193,7 @@ fn check_comparable(survey: &Survey) -> Result<(), PlanError> {
             ProbeResult::Etch(status)
                 if status.state == State::Starting && status.member.is_none() =>
             {
-                return Err(PlanError::Refused(format!("{name} still reads its data")));
+                return Err(PlanError::Refused(format!("{name} is still reading its data")));
             }
             ProbeResult::Etch(_) | ProbeResult::Silent(_) => {}
         }
@@ -211,7 +219,7 @@ impl<M: Machine> Agent<'_, M> {
                 return false;
             }
         };
-        self.report(State::Starting, Some("recovers the cluster".into()), false);
+        self.report(State::Starting, Some("the member is recovering the cluster".into()), false);
         self.stop_member().await;
         let recovered = self.machine.recover(plan.last).await;
         self.is_recovering |= recovered.is_ok();

@@ -93,7 +93,7 @@ impl<M: Machine> Agent<'_, M> {
             let reason = match state {
                 _ if lasted >= CUT_OFF_TIMEOUT_MS => self.check_cut_off(&us).await?,
                 State::Voter => ReasonKind::NoLeader.prefix().into(),
-                _ => "catches up with the leader".into(),
+                _ => "the member is catching up with the leader".into(),
             };
             // Report a voter as ready: the member's other readiness checks decide whether it can
             // serve.
@@ -115,7 +115,11 @@ impl<M: Machine> Agent<'_, M> {
         } else if us.is_voter() {
             self.voter_round(&self.machine.member()?).await?;
         } else if lasted < PROBATION_MS {
-            self.report(state, Some("has caught up, and must keep up for 5 s".into()), false);
+            self.report(
+                state,
+                Some("the member has caught up, and must keep up for 5 s".into()),
+                false,
+            );
             self.poll_ms = self.poll_ms.min(PROBATION_MS - lasted);
         } else if let Err(wait) = self.promote(&us).await {
             self.report_wait(state, wait);
@@ -141,7 +145,7 @@ impl<M: Machine> Agent<'_, M> {
             Ok(_) if us.is_voter() => {
                 Ok("the cluster has a leader that does not reach this member".into())
             }
-            Ok(_) => Ok("catches up with the leader".into()),
+            Ok(_) => Ok("the member is catching up with the leader".into()),
             // The member has never received a log entry, and its cluster may be gone. Stop the
             // member, or `cluster init` would keep saying that the cluster exists.
             Err(_) if us.last_index == 0 && via.is_empty() => Err(Ended::Removed),

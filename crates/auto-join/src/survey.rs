@@ -37,7 +37,9 @@ impl ProbeResult {
     pub fn check_own(answer: Option<&Self>, url: &str, instance: u64) -> anyhow::Result<()> {
         match answer {
             Some(Self::Etch(status)) if status.instance == instance => Ok(()),
-            Some(Self::Silent(why)) => Err(anyhow!("cannot reach its own peer URL: {why}")),
+            Some(Self::Silent(why)) => {
+                Err(anyhow!("the member cannot reach its own peer URL: {why}"))
+            }
             _ => Err(anyhow!("another process answers at its peer URL {url}")),
         }
     }

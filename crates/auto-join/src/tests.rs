@@ -137,7 +137,7 @@ fn recovery_is_refused_unless_the_quorum_is_lost_and_all_survivors_compare() {
         (with(a(), |member| member.leader = id("b")), silent(), "has a leader"),
         (a(), etch(voter("b", 2, 4)), "are a majority"),
         (a(), etcd(), "b runs etcd"),
-        (a(), etch(Status { state: State::Starting, ..empty("b") }), "still reads its data"),
+        (a(), etch(Status { state: State::Starting, ..empty("b") }), "is still reading its data"),
         (a(), etch(with(voter("b", 2, 4), |member| member.cluster = 8)), "different clusters"),
         (Status { mode: Mode::Observer, ..a() }, silent(), "restart it with --auto-join"),
         (empty("a"), silent(), "no member that answers has data"),

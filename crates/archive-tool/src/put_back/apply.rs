@@ -146,7 +146,7 @@ fn write(
                 let key = &difference.key;
                 let failed = |why| {
                     fail(format!(
-                        "cannot write {}: {why}; repeat the command to go on",
+                        "cannot write {}: {why}; repeat the command to continue",
                         visible(key)
                     ))
                 };

@@ -82,7 +82,7 @@ impl Cluster<'_> {
                     answered = Instant::now();
                 } else if answered.elapsed() >= WATCH_TIMEOUT {
                     warn(
-                        "the cluster does not confirm which keys were deleted since the plan; some may come back",
+                        "the cluster does not confirm which keys were deleted since the plan; some of these keys may be created again",
                     );
                     break;
                 }

@@ -130,7 +130,7 @@ fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> R
             None => (!ctl.matches.is_on("delete-extra"))
                 .then_some("it is newer; --delete-extra deletes it"),
             Some(_) if difference.seen > 0 && !ctl.matches.is_on("overwrite") => {
-                Some("it has another value; --overwrite replaces that")
+                Some("it has another value; --overwrite replaces that value")
             }
             Some(Version { lease, .. }) => {
                 let is_alive = match leases.get(lease) {

@@ -10,7 +10,8 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (at, text) in splits.iter().enumerate() {
         let finding = out.problem(text).emergency_if(true);
         if at + 1 == splits.len() {
-            finding.advise("If this lasts, clients may see different data. Save a snapshot of each member before you change any.");
+            finding.advise("If this lasts, clients may see different data. Save a snapshot of each member before \
+             you change any member.");
         }
     }
     let lists = view.lists().map(|(url, list)| (list.to_string(), url));
@@ -35,8 +36,9 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
     match view.leader {
         Some(id) if view.votes(id) => return,
         None if has_quorum => {
-            out.add(Level::Unknown, "No member has told whether there is a leader.")
-                .advise("etcd tells it on its client port, for which etchctl may need --endpoints, --user or --cert.");
+            out.add(Level::Unknown, "No member has reported whether there is a leader.")
+                .advise("etcd reports its leader only on its client port, for which etchctl may need --endpoints, \
+                 --user or --cert.");
             return;
         }
         _ => {}
@@ -45,11 +47,11 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
     let advice = if has_quorum {
         "If this lasts, check the network between the members, their peer URLs and their disks."
     } else if all == 0 || view.statuses().any(|(_, status)| may_return(status.state)) {
-        "See first what the members wait for."
+        "First check what the members are waiting for."
     } else if view.lists().next().is_some() {
-        "Start or reconnect the others. Only if their data is lost for good: etchctl cluster recover"
+        "Start or reconnect the others. Only if their data is lost, run `etchctl cluster recover`."
     } else {
-        "Start or reconnect the others. Only if their data is lost for good, recover the cluster by hand."
+        "Start or reconnect the others. Only if their data is lost, recover the cluster by hand."
     };
     let count = format!(": {up} of {all} voters answer with their data");
     let text = format!("There is no leader{}.", if all > 0 { &count } else { "" });
@@ -82,19 +84,23 @@ fn table(view: &View<'_>, out: &mut Judgment) {
             let own = view.survey.status(url).filter(|status| status.mode == Mode::AutoJoin);
             let own = own.map(|status| &status.url).filter(|own| !own.is_empty());
             if let Some(other) = own.into_iter().chain([url]).find(|u| !row.peer_urls.contains(u)) {
-                let text = format!("runs at {other}, but the member table has {stored}");
+                let text = format!("the member runs at {other}, but the member table has {stored}");
                 out.problem(text).about(&view.name(url));
             }
         } else if answers().any(|answer| answer.table().is_some()) {
             out.problem(format!("another member answers at its peer URL {stored}"))
                 .about(&label(row));
         } else if answers().next().is_none() {
-            out.add(Level::Unknown, format!("was not asked at {stored}")).about(&label(row));
+            out.add(Level::Unknown, format!("the member was not asked at {stored}"))
+                .about(&label(row));
         }
     }
     for (url, member) in view.members().filter(|(_, m)| Some(m.cluster) == view.cluster) {
         if view.name_of(member.id).is_none() {
-            let text = format!("runs as {:x}, which is not in the newest member table", member.id);
+            let text = format!(
+                "the member runs as {:x}, which is not in the newest member table",
+                member.id
+            );
             out.problem(text).about(&view.name(url));
         }
     }
@@ -108,7 +114,7 @@ fn list(view: &View<'_>, out: &mut Judgment) {
         let votes = view.table.iter().any(|row| row.name == entry.name && !row.is_learner)
             && view.survey.status(&entry.url).is_none_or(|status| status.mode == Mode::Manual);
         if !votes && !out.faults().any(|fault| fault.member.as_ref() == Some(&entry.name)) {
-            out.problem("is listed, but has no vote").about(&entry.name);
+            out.problem("the member is listed, but has no vote").about(&entry.name);
         }
     }
     for row in view.table.iter().filter(|row| !list.has_any_url(&row.peer_urls)) {
@@ -120,7 +126,7 @@ fn list(view: &View<'_>, out: &mut Judgment) {
             Some(Mode::AutoJoin) => out.problem(text),
             _ if row.is_learner && url.is_some() => out
                 .add(Level::Warning, text)
-                .advise("It is a learner, so repairs wait for its place unless --max-learners leaves another."),
+                .advise("This learner blocks the repair of other members, unless --max-learners allows another learner."),
             _ => out.add(Level::Note, text),
         };
     }
@@ -130,13 +136,13 @@ fn alarms(view: &View<'_>, out: &mut Judgment) {
     for (id, alarm) in view.alarms() {
         let finding = match view.name_of(*id) {
             Some(name) => out
-                .problem(format!("has the alarm {alarm}, so the cluster refuses writes"))
+                .problem(format!("the member has the alarm {alarm}, so the cluster refuses writes"))
                 .about(&name),
             None => out.problem(format!("Member {id:x} has raised the alarm {alarm}.")),
         };
         finding.emergency_if(true).advise(match alarm.as_str() {
-            "NOSPACE" => "Compact or raise the quota, and defragment members that run etcd. Then: etchctl alarm disarm",
-            _ => "The alarm can name an intact member. Before you replace one: etchctl endpoint hashkv --cluster",
+            "NOSPACE" => "Compact or raise the quota, and defragment members that run etcd. Then run `etchctl alarm disarm`.",
+            _ => "The alarm can name an intact member. Before you replace a member, run `etchctl endpoint hashkv --cluster`.",
         });
     }
 }

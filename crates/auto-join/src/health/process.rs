@@ -21,7 +21,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         if view.survey.list.has_url(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none())
         {
             let finding = out.problem(format!("no answer: {why}")).about(&view.name(url));
-            finding.advise("Check its process and the network.");
+            finding.advise("Check that the member is running, and that the network reaches it.");
         }
     }
     for (url, answer) in &view.processes {
@@ -57,11 +57,13 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
         let is_settled = status.mode == Mode::Manual || is_in_service(status);
         match &status.reason {
             Some(_) if has_just_found_leader(status) => {
-                return Some((Level::Unknown, "has only just found the leader".into()));
+                return Some((Level::Unknown, "the member has only just found the leader".into()));
             }
             Some(reason) => return problem(reason.clone()),
             None if is_settled && status.member.is_some() => {}
-            None => return problem(format!("is not in service ({})", status.state.name())),
+            None => {
+                return problem(format!("the member is not in service ({})", status.state.name()));
+            }
         }
     }
     // Without a leader, the checks below would fail on every member. The missing leader is reported
@@ -69,7 +71,7 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
     let member =
         view.member(url).filter(|m| view.has_leader() && Some(m.cluster) == view.cluster)?;
     if Some(member.leader) != view.leader {
-        return problem("does not follow the leader".into());
+        return problem("the member does not follow the leader".into());
     }
     let checks = status?.checks.as_ref()?;
     // A missing connection is only `Unknown`: two followers need each other only when the leader is
@@ -77,12 +79,17 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
     let mut apart =
         view.table.iter().filter(|row| !row.is_learner && checks.unconnected.contains(&row.id));
     if let Some(other) = apart.find_map(|row| view.url_of(row)).filter(|_| member.is_voter()) {
-        return Some((Level::Unknown, format!("has no connection with {}", view.name(other))));
+        return Some((
+            Level::Unknown,
+            format!("the member has no connection with {}", view.name(other)),
+        ));
     }
     match checks.read_age_ms {
-        None => Some((Level::Unknown, "has not caught up since its start".into())),
+        None => Some((Level::Unknown, "the member has not caught up since its start".into())),
         Some(0..=READ_AGE_MAX_MS) => None,
-        Some(age) => problem(format!("has completed no linearizable read for {} s", age / 1000)),
+        Some(age) => {
+            problem(format!("the member has completed no linearizable read for {} s", age / 1000))
+        }
     }
 }
 
@@ -104,7 +111,7 @@ fn is_in_service(status: &Status) -> bool {
 fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
     let minutes = status.checks.as_ref().map_or(0, |checks| checks.waiting_ms / MINUTE_MS);
     if minutes > 0 && status.state != State::Empty {
-        out.problem(format!("has been out of service for {minutes} min"));
+        out.problem(format!("the member has been out of service for {minutes} min"));
     }
     let Some(member) = &status.member else { return };
     // Report the errors of both sender and receiver: each sees only a broken connection if the
@@ -113,7 +120,7 @@ fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
         let failed = other.checks.iter().flat_map(|checks| &checks.failed_snapshots);
         for (_, error) in failed.filter(|(to, _)| *to == member.id) {
             out.problem(format!(
-                "the last snapshot for it has failed, says {}: {error}",
+                "the last snapshot transfer to the member has failed, according to {}: {error}",
                 view.name(url)
             ));
         }
@@ -133,9 +140,11 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
         let others = view.table.iter().filter(|row| !row.is_learner && row.id != us.id);
         let intact = others.filter_map(|row| view.url_of(row)).filter(|url| is_intact(url)).count();
         let voters = view.table.iter().filter(|row| !row.is_learner).count();
-        out.problem(text("damaged data", why)).emergency_if(intact == 0).advise(
+        out.problem(text("the member has damaged data", why)).emergency_if(intact == 0).advise(
             match status.mode {
-                _ if intact == 0 => "Check its disk, and keep its data: no intact voter answers.",
+                _ if intact == 0 => {
+                    "Check its disk, and keep its data, because no intact voter answers."
+                }
                 Mode::Manual if intact >= crate::majority(voters) => {
                     "Check its disk, and replace this member."
                 }
@@ -145,23 +154,24 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
     }
     if let Some(why) = &data.difference {
         let keys_differ = data.keys_differ != Some(false);
-        out.problem(text("different data", why)).emergency_if(keys_differ).advise(
+        out.problem(text("the member has different data", why)).emergency_if(keys_differ).advise(
             match data.has_majority {
                 _ if !keys_differ => {
-                    "The keys are equal. The logs name the users, roles or leases that differ, and the command that settles each."
+                    "The keys are equal. The logs name the users, roles or leases that differ, and the command that \
+                     corrects each difference."
                 }
-                true => "Most voters have the data of this member: keep it.",
+                true => "Most voters have the same data as this member, so keep this member.",
                 false => {
-                    "Find out which member is wrong before you replace one. The logs name the keys."
+                    "Find out which member is wrong before you replace any member. The logs name the keys that differ."
                 }
             },
         );
     }
     if let Some(why) = data.uncompared.as_ref().filter(is_new) {
-        out.add(Level::Note, format!("not compared: {why}"));
+        out.add(Level::Note, format!("the data is not compared: {why}"));
     }
     if !data.is_on {
-        out.add(Level::Warning, "does not check its data (--integrity-checks=off)");
+        out.add(Level::Warning, "the member does not check its data (--integrity-checks=off)");
     }
 }
 
@@ -189,7 +199,7 @@ fn recent_repairs(checks: &Checks, now_seconds: u64, out: &mut Judgment) {
 
 fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judgment) {
     if let Some(why) = &checks.list_error {
-        out.problem(format!("cannot use its list, and keeps the last one: {why}"))
+        out.problem(format!("the member cannot use its list, and keeps the previous list: {why}"))
             .advise("Correct the file before the member restarts.");
     }
     let level = match status.mode {
@@ -203,10 +213,13 @@ fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judg
     };
     let Some(test) = checks.repair.as_ref().filter(|test| test.age_ms <= REPAIR_TEST_AGE_MAX_MS)
     else {
-        out.add(level.max(Level::Unknown), "has no recent test of whether it could repair itself");
+        out.add(
+            level.max(Level::Unknown),
+            "the member has no recent test of whether it could repair itself",
+        );
         return;
     };
     for why in &test.obstacles {
-        out.add(level, format!("cannot repair itself: {why}"));
+        out.add(level, format!("the member cannot repair itself: {why}"));
     }
 }

@@ -37,7 +37,8 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             let files = kept_files.join(" and ");
             out.add(Level::Warning, format!("The replica {name} keeps earlier data in {files}."))
                 .advise(
-                    "It may have writes that a restore or recovery has lost. Move or delete it.",
+                    "The data may have writes that a restore or recovery has lost. When you no longer need the \
+                     data, move or delete it.",
                 );
         }
         if let Some(failed) = failed_copies {

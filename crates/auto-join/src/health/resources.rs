@@ -14,12 +14,14 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         let name = view.name(url);
         let lag = view.lag(member);
         if lag > MAX_LAG {
-            let finding = out.add(Level::Warning, format!("is {lag} entries behind"));
+            let finding = out.add(Level::Warning, format!("the member is {lag} entries behind"));
             finding.about(&name).advise("If this lasts, check its disk and network.");
         }
         if view.evidence.slow_disks.contains(url) {
-            let finding = out.add(Level::Warning, "its disk is slow");
-            finding.about(&name).advise("Give it a faster one, or one of its own.");
+            let finding = out.add(Level::Warning, "the member's disk is slow");
+            finding
+                .about(&name)
+                .advise("Give the member a faster disk, or a disk that no other program uses.");
         }
         let checks = view.survey.status(url).and_then(|status| status.checks.as_ref());
         let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
@@ -34,17 +36,17 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
 
 fn space(name: &str, vitals: &Vitals, out: &mut Judgment) {
     if vitals.memory_limit.is_some_and(|limit| vitals.memory > limit / 10 * 9) {
-        let finding = out.add(Level::Warning, "uses over 90 % of its memory limit");
-        finding.about(name).advise("Give it more memory.");
+        let finding = out.add(Level::Warning, "the member uses over 90 % of its memory limit");
+        finding.about(name).advise("Give the member more memory.");
     }
     let is_over =
         |percent: u64| vitals.quota.is_some_and(|all| vitals.in_use > all / 100 * percent);
     let thresholds = [(95, Level::Problem), (80, Level::Warning)];
     if let Some((percent, level)) = thresholds.into_iter().find(|(percent, _)| is_over(*percent)) {
-        out.add(level, format!("uses over {percent} % of its space quota"))
+        out.add(level, format!("the member uses over {percent} % of its space quota"))
             .about(name)
             .emergency_if(level == Level::Problem)
-            .advise("Compact, or raise --quota-backend-bytes.");
+            .advise("Compact the history, or raise --quota-backend-bytes.");
     }
 }
 
@@ -58,11 +60,12 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
         days @ 2..=21 => (Level::Warning, format!("expires within {days} days")),
         _ => return,
     };
-    out.add(level, format!("its certificate {} {when}", certificate.subject))
+    out.add(level, format!("the member's certificate {} {when}", certificate.subject))
         .about(name)
         .emergency_if(left < 2 * DAY_MS)
         .advise(
-            "Renew it, or remove a CA that is no longer used from its file. No restart is needed.",
+            "Renew the certificate. If it belongs to a CA that is no longer used, remove it from the CA file. No \
+             restart is needed.",
         );
 }
 
@@ -82,13 +85,14 @@ fn archiving_members(view: &View<'_>, out: &mut Judgment) {
     for (url, mode, vitals) in members() {
         let name = view.name(url);
         if let Some(error) = vitals.archive.as_ref().and_then(|archive| archive.error.as_ref()) {
-            out.add(Level::Warning, format!("cannot archive: {error}")).about(&name).advise(
+            out.add(Level::Warning, format!("the member cannot archive: {error}")).about(&name).advise(
                 "If this lasts, check the store, and this member's credentials and archive key.",
             );
         } else if vitals.archive.is_none() && is_expected && mode != Mode::Observer {
-            out.add(Level::Warning, "does not write to the archive, but other members do")
+            out.add(Level::Warning, "the member does not write to the archive, but other members do")
                 .about(&name)
-                .advise("Give it their archive settings and key. Otherwise the backup ends when they are down or replaced.");
+                .advise("Give the member the same archive settings and key. Otherwise the backup stops when the \
+                 other members are down or replaced.");
         }
     }
 }
@@ -96,7 +100,7 @@ fn archiving_members(view: &View<'_>, out: &mut Judgment) {
 /// Checks the archive. The archive is up to date if any member says so. Members without a leader
 /// cannot know, and are ignored.
 fn archive(view: &View<'_>, out: &mut Judgment) {
-    const LOGS: &str = "The members' logs have the cause.";
+    const LOGS: &str = "The members' logs show the cause.";
     let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
     let vitals = || led().filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref());
     let all = || vitals().filter_map(|vitals| vitals.archive.as_ref());
@@ -125,13 +129,14 @@ fn archive(view: &View<'_>, out: &mut Judgment) {
     // still be restored.
     if all().any(|archive| archive.has_holes) {
         out.add(Level::Warning, "Some past moments cannot be restored from the archive.")
-            .advise("Check the store and its lifecycle rules: etch archive list");
+            .advise("Run `etch archive list`, and check the store and its lifecycle rules.");
     }
     if all().any(|archive| archive.prune_failing_ms > 2 * HOUR_MS) {
         out.add(Level::Warning, "Old objects of the archive cannot be deleted.").advise(LOGS);
     }
     if all().any(|archive| archive.is_shared) {
-        out.add(Level::Warning, "The archive has the history of another cluster.")
-            .advise("Check whether this one has started empty by mistake: etch archive list");
+        out.add(Level::Warning, "The archive has the history of another cluster.").advise(
+            "Run `etch archive list` to check whether this cluster has started empty by mistake.",
+        );
     }
 }

@@ -98,7 +98,7 @@ fn an_outdated_lack_of_a_leader_is_not_a_problem() {
     use crate::ReasonKind::{NoLeader, Other};
     for (reason, kind, leader, is_undecided) in [
         ("has no leader", Other, 1, true),
-        ("no quorum: the voters a, b are down", NoLeader, 1, true),
+        ("no quorum: a and b are down", NoLeader, 1, true),
         ("has no leader", NoLeader, 0, false),
         ("the lists differ", Other, 1, false),
     ] {
@@ -118,10 +118,10 @@ fn members_that_are_not_one_cluster_are_unhealthy() {
     expect(false, "more than one leader: a, c", with_c(|c| member(c).leader = 3));
     expect(false, "2 runs more than once", with_c(|c| member(c).id = 2));
     expect(false, "tables differ", with_c(|c| member(c).members[1].id = 9));
-    expect(false, "c: does not follow", with_c(|c| member(c).leader = 0));
+    expect(false, "c: the member does not follow", with_c(|c| member(c).leader = 0));
     expect(
         false,
-        "c: is listed, but has no vote",
+        "c: the member is listed, but has no vote",
         with_all(|s| member(s).members[2].is_learner = true),
     );
     expect(false, "not in the newest member table", with_all(|s| member(s).members.truncate(2)));
@@ -209,7 +209,7 @@ fn what_will_fail_later_is_a_problem_now() {
 
 #[test]
 fn load_and_early_warnings_leave_a_cluster_healthy() {
-    expect(true, "a: is 6000 entries behind", with_c(|c| member(c).applied = 6008));
+    expect(true, "a: the member is 6000 entries behind", with_c(|c| member(c).applied = 6008));
     expect(true, "80 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (85, Some(100))));
     expect(
         true,
@@ -243,7 +243,7 @@ fn archived_by_a(mode: Mode, archive: Archive) -> Survey {
 
 #[test]
 fn a_member_without_the_archive_of_the_others_is_named() {
-    const WARNING: &str = "c: does not write to the archive";
+    const WARNING: &str = "c: the member does not write to the archive";
     let shared = Archive { is_multi_writer: true, ..Archive::default() };
     expect(true, WARNING, archived_by_a(Mode::AutoJoin, shared.clone()));
     let single_writer = archived_by_a(Mode::AutoJoin, Archive::default());
@@ -257,7 +257,7 @@ fn a_member_that_cannot_archive_is_named_although_another_uploads() {
         let error = (status.name == "c").then(|| "403".to_owned());
         vitals(status).archive = Some(Archive { error, ..Archive::default() });
     });
-    expect(true, "c: cannot archive: 403", survey);
+    expect(true, "c: the member cannot archive: 403", survey);
 }
 
 #[test]
@@ -266,8 +266,12 @@ fn a_repair_without_progress_shows_its_last_error() {
     checks(&mut all[0]).failed_snapshots.push((3, "no space".into()));
     assert!(said(&survey(all.clone())).0, "it has caught up since");
     (all[2].state, checks(&mut all[2]).waiting_ms) = (State::Learner, 200_000);
-    expect(false, "c: the last snapshot for it has failed, says a: no space", survey(all.clone()));
-    expect(false, "c: has been out of service for 3 min", survey(all));
+    expect(
+        false,
+        "c: the last snapshot transfer to the member has failed, according to a: no space",
+        survey(all.clone()),
+    );
+    expect(false, "c: the member has been out of service for 3 min", survey(all));
 }
 
 #[test]

@@ -18,13 +18,13 @@ use crate::signals::Signals;
 use crate::wait::Attempt;
 use crate::{bad_args, endpoint, exit, fail, program};
 
-const LONG: &str = "Saves a snapshot as <directory>/etch-YYYYMMDD-HHMMSS.db, with the time in UTC. It needs the role root.
+const LONG: &str = "Saves a snapshot as <directory>/etch-YYYYMMDD-HHMMSS.db, with the time in UTC. The command needs the role root.
 
-Give it the endpoints of all members. It uses the first that answers a linearizable read, so the snapshot has every
-write that was acknowledged before. If the download fails, stalls or is damaged, it goes on to another member.
-It fails if no member has a leader; `snapshot save` still works then.
+Give the endpoints of all members. The command uses the first member that answers a linearizable read, so the snapshot
+has every write that was acknowledged before. If the download fails, stalls or is damaged, the command tries another
+member. The command fails if no member has a leader. In that case, `snapshot save` still works.
 
-The file gets its name after the checks of `etchutl verify`. Only then are old backups deleted.";
+The file gets its final name after it has passed the checks of `etchutl verify`. Only then are old backups deleted.";
 
 const EXAMPLE: &str = "  etchctl backup /var/backups/etch
   etchctl backup /var/backups/etch --keep=30 --quiet --metrics-file=/var/lib/prometheus/node-exporter/etch_backup.prom";
@@ -40,7 +40,7 @@ pub type Verify = fn(&Path) -> Result<(), String>;
 /// Returns the definition of the `backup` command. The callback `run` must call [`run()`] with a
 /// [`Verify`] function, because this crate cannot read database files itself.
 pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
-    let short = "Saves a verified snapshot of an up-to-date member, and deletes old ones";
+    let short = "Saves a verified snapshot of an up-to-date member, and deletes old backups";
     let metrics =
         "`file` for the node exporter, to which etch_backup_last_success_seconds is written";
     Command::new("backup <directory> [options]", short, run)
@@ -93,8 +93,12 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
         }
     });
     let Saved { path, size, endpoint, member_id } = saved?;
-    let later =
-        |why| Failure::new(exit::ERROR, format!("{} was saved, but: {why}", path.display()));
+    let later = |why| {
+        Failure::new(
+            exit::ERROR,
+            format!("{} was saved, but a later step has failed: {why}", path.display()),
+        )
+    };
     directory.prune(&path, matches.unsigned("keep")).map_err(later)?;
     match matches.text("metrics-file") {
         "" => {}
@@ -205,7 +209,7 @@ impl Backup<'_> {
         let status = asking.status(endpoint).await.map_err(failed)?;
         let member_id = status.header.map_or(0, |header| header.member_id);
         if status.errors.iter().any(|error| is_corrupt(error, member_id)) {
-            return Err(format!("{endpoint}: it has the alarm CORRUPT"));
+            return Err(format!("{endpoint}: the member has the alarm CORRUPT"));
         }
         match asking.get("health").count_only().await {
             Ok(_) => Ok(Source { client, member_id }),

@@ -49,11 +49,10 @@ fn compare(end: ArchiveEnd, name: &str, chosen: &MemberStatus) -> String {
     let revision = chosen.revision;
     let end = match end {
         Ok(Some(end)) => end,
-        Ok(None) => return "The archive has nothing of this cluster that can be restored.".into(),
+        Ok(None) => return "The archive has no data of this cluster that can be restored.".into(),
         Err(why) => {
             return format!(
-                "The archive cannot be read or compared, and may have more than {name}, which is at revision {revision}. Compare that \
-                 with `etch archive list`. The error: {}",
+                "The archive cannot be read or compared, and may have more than {name}, which is at revision {revision}. Compare that revision with the output of `etch archive list`. The error is: {}",
                 visible(why.as_bytes())
             );
         }

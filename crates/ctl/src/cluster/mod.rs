@@ -38,14 +38,14 @@ pub fn command() -> Command {
                 Flag::text("unless-exists", "", "found no cluster if this file exists: a record that there has been one"),
                 timeout.clone(),
             ]),
-        Command::new("status", "Shows all members, and what they wait for", status::run)
+        Command::new("status", "Shows the state of all members, and whether the cluster is healthy", status::run)
             .long(STATUS)
             .args(Args::None),
-        Command::new("recover", "Recovers a cluster that has lost its quorum for good", recover::run)
+        Command::new("recover", "Recovers a cluster that has permanently lost its quorum", recover::run)
             .long(RECOVER)
             .args(Args::None)
             .flags(vec![
-                Flag::text("confirm", "", "recover without asking, if the survivors are still those that gave this code"),
+                Flag::text("confirm", "", "recover without asking, if this code from an earlier run still matches the surviving members"),
                 timeout.clone(),
             ]),
         Command::new("shrink", "Removes members whose machines are about to stop", shrink::run)
@@ -57,15 +57,15 @@ pub fn command() -> Command {
                 auth::password_flag(),
                 timeout.clone(),
             ]),
-        Command::new("check-auth", "Fails unless authentication is on at --endpoints, with root's password in a file", auth::run)
+        Command::new("check-auth", "Checks that authentication is on at --endpoints, and that a file has root's password", auth::run)
             .args(Args::None)
             .flags(vec![auth::password_flag(), timeout]),
     ];
-    Command::parent("cluster <subcommand>", "Founds, shows and recovers a cluster", children)
+    Command::parent("cluster <subcommand>", "Creates, shows and recovers a cluster", children)
         .own()
         .group(program::CLUSTER)
         .persistent(vec![
-            Flag::list("peer-url", &[], "peer URLs of one or more members (default: those that --endpoints list, or else port 2380 of their hosts)"),
+            Flag::list("peer-url", &[], "peer URLs of one or more members (default: the peer URLs that the members at --endpoints report, or else port 2380 of their hosts)"),
             Flag::text("peer-cacert", "", "CA bundle that verifies the peer ports (default: --cacert)"),
             Flag::text("peer-cert", "", "client certificate for the peer ports (default: --cert)"),
             Flag::text("peer-key", "", "key of --peer-cert (default: --key)"),
@@ -84,24 +84,27 @@ const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2
   etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db
   etchctl cluster init --peer-url http://10.0.0.11:2380 --from-archive";
 
-const STATUS: &str = "Asks the peer port of every member for its status. It needs no quorum, no login and no --auto-join.
+const STATUS: &str = "Asks the peer port of every member for its status. The command needs no quorum, no login and no --auto-join.
 
-ROLE is leader, voter, learner or observer; or, while no member runs: starting, empty, joining, damaged, held or removed.
-LAG is the number of entries that the member has not applied yet. SIZE is that of its database file.
-etcd tells these only on its client port, which may need --user or --cert.
+ROLE is leader, voter, learner or observer. While the process runs no member, ROLE is starting, empty, joining, damaged, held or removed.
+LAG is the number of entries that the member has not applied yet. SIZE is the size of its database file.
+etcd reports LAG and SIZE only on its client port, which may need --user or --cert.
 
-Exit status: 0 only if there is one cluster with a leader and no alarm, all members serve with intact data, those with
---auto-join could repair themselves, and the archive works. Warnings and notes do not change it.";
+The exit status is 0 only if the cluster is healthy: there is one cluster with a leader and no alarm, all members serve
+clients with intact data, the members with --auto-join could repair themselves, and the archive works. Warnings and notes
+do not change the exit status.";
 
-const SHRINK: &str = "Removes all members but observers and those of --keep, one at a time, through --endpoints. Those that stay must vote.
-It is for tools that stop machines and shorten the list in one step, such as `helm rollback`. A removed member that still
-runs and is listed joins again after a minute. Otherwise, shorten the list: members then leave by themselves.";
+const SHRINK: &str = "Removes all members except observers and the members in --keep, one at a time, through --endpoints. The members in
+--keep must be voters.
 
-const RECOVER: &str = "Recovers a cluster of which a majority is lost for good. It shows the survivors, chooses the one with the most
+The command is for tools that stop machines and shorten the list in one step, such as `helm rollback`. A removed member that still
+runs and is listed joins again after a minute. In all other cases, just shorten the list: the members then leave by themselves.";
+
+const RECOVER: &str = "Recovers a cluster that has permanently lost a majority. The command shows the survivors, chooses the survivor with the most
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
 
 Writes that only the lost members had are lost. Make sure that those members are off, not just unreachable.
 The plan says whether the members' archive has more than the survivor.
 
-Without a terminal it prints a code and exits with status 1: repeat it with --confirm CODE. If authentication is on and
-the peer port asks for no certificate, it needs root's password: give --user root.";
+Without a terminal, the command prints a code and exits with status 1. To confirm, repeat the command with --confirm CODE.
+If authentication is on and the peer port asks for no certificate, the command needs root's password: give --user root.";

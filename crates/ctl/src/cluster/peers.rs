@@ -72,7 +72,7 @@ impl Peers {
         if let Some(url) = parts.matches.list("peer-url").iter().find(is_plain)
             && parts.matches.is_given("certs-dir")
         {
-            return Err(bad_args(format!("--certs-dir needs TLS, but {url} has none")));
+            return Err(bad_args(format!("--certs-dir needs TLS, but {url} does not use TLS")));
         }
         let seeds = match parts.matches.list("peer-url") {
             [] => parts.runtime.block_on(seeds_of_endpoints(&parts, scheme)),

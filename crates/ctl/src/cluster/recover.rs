@@ -136,7 +136,7 @@ fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     if code.is_empty() && stdin().is_terminal() {
-        print(format!("Recover the cluster on {name}? Type yes to go on: ").as_bytes())?;
+        print(format!("Recover the cluster on {name}? Type yes to continue: ").as_bytes())?;
         let mut line = String::new();
         let is_yes = stdin().read_line(&mut line).is_ok() && line.trim() == "yes";
         return if is_yes { Ok(()) } else { Err(unchanged("the answer was not yes")) };
@@ -191,7 +191,10 @@ fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
     if status.and_then(|status| status.member.as_ref()).is_some_and(|us| us.leader != 0) {
         return Ok(());
     }
-    Err(Attempt::new(Failure::new(exit::ERROR, format!("{name} recovers the cluster")), true))
+    Err(Attempt::new(
+        Failure::new(exit::ERROR, format!("{name} is still recovering the cluster")),
+        true,
+    ))
 }
 
 #[cfg(test)]

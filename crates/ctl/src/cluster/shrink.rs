@@ -30,7 +30,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             let client = auth::log_in(&peers.parts).await?.with_timeout(peers.parts.limit);
             Attempt::call(client.member_remove(row.id)).await
         })?;
-        Err(pending(format!("member {:x} leaves", row.id)))
+        Err(pending(format!("member {:x} is still leaving", row.id)))
     })?;
     print_line(&format!("The cluster has no other voters than {}.", kept.join(", ")))
 }
@@ -52,7 +52,9 @@ fn next<'s>(survey: &'s Survey, kept: &[String]) -> Result<Option<&'s Row>, Stri
         })
     };
     match kept.iter().find(|name| !votes(name)) {
-        Some(name) => Err(format!("{name} is to stay, but is not an intact voter with a leader")),
+        Some(name) => {
+            Err(format!("{name} is named in --keep, but is not an intact voter with a leader"))
+        }
         None => Ok(Some(row)),
     }
 }

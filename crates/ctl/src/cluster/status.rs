@@ -155,7 +155,7 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     let mut notes: Vec<String> = general.map(|finding| finding.text.clone()).collect();
     if members.iter().any(|line| line.program == Some("etcd") && line.size.is_none()) {
         notes.push(
-            "etcd tells its lag and size only on its client port, which may need --user or --cert."
+            "etcd reports its lag and size only on its client port, which may need --user or --cert."
                 .into(),
         );
     }
@@ -193,10 +193,10 @@ a     1   leader  etch     1.2.3    0    20 kB  -
 b     2   voter   etch     1.2.3    3    20 kB  -
 c     3   voter   etcd     3.6.4    -    -      NOSPACE
 
-c: has the alarm NOSPACE, so the cluster refuses writes
-  Compact or raise the quota, and defragment members that run etcd. Then: etchctl alarm disarm
+c: the member has the alarm NOSPACE, so the cluster refuses writes
+  Compact or raise the quota, and defragment members that run etcd. Then run `etchctl alarm disarm`.
 Not checked on c (etcd or an older etch): contact with the leader, space, certificates.
-etcd tells its lag and size only on its client port, which may need --user or --cert.
+etcd reports its lag and size only on its client port, which may need --user or --cert.
 ";
         assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
     }
@@ -213,12 +213,12 @@ b     2   voter    etch     1.2.3    0    20 kB  -
 c     -   joining  etch     1.2.3    -    -      -
 
 a: no answer: connection refused
-  Check its process and the network.
+  Check that the member is running, and that the network reaches it.
 c: cannot remove its old self
 The lists differ: a=http://a:1,b=http://b:1,c=http://c:1 on b
 The lists differ: b=http://b:1,c=http://c:1 on c
 There is no leader: 1 of 3 voters answer with their data.
-  Start or reconnect the others. Only if their data is lost for good: etchctl cluster recover
+  Start or reconnect the others. Only if their data is lost, run `etchctl cluster recover`.
 ";
         assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
     }
@@ -246,14 +246,26 @@ a     3h ago    1s ago    40%
 b     -         -         off
 c     -         -         40%
 
-b: does not check its data (--integrity-checks=off)
+b: the member does not check its data (--integrity-checks=off)
 ";
         let why = || Some("why".to_owned());
         for (c, remark, healthy) in [
             (young(), "", true),
-            (Integrity { uncompared: why(), ..young() }, "c: not compared: why\n", true),
-            (Integrity { damage: why(), ..young() }, "c: damaged data: why\n", false),
-            (Integrity { difference: why(), ..young() }, "c: different data: why\n", false),
+            (
+                Integrity { uncompared: why(), ..young() },
+                "c: the data is not compared: why\n",
+                true,
+            ),
+            (
+                Integrity { damage: why(), ..young() },
+                "c: the member has damaged data: why\n",
+                false,
+            ),
+            (
+                Integrity { difference: why(), ..young() },
+                "c: the member has different data: why\n",
+                false,
+            ),
         ] {
             let (text, found) = all(c);
             assert!(text.starts_with(&format!("{table}{remark}")) && found == healthy, "{text}");

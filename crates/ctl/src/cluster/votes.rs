@@ -78,7 +78,7 @@ fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Res
         Some(ProbeResult::Etch(status)) => status,
         Some(ProbeResult::Etcd(_)) => return row.map(drop).ok_or_else(|| "runs etcd".into()),
         Some(ProbeResult::Silent(why)) => return Err(format!("no answer: {why}")),
-        None => return Err("is no longer listed".into()),
+        None => return Err("the member is no longer listed".into()),
     };
     let is_that_row = |us: &MemberStatus| us.leader != 0 && row.is_some_and(|row| row.id == us.id);
     match (status.state, &status.reason) {

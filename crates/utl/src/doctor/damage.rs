@@ -16,10 +16,12 @@ use crate::verify::{self, Findings, Kind};
 /// The maximum number of faults shown per file. A file can have a fault in every page.
 const SHOWN: usize = 3;
 /// The advice shown when a member's data is lost.
-const REPLACE: &str = "replace the member, if the cluster has others; else restore a backup. `etchutl verify DIR` lists every fault";
+const REPLACE: &str = "replace the member, if the cluster has other members. Otherwise, restore a backup. `etchutl \
+    verify DIR` lists every fault";
 
 /// The advice shown when a part of a member's data can still be read.
-const SALVAGE: &str = "replace the member, if the cluster has others; else save the intact keys with `etchutl salvage DIR FILE` and restore that file, or restore a backup. `etchutl verify DIR` lists every fault";
+const SALVAGE: &str = "replace the member, if the cluster has other members. Otherwise, save the intact keys with \
+    `etchutl salvage DIR FILE` and restore that file, or restore a backup. `etchutl verify DIR` lists every fault";
 
 /// The first few messages and the total count for one kind of fault.
 #[derive(Default)]
@@ -86,27 +88,28 @@ pub fn look(
         Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))
     };
     if let Some(what) = log {
-        let effect = "does not start, or loses what the log has behind the damage";
+        let effect = "does not start, or loses the log entries after the damage";
         out.push(error("damaged-log", what, effect));
     }
     if let Some(what) = data {
-        let effect = "does not start, or fails where it reads the damage; etcd may also serve it";
+        let effect = "does not start, or fails where it reads the damage; etcd may also serve the damaged data";
         out.push(error("damaged-database", what, effect));
     }
     if let Some(what) = leases {
-        let action =
-            "delete the keys, or write them again: with a lease, or without one to keep them";
+        let action = "delete the keys, or write them again, either with a lease or, to keep them, without a lease";
         let finding = Finding::new("lost-lease", what, action);
         out.push(
             finding.on(targets, |_| Some((Severity::Warning, "never lets these keys expire"))),
         );
     }
     if let Some(what) = files {
-        let action = "a repair writes a new one; `etchutl verify DIR` lists every fault";
+        let action = "--repair writes a new snapshot file. `etchutl verify DIR` lists every fault";
         let finding = Finding::new("damaged-snapshot-file", what, action).repairable();
         out.push(finding.on(targets, |target| match target {
-            Target::Etcd(..=6) => Some((Severity::Warning, "takes an older one, if there is any")),
-            _ => Some((Severity::Note, "does not read it")),
+            Target::Etcd(..=6) => {
+                Some((Severity::Warning, "uses an older snapshot file, if there is one"))
+            }
+            _ => Some((Severity::Note, "does not read the file")),
         }));
     }
     if let Input::Snapshot(path) = input {
@@ -121,13 +124,14 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     let Ok(file) = disk.open(path, Open::Read) else { return };
     let has_digest = file.len().is_ok_and(|len| digest::split(len).1);
     if !has_digest {
-        let what = "the file has no digest: it is no snapshot of `snapshot save`, or was cut";
-        let action = "`snapshot restore --skip-hash-check`, if it is a database that was copied from a stopped member";
+        let what = "the file has no digest: it was not written by `snapshot save`, or is truncated";
+        let action = "if the file is a database that was copied from a stopped member, restore it with `snapshot \
+         restore --skip-hash-check`";
         let finding = Finding::new("no-digest", what, action);
-        out.push(finding.on(targets, |_| Some((Severity::Warning, "a restore refuses it"))));
+        out.push(finding.on(targets, |_| Some((Severity::Warning, "refuses to restore the file"))));
     } else if let Err(why) = digest::read(file.as_ref(), path, true, |_, _| Ok(())) {
         let finding = Finding::new("wrong-digest", why.to_string(), "take another snapshot");
-        out.push(finding.on(targets, |_| Some((Severity::Error, "a restore refuses it"))));
+        out.push(finding.on(targets, |_| Some((Severity::Error, "refuses to restore the file"))));
     }
 }
 
@@ -141,7 +145,7 @@ pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
     let newest = wal::newest_snapshot(&RealDisk::new(), wal).ok().flatten();
     let what = format!("{} is missing", snap.join("db").display());
     let (severity, effect, action) = match newest.map_or(0, |note| note.index()) {
-        0 => (Severity::Note, "makes it anew from the log", "nothing"),
+        0 => (Severity::Note, "rebuilds the database from the log", "nothing"),
         _ => (Severity::Error, "does not start: failed to find database snapshot file", REPLACE),
     };
     Finding::new("missing-database", what, action).on(targets, |_| Some((severity, effect)))
@@ -154,12 +158,13 @@ fn is_empty(wal: &Path) -> bool {
 /// Returns the finding for a WAL directory that is missing or empty.
 fn no_log(wal: &Path, targets: &[Target]) -> Finding {
     let what = format!("no log in {}", wal.display());
-    let action = "say where it is with --wal-dir; if it is lost, make a new member of the database: `snapshot restore --skip-hash-check`";
+    let action = "give the directory of the log with --wal-dir. If the log is lost, create a new member from the \
+     database with `snapshot restore --skip-hash-check`";
     Finding::new("missing-log", what, action).on(targets, |target| match target {
         Target::Etch => Some((Severity::Error, "does not start: there is no WAL")),
         Target::Etcd(_) => Some((
             Severity::Error,
-            "begins a log, and loses all writes until it is as long as the old one",
+            "begins a new log, and loses all writes until the new log is as long as the old log",
         )),
     })
 }

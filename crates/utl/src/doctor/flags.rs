@@ -15,7 +15,7 @@ static GONE: &[(u32, &[&str], &str)] = &[
     (
         6,
         &["enable-v2", "experimental-enable-v2v3"],
-        "remove it: etcd 3.6 has no v2 API. Write v2 keys that are needed as v3 keys while etcd 3.5 runs",
+        "remove it: etcd 3.6 has no v2 API. If you need the v2 keys, write them as v3 keys while etcd 3.5 still runs",
     ),
     (
         6,
@@ -27,7 +27,7 @@ static GONE: &[(u32, &[&str], &str)] = &[
             "proxy-refresh-interval",
             "proxy-write-timeout",
         ],
-        "remove it; a proxy is `etcd gateway` or `etcd grpc-proxy`",
+        "remove it. To run a proxy, use `etcd gateway` or `etcd grpc-proxy`",
     ),
     (7, &["discovery", "discovery-proxy"], "use --discovery-token and --discovery-endpoints"),
     (7, &["experimental-compact-hash-check-enabled"], "use --feature-gates=CompactHashCheck=true"),
@@ -210,7 +210,7 @@ fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
         (
             "force-new-cluster",
             "removes all other members at each start",
-            "remove it, unless the cluster has lost its majority and this member is to go on alone",
+            "remove it, unless the cluster has lost its majority and this member must continue alone",
         ),
         (
             "unsafe-no-fsync",

@@ -98,7 +98,7 @@ fn lost_promotions(
         "lost promotions: {} became voters, but are learners in the database",
         names(ids, &data.members)
     );
-    let action = "repair every member before the upgrade; or run etcd 3.5.24 or later first";
+    let action = "repair every member before the upgrade, or run etcd 3.5.24 or later first";
     Finding::new("lost-promotion", what, action).repairable().on(targets, |target| match target {
         Target::Etch => Some((Severity::Note, "corrects it")),
         Target::Etcd(..=5) => Some((Severity::Note, "is not affected")),
@@ -113,7 +113,7 @@ fn removed_members(ids: &[u64], data: &Data, targets: &[Target]) -> Finding {
     let left = voters.iter().filter(|id| !ids.contains(id)).count();
     let has_majority = left > voters.len() / 2;
     let what = format!("removed members that come back: {}", names(ids, &data.members));
-    let action = "repair every member before the upgrade; or run etcd 3.5.26 or later first";
+    let action = "repair every member before the upgrade, or run etcd 3.5.26 or later first";
     Finding::new("removed-member", what, action).repairable().on(targets, |target| match target {
         Target::Etch => Some((Severity::Note, "corrects it")),
         Target::Etcd(..=5) => Some((Severity::Note, "is not affected")),
@@ -129,9 +129,8 @@ fn removed_members(ids: &[u64], data: &Data, targets: &[Target]) -> Finding {
 }
 
 fn lost_learners(ids: &[u64], data: &Data, targets: &[Target]) -> Finding {
-    let what =
-        format!("learners that the database takes for voters: {}", names(ids, &data.members));
-    let action = "repair every member; or remove these and add them again";
+    let what = format!("learners that the database lists as voters: {}", names(ids, &data.members));
+    let action = "repair every member, or remove these learners and add them again";
     Finding::new("lost-learner", what, action).repairable().on(targets, |target| match target {
         Target::Etch => Some((Severity::Note, "corrects it")),
         Target::Etcd(..=6) => Some((Severity::Warning, "cannot promote them")),
@@ -144,16 +143,20 @@ fn lost_learners(ids: &[u64], data: &Data, targets: &[Target]) -> Finding {
 
 fn true_learners(ids: &[u64], members: &Members, limit: usize, targets: &[Target]) -> Finding {
     let what = format!("learners that were never promoted: {}", names(ids, members));
-    let action = "`member promote ID` or `member remove ID` while the cluster runs; --max-learners allows more";
+    let action = "run `member promote ID` or `member remove ID` while the cluster runs, or allow more learners with \
+     --max-learners";
     Finding::new("learner", what, action).on(targets, |target| match target {
         Target::Etcd(6..) if ids.len() > limit => Some((Severity::Error, TOO_MANY)),
-        _ => Some((Severity::Warning, "they have no vote, and take no failed member's place")),
+        _ => Some((
+            Severity::Warning,
+            "gives them no vote, so they cannot stand in for a failed member",
+        )),
     })
 }
 
 fn unstarted_members(ids: &[u64], members: &Members, targets: &[Target]) -> Finding {
     let what = format!("members that were added and never started: {}", names(ids, members));
-    let action = "start them, or `member remove ID`";
+    let action = "start these members, or remove them with `member remove ID`";
     Finding::new("unstarted-member", what, action)
         .on(targets, |_| Some((Severity::Warning, "counts them for the majority")))
 }

@@ -38,21 +38,21 @@ const EXAMPLE: &str = "  \
 
 const LONG: &str = "\
 Reads a data directory that no server uses, or a snapshot, of etcd 3.4 to 3.7 or etch, and changes nothing unless
---repair is given. A repair works on a copy, which replaces the files after it was checked; the old files are kept next
-to it until you remove them.
+--repair is given. A repair works on a copy of the files. The copy replaces the files after it has been checked.
+The old files are kept next to the new files until you remove them.
 
-Exit status: 0 if nothing is wrong, 2 for warnings, 3 if a release does not start or serve, 1 if the data cannot be
+The exit status is 0 if nothing is wrong, 2 for warnings, 3 if a release would not start or serve, and 1 if the data cannot be
 read or repaired.
 ";
 
 /// Defines the `doctor` command.
 pub fn command() -> Command {
     let target =
-        "Release that is to start: 3.Y of etcd, or etch (default: the next one of etcd, and etch)";
+        "Release to check for: 3.Y for etcd, or etch (default: the next release of etcd, and etch)";
     let config = "File with the server's flags: etcd's configuration file, a pod's manifest, a systemd unit, ETCD_ variables";
     Command::new(
         "doctor <data-dir|snapshot>",
-        "Finds what keeps the next etcd or etch from starting on this data, and repairs it",
+        "Finds and repairs problems that keep etch or the next etcd release from starting on this data",
         run,
     )
     .args(Args::Exactly(1))
@@ -122,7 +122,7 @@ fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, F
 /// Returns the error message for a path that is not a data directory, and suggests a nearby one.
 /// For example, Debian's etcd keeps its data in `/var/lib/etcd/default`.
 pub(crate) fn no_member(path: &Path) -> String {
-    let why = format!("{} is no data directory: it has no directory `member`", path.display());
+    let why = format!("{} is not a data directory: it has no directory `member`", path.display());
     match etch_raft_node::data_nearby(files::disk().as_ref(), path).first() {
         Some(found) => format!("{why}; {} has one", found.display()),
         None => why,
@@ -132,7 +132,7 @@ pub(crate) fn no_member(path: &Path) -> String {
 fn target(text: &str) -> Result<Option<Target>, Failure> {
     let wrong = || {
         let why = format!(
-            "--target is etch, or an etcd from 3.{OLDEST} to 3.{}, not {text:?}",
+            "--target must be etch, or an etcd release from 3.{OLDEST} to 3.{}, not {text:?}",
             ETCD.minor
         );
         Failure::new(exit::BAD_ARGS, why)

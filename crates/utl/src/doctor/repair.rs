@@ -40,7 +40,7 @@ pub fn run(
     held: Option<&dyn DiskFile>,
 ) -> Result<Report, Failure> {
     let Input::Member { snap, wal } = input else {
-        let why = "--repair needs a data directory: restore the snapshot, then repair that";
+        let why = "--repair needs a data directory: restore the snapshot first, and then repair the restored directory";
         return Err(Failure::new(exit::BAD_ARGS, why));
     };
     let codes: Vec<&str> = report.findings.iter().filter(|f| f.is_due()).map(|f| f.code).collect();
@@ -74,9 +74,7 @@ pub fn run(
     for swap in &swaps {
         let new = swap.original.display();
         let old = swap.kept.display();
-        eprintln!(
-            "Repaired {new}. The files from before are in {old}: remove them once the member runs."
-        );
+        eprintln!("Repaired {new}. The old files are in {old}. Remove them once the member runs.");
     }
     doctor.examine(input)
 }
@@ -108,7 +106,7 @@ fn repair(
     let left = doctor.examine(&copied).map_err(|failure| anyhow!(failure.text))?;
     if let Some(left) = left.findings.iter().find(|f| f.is_due() || is_damage(f)) {
         bail!(
-            "this cannot be repaired here: {}: {}. Start the release that wrote the data once more and stop it in order",
+            "this cannot be repaired here: {}: {}. Start the release that wrote the data once more, and stop it cleanly",
             left.code,
             left.what
         );
@@ -157,8 +155,8 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
     let begins = log.start.note.index();
     if data.applied < begins {
         bail!(
-            "the database ends at entry {}, and the next start replaces it by the leader's, which ends at {begins}: \
-             start the release that wrote the data once more and stop it in order",
+            "the database ends at entry {}, and the next start replaces it with the leader's database, which ends at {begins}: \
+             start the release that wrote the data once more, and stop it cleanly",
             data.applied
         );
     }
@@ -212,8 +210,8 @@ fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> anyhow::Result<Option<V
     let Some(version) = asked.filter(|version| *version < data.version) else { return Ok(None) };
     if log.last() > data.applied {
         bail!(
-            "the log goes on to entry {}, and the database ends at {}: start the release that wrote the data once more \
-             and stop it in order",
+            "the log continues to entry {}, and the database ends at {}: start the release that wrote the data once \
+             more, and stop it cleanly",
             log.last(),
             data.applied
         );

@@ -95,7 +95,7 @@ impl Settings {
             // In an empty file everything has its default.
             (false, _) | (true, Ok(true)) => Ok(Self { list }),
             (true, Err(why)) => Err(why),
-            (true, Ok(false)) => Err(anyhow!(": no setting of etcd is in it")),
+            (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),
         }
     }
 
@@ -313,7 +313,7 @@ mod tests {
     fn a_file_without_settings_is_refused() {
         assert_eq!(
             Settings::parse(b"hello\n").unwrap_err().to_string(),
-            ": no setting of etcd is in it"
+            ": the file has no setting of etcd"
         );
         let wrong = Settings::parse(b"name: x\nlog: [\n").expect_err("no YAML").to_string();
         assert!(wrong.starts_with(":2: "), "{wrong}");

@@ -35,7 +35,9 @@ pub fn look(
     );
     let effect = "raises the alarm NOSPACE at the first write";
     let action = match full(in_use) {
-        true => "raise --quota-backend-bytes on every member; or compact, then defragment (etcd)",
+        true => {
+            "raise --quota-backend-bytes on every member, or compact the history. With etcd, also defragment afterwards"
+        }
         false => "`etchutl defrag --data-dir DIR` makes the file smaller",
     };
     out.push(Finding::new("quota", what, action).on(targets, |target| {
@@ -47,12 +49,12 @@ pub fn look(
             true => (
                 "CORRUPT",
                 "refuses writes: corrupt cluster",
-                "replace the member that differs, then `alarm disarm`",
+                "replace the member that differs, and then run `alarm disarm`",
             ),
             false => (
                 "NOSPACE",
                 "refuses writes: database space exceeded",
-                "once it runs: `compaction`, `defrag` (etcd), `alarm disarm`",
+                "once the member runs, use `compaction`, then `defrag` if the member is etcd, and then `alarm disarm`",
             ),
         };
         let what = format!("the alarm {name} of member {:x} is raised", alarm.member_id);

@@ -17,7 +17,7 @@ pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Fi
     let downgrade = data.members.downgrade();
     if downgrade.enabled {
         let what = format!("a downgrade to {} is under way", downgrade.target_version);
-        let action = "complete it, or `downgrade cancel` once the cluster runs";
+        let action = "complete the downgrade, or run `downgrade cancel` once the cluster runs";
         let effect = "keeps the cluster at the lower version";
         let finding = Finding::new("downgrade", what, action);
         out.push(finding.on(targets, |_| Some((Severity::Note, effect))));
@@ -32,8 +32,10 @@ fn too_new(written: Version, is_member: bool, targets: &[Target]) -> Finding {
     let what = format!("the data is of version {short}");
     let can_lower = is_member && written <= ETCD.cluster();
     let action = match can_lower {
-        true => "`downgrade enable` while the cluster runs; or repair every member, all stopped",
-        false => "start it with the release that wrote it, and `downgrade enable` there",
+        true => {
+            "run `downgrade enable` while the cluster runs, or stop all members and repair each of them"
+        }
+        false => "start the release that wrote the data, and run `downgrade enable` there",
     };
     let finding = Finding::new("version-too-new", what, action).on(targets, |target| {
         let text = match target.minor() {
@@ -52,7 +54,7 @@ fn too_old(written: Version, targets: &[Target]) -> Finding {
     let action = format!("upgrade to etcd 3.{next} first");
     Finding::new("version-skipped", what, action).on(targets, |target| match target {
         Target::Etcd(minor) if minor > next => {
-            Some((Severity::Warning, "is no upgrade that etcd supports: it skips a release"))
+            Some((Severity::Warning, "does not support this upgrade, because it skips a release"))
         }
         _ => None,
     })
@@ -98,7 +100,9 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
         out.push(finding.on(targets, |target| match target {
             Target::Etch if has_content => Some((Severity::Warning, "drops them")),
             Target::Etch => Some((Severity::Note, "leaves them out")),
-            Target::Etcd(..=5) => Some((Severity::Note, "is the last that serves them")),
+            Target::Etcd(..=5) => {
+                Some((Severity::Note, "is the last release that serves the v2 data"))
+            }
             Target::Etcd(6) if by_client.is_some() => {
                 Some((Severity::Error, "stops: detected disallowed v2 WAL"))
             }
@@ -112,7 +116,8 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
     if let Some(position) = any {
         let what =
             format!("requests of etcd 3.5 or older in the log, from entry {} on", index(position));
-        let action = "repair it; or run etcd 3.6 until its next raft snapshot (--snapshot-count=1 makes one soon)";
+        let action = "repair the data directory, or run etcd 3.6 until its next raft snapshot (--snapshot-count=1 \
+         makes one soon)";
         let finding = Finding::new("old-requests", what, action).repairable();
         // A target has no patch number, so report the severity for the oldest patch release.
         let effect = match by_client {
