@@ -214,9 +214,13 @@ pub(crate) struct Wait {
 
 impl Wait {
     /// The process is only waiting for the operator to run `cluster init`.
-    pub fn for_init() -> Self {
+    pub fn for_init(has_password_file: bool) -> Self {
         let kind = ReasonKind::AwaitsInit;
-        Self { reason: kind.prefix().into(), kind, is_denied: false }
+        let mut reason = kind.prefix().to_owned();
+        if has_password_file {
+            reason += "; add --enable-auth to turn authentication on";
+        }
+        Self { reason, kind, is_denied: false }
     }
 
     /// Describes a failed call to the cluster as "the member cannot `what`", followed by the error.

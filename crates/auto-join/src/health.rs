@@ -1,6 +1,7 @@
 //! Evaluates the health of a cluster from its members' answers. `cluster status`, the console and
 //! the health metric all use this evaluation.
 
+mod auth;
 mod checks;
 mod cluster;
 mod process;
@@ -128,6 +129,7 @@ pub fn judge(survey: &Survey, evidence: &Evidence) -> Judgment {
     let mut judgment = Judgment { findings: Vec::new() };
     process::judge(&view, &mut judgment);
     cluster::judge(&view, &mut judgment);
+    judgment.findings.extend(survey.auth_warning());
     resources::judge(&view, &mut judgment);
     replicas::judge(&view, &mut judgment);
     judgment.findings.sort_by_key(|finding| (finding.member.is_none(), finding.member.clone()));

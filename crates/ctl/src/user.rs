@@ -105,7 +105,22 @@ fn add(matches: &Matches) -> Result<(), Failure> {
             .map_err(|failure| failure.because("the user was created, but may lack its role"))?;
         said += &format!("Role {name} with the prefix {prefix} is granted to user {name}\n");
     }
-    ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())
+    ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())?;
+    // Without `--grant-prefix`, the command prints only what etcdctl prints.
+    if !prefix.is_empty() {
+        warn_if_auth_is_off(&ctl);
+    }
+    Ok(())
+}
+
+/// Warns that a granted prefix does not restrict the user while authentication is off.
+fn warn_if_auth_is_off(ctl: &Ctl) {
+    if ctl.try_ask(async |client| client.auth_status().await).is_ok_and(|status| !status.enabled) {
+        eprintln!(
+            "Warning: authentication is off, so every client can read and change all keys until you run \
+             `etchctl auth enable`."
+        );
+    }
 }
 
 /// Prompts twice for a new password. With `--interactive=false`, reads the first word of standard

@@ -46,6 +46,7 @@ pub fn status(shared: &Shared) -> Status {
             .filter(|id| member.peers.transport.reached_since(*id).is_none())
             .collect(),
         has_auth: Some(member.auth.is_enabled()),
+        has_users: member.auth.view().user_names().next().is_some(),
         vitals: Some(shared.vitals()),
         replicas: member.peers.links.replicas(),
         ..status.checks.unwrap_or_default()

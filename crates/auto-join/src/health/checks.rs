@@ -35,6 +35,10 @@ pub struct Checks {
     pub unconnected: Vec<u64>,
     /// Whether authentication is enabled. `None` while the member is not running.
     pub has_auth: Option<bool>,
+    /// Whether the cluster has any user. `false` while the member is not running.
+    pub has_users: bool,
+    /// Whether the process has `--auto-join-password-file`.
+    pub has_password_file: bool,
     /// The member's statistics. `None` while the member is not running.
     pub vitals: Option<Vitals>,
     /// The read replicas that follow this process, directly or through other replicas. A replica

@@ -65,10 +65,13 @@ fn no_data(view: &View<'_>, out: &mut Judgment) {
         status.reason.is_none() || status.reason_of(ReasonKind::AwaitsInit).is_some()
     });
     if all_agree && check_may_create(view.survey).is_ok_and(|all| !all.is_empty()) {
-        out.problem("No member that answers has data. `etchctl cluster init` founds a cluster.")
-            .advise(
-                "If there was one, check the volumes first, and give --snapshot or --from-archive.",
-            );
+        let flag = if view.survey.has_password_file() { " --enable-auth" } else { "" };
+        out.problem(format!(
+            "No member that answers has data. `etchctl cluster init{flag}` creates a cluster."
+        ))
+        .advise(
+            "If there was one, check the volumes first, and give --snapshot or --from-archive.",
+        );
     } else {
         out.problem("No member that answers has data.");
     }

@@ -94,6 +94,21 @@ fn expect(is_healthy: bool, part: &str, survey: Survey) {
 }
 
 #[test]
+fn authentication_is_judged_by_the_most_advanced_member() {
+    // The member a has applied the most entries.
+    for (with_auth, warns) in [("a", false), ("c", true)] {
+        let survey = with_all(|status| {
+            let has_auth = status.name == with_auth;
+            checks(status).has_auth = Some(has_auth);
+            checks(status).has_users = true;
+        });
+        let (is_healthy, text) = said(&survey);
+        assert!(is_healthy && text.contains("Authentication is off") == warns, "{text}");
+    }
+    assert_eq!(with_all(|status| checks(status).has_auth = Some(false)).auth_warning(), None);
+}
+
+#[test]
 fn an_outdated_lack_of_a_leader_is_not_a_problem() {
     use crate::ReasonKind::{NoLeader, Other};
     for (reason, kind, leader, is_undecided) in [

@@ -81,6 +81,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     match existing {
         Some(cluster) if unanswered == 0 => {
             let survey = votes::wait_for_existing(&peers, wait, cluster)?;
+            warn_if_auth_is_off(&survey);
             return print_existing(&survey, cluster, source.as_deref());
         }
         // The unanswered init request has probably created this cluster.
@@ -97,7 +98,24 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             eprintln!("Warning: {}", visible(fault.to_string().as_bytes()));
         }
     }
+    // After a restore from the archive, the first member's own warning has been printed already.
+    if !query.enables_auth
+        && query.moment.is_none()
+        && let Ok(survey) = peers.survey()
+    {
+        warn_if_auth_is_off(&survey);
+    }
     Ok(())
+}
+
+/// Warns if the members are prepared for authentication, but authentication is off.
+///
+/// A password file does not imply `--enable-auth`, because existing scripts create an open cluster
+/// and then add root themselves, which would fail with authentication on.
+fn warn_if_auth_is_off(survey: &Survey) {
+    if let Some(warning) = survey.auth_warning() {
+        eprintln!("Warning: {warning}\n  {}", warning.advice);
+    }
 }
 
 fn query(matches: &Matches) -> Result<InitQuery, Failure> {

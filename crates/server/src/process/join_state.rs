@@ -353,7 +353,10 @@ impl JoinState {
             stored,
             url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
             restored: current.restored.clone(),
-            checks: Some(current.checks(list_error)),
+            checks: Some(Checks {
+                has_password_file: !self.config.auto_join.password_file.is_empty(),
+                ..current.checks(list_error)
+            }),
             ..bare_status(&self.config)
         }
     }
