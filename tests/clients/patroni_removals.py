@@ -19,6 +19,9 @@ ETCH, POSTGRES, WORK, ROUNDS = sys.argv[1], sys.argv[2], Path(sys.argv[3]), int(
 LOG = WORK / "patroni.log"
 VIA_PROXY = bool(os.environ.get("VIA_PROXY"))
 VIA_REPLICAS = bool(os.environ.get("VIA_REPLICAS"))
+SECURE = bool(os.environ.get("SECURE"))
+SCHEME = "https" if SECURE else "http"
+CERTS = WORK / "certs"
 
 
 def addresses(count):
@@ -28,7 +31,8 @@ def addresses(count):
 
 
 DATABASE, REST, PROXY, *others = addresses(11)
-CLIENTS, PEERS = others[:3], [f"http://{address}" for address in others[3:6]]
+CLIENTS, PEERS = others[:3], [f"{SCHEME}://{address}" for address in others[3:6]]
+MEMBER_LIST = ",".join(f"m{m}={url}" for m, url in enumerate(PEERS))
 REPLICAS = others[6:] if VIA_REPLICAS else []
 running = {}
 
@@ -50,14 +54,18 @@ def until(what, attempt, check=lambda: None):
 
 def ctl(*words):
     """The output of a command that has succeeded."""
+    if SECURE:
+        words += (f"--certs-dir={CERTS / ('m0' if words[0] == 'cluster' else 'root')}",)
     done = subprocess.run([ETCH, "ctl", *words], capture_output=True, text=True, check=False)
     return done.stdout if done.returncode == 0 else None
 
 
 def start_member(n):
-    listed = ",".join(f"m{m}={url}" for m, url in enumerate(PEERS))
-    flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--listen-client-urls=http://{CLIENTS[n]}"]
-    running[n] = subprocess.Popen([ETCH, "--auto-join", f"--initial-cluster={listed}", *flags], stderr=subprocess.DEVNULL)
+    flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--listen-client-urls={SCHEME}://{CLIENTS[n]}"]
+    if SECURE:
+        flags += [f"--certs-dir={CERTS}/m{n}", f"--auto-join-password-file={CERTS}/m{n}/password"]
+    flags += ["--auto-join", f"--initial-cluster={MEMBER_LIST}"]
+    running[n] = subprocess.Popen([ETCH, *flags], stderr=subprocess.DEVNULL)
 
 
 def start_replica(n):
@@ -67,6 +75,19 @@ def start_replica(n):
     with (WORK / f"r{n}.log").open("w") as log:
         running[f"r{n}"] = subprocess.Popen([ETCH, *flags], stderr=log)
     until("a replica serves", lambda: ctl("--endpoints", urls[n], "get", "key", "-wjson"))
+
+
+def add_patroni_user(home, user):
+    """Gives Patroni a user and a copy of its certificate, and returns the settings for them."""
+    if not ctl("--endpoints", CLIENTS[0], "user", "add", "patroni:secret", "--grant-prefix=/service/"):
+        fail("the user was not added")
+    files = {"cacert": "ca.crt", "cert": "user.crt", "key": "user.key"}
+    for name in files.values():
+        shutil.copy(CERTS / "patroni" / name, home)
+        if user:
+            shutil.chown(home / name, user)
+    paths = {setting: str(home / name) for setting, name in files.items()}
+    return {"protocol": "https", "username": "patroni", "password": "secret", **paths}
 
 
 def start_patroni():
@@ -90,6 +111,8 @@ def start_patroni():
             "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}},
         },
     }
+    if SECURE:
+        config["etcd3"].update(add_patroni_user(home, user))
     (home / "config.yml").write_text(json.dumps(config))
     with LOG.open("w") as log:
         command, env = [sys.executable, "-m", "patroni", "config.yml"], {"PYTHONPATH": os.environ["PYTHONPATH"]}
@@ -107,7 +130,7 @@ def has_watchers(address):
 
 
 def selected():
-    return re.findall(r"Selected new etcd server http://(\S+)", LOG.read_text())[-1]
+    return re.findall(r"Selected new etcd server https?://(\S+)", LOG.read_text())[-1]
 
 
 def source_in_use():
@@ -163,9 +186,11 @@ def remove_and_repair(write):
 
 def main():
     LOG.touch()
+    if SECURE:
+        subprocess.run([ETCH, "certs", "create", f"--dir={CERTS}", "--user=patroni", MEMBER_LIST], check=True)
     for n in range(3):
         start_member(n)
-    until("init", lambda: ctl("cluster", "init", "--peer-url", PEERS[0], "--wait-timeout=1m"))
+    until("init", lambda: ctl("cluster", "init", "--peer-url", PEERS[0], "--wait-timeout=1m", f"--enable-auth={SECURE}"))
     if VIA_PROXY:
         flags = [f"--listen-addr={PROXY}", f"--endpoints={','.join(CLIENTS)}"]
         running["proxy"] = subprocess.Popen([ETCH, "grpc-proxy", "start", *flags], stderr=subprocess.DEVNULL)

@@ -2,6 +2,7 @@
 # Patroni must keep its PostgreSQL primary while the member that it uses is removed and repairs itself, ROUNDS times.
 # With VIA_PROXY=1 it knows only a gRPC proxy, and the member with the proxy's watches is removed.
 # With VIA_REPLICAS=1 it knows only two read replicas; in each round it loses their source, and then its replica.
+# With SECURE=1 the members have TLS and authentication, and Patroni has a certificate, a password and one prefix.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 version=${PATRONI_VERSION:-4.1.5}

@@ -113,8 +113,8 @@ pub struct Settings {
     pub read_timeout: Duration,
     /// The command line, without passwords.
     pub command_line: Vec<String>,
-    /// Whether gRPC uses a certificate's common name as the user, which the JSON API cannot do.
-    pub names_by_certificate: bool,
+    /// Whether JSON requests are refused if the client's certificate has a common name, as in etcd.
+    pub refuses_common_names: bool,
 }
 
 /// A request extension that describes its TLS connection. It is absent without TLS.
@@ -144,8 +144,9 @@ impl Settings {
             pprof: cfg!(feature = "pprof") && (config.enable_pprof || config.log_level == "debug"),
             read_timeout: READ_TIMEOUT + 2 * election,
             command_line: config.command_line.clone(),
-            names_by_certificate: config.client_tls.options.client_cert_auth
-                && config.enable_grpc_gateway,
+            refuses_common_names: config.client_tls.options.client_cert_auth
+                && config.enable_grpc_gateway
+                && config.certs_dir.is_empty(),
         }
     }
 
@@ -225,14 +226,18 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// Refuses a JSON call with a client certificate: the client expects its common name to be the user, which holds
-    /// only for gRPC.
+    /// Refuses a JSON request whose client certificate has a common name, as etcd does. The refusal
+    /// tells the client that the common name identifies a user only for gRPC.
+    ///
+    /// With `--certs-dir`, every certificate has a common name, so the request is not refused. That
+    /// is safe because `etch_transcode` never uses the name as the user: only a token gives a JSON
+    /// request any permissions.
     fn refuse_named(&self, request: &Parts) -> Option<Response<Bytes>> {
         const TEXT: &str = "CommonName of client sending a request against gateway will be ignored and \
              not used as expected";
         let named = request.extensions.get::<Secured>().is_some_and(|secured| secured.named);
         let refused = named
-            && self.settings.names_by_certificate
+            && self.settings.refuses_common_names
             && request.uri.path().starts_with("/v3/")
             && self.member.auth_is_on();
         refused.then(|| error(StatusCode::BAD_REQUEST, TEXT))

@@ -122,7 +122,7 @@ fn settings() -> Settings {
         pprof: false,
         read_timeout: Duration::from_secs(7),
         command_line: vec!["etcd".into(), "--name=\"x\"".into()],
-        names_by_certificate: true,
+        refuses_common_names: true,
     }
 }
 
