@@ -7,7 +7,14 @@ cat >/usr/local/bin/receive <<'EOF'
 #!/bin/sh
 read -r directory && tar x --touch --ignore-zeros -C "$directory" && echo copied
 EOF
-chmod +x /usr/local/bin/receive
+# The other side of ssh in shell.sh, with the same timeouts as that shell.
+cat >/usr/local/bin/execute <<'EOF'
+#!/bin/bash
+export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+IFS= read -r -d '' command && bash -c "$command" 2>&1 </dev/null
+echo "status $?"
+EOF
+chmod +x /usr/local/bin/{receive,execute}
 
 cat >/etc/systemd/system/test-link.service <<EOF
 [Unit]
@@ -17,7 +24,7 @@ Before=network-online.target
 ExecStartPre=modprobe -a virtio_pci virtio_net
 ExecStartPre=ip address add $1/24 dev eth0
 ExecStartPre=ip link set eth0 up
-ExecStart=socat -t 600 TCP-LISTEN:22,fork EXEC:receive
+ExecStart=sh -c 'socat -t 600 TCP-LISTEN:23,fork EXEC:execute & exec socat -t 600 TCP-LISTEN:22,fork EXEC:receive'
 
 [Install]
 WantedBy=multi-user.target

@@ -14,6 +14,14 @@ scp() {
   { echo "${to#*:}" && tar c --transform 's,.*/,,' "${@:1:$#-1}"; } | socat -t 600 - "TCP:10.0.0.1${to:1:1}:22" | grep -qx copied
 }
 
+# ssh mN COMMAND, in place of SSH. link.sh has the other side, which ends its answer with a line for the exit status.
+ssh() {
+  local answer
+  answer=$(printf '%s\0' "${*:2}" | socat -t 600 - "TCP:10.0.0.1${1:1:1}:23")
+  printf '%s' "${answer%status *}"
+  [[ $answer == *'status 0' ]]
+}
+
 until [ -e /dev/vport0p1 ]; do sleep 0.1; done
 exec 3<>/dev/vport0p1
 while IFS= read -r -d '' -u 3 command; do

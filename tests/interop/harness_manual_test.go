@@ -328,6 +328,7 @@ func (s *site) shell(machine string) *siteShell {
 	process.Env = []string{
 		"PATH=" + filepath.Join(s.dir, "bin") + ":" + os.Getenv("PATH"), "HOME=" + process.Dir, "LC_ALL=C.UTF-8",
 		"MACHINE=" + root, "CLIENT_PORT=" + s.port("2379"), "PEER_PORT=" + s.port("2380"),
+		"METRICS_PORT=" + s.port("9379"),
 	}
 	process.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	commands, statuses := ok[io.WriteCloser](t)(process.StdinPipe()), ok[io.ReadCloser](t)(process.StdoutPipe())
@@ -349,6 +350,20 @@ var (
 	systemPath  = regexp.MustCompile(`(^|[^\w:])(/etc/|/var/)`)
 )
 
+// execute lets a shell run its command file, and returns the exit status. The status is empty if the shell has ended.
+func (s *site) execute(shell *siteShell) (status string) {
+	fmt.Fprintln(shell.commands)
+	for shell.statuses.Scan() {
+		// The stand-in for ssh has written the command file of another machine, and waits for the status.
+		machine, isRemote := strings.CutPrefix(shell.statuses.Text(), "ssh ")
+		if !isRemote {
+			return shell.statuses.Text()
+		}
+		fmt.Fprintln(shell.commands, s.execute(s.shell(machine)))
+	}
+	return ""
+}
+
 // run runs a command with the addresses and paths of this site, and returns its output with those of the manual.
 func (s *site) run(machine, command string) (printed string, failed bool) {
 	shell, root := s.shell(machine), filepath.Join(s.dir, machine)
@@ -364,8 +379,7 @@ func (s *site) run(machine, command string) (printed string, failed bool) {
 
 	timer := time.AfterFunc(3*patience, func() { syscall.Kill(-shell.process.Process.Pid, syscall.SIGKILL) })
 	defer timer.Stop()
-	fmt.Fprintln(shell.commands)
-	failed = !shell.statuses.Scan() || shell.statuses.Text() != "0"
+	failed = s.execute(shell) != "0"
 
 	printed = strings.ReplaceAll(string(ok[[]byte](s.t)(os.ReadFile(filepath.Join(root, "output")))), root, "")
 	for shown, used := range s.ports {

@@ -34,9 +34,9 @@ var manual = []walk{
 		"docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive", "docs/operators/backup.md#practise-a-restore",
 	}},
 	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
-	{parts: []string{
+	{needs: "python-with-pyetcd", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/getting-started/secure-cluster.md#open-the-console",
-		"docs/operators/tls-and-auth.md",
+		"docs/getting-started/first-application.md", "docs/operators/tls-and-auth.md",
 	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
 	{parts: []string{"docs/reference/doctor.md"}},

@@ -74,7 +74,10 @@ service_environment() {
   if [ -e "$file" ]; then
     # Such a member goes by its host name, which is the same for all machines here.
     if grep -qE '^ETCD_AUTO_JOIN(=true|_FILE=)' "$file"; then echo "ETCD_NAME=$name"; fi
-    sed -nE 's/^(\w+)="(.*)"$/\1=\2/; /^\w+=/p' "$file"
+    # The test translates paths and addresses only in commands, and `etch certs` writes settings too.
+    sed -nE -e "s|=/etc/|=$MACHINE/etc/|" \
+      -e "s|//0.0.0.0:2379|${url#http:}:$CLIENT_PORT|; s|//0.0.0.0:9379|${url#http:}:$METRICS_PORT|" \
+      -e 's/^(\w+)="(.*)"$/\1=\2/; /^\w+=/p' "$file"
   else
     # The default ports are not free here.
     printf '%s\n' ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS="$url:$CLIENT_PORT" "ETCD_LISTEN_PEER_URLS=$url:$PEER_PORT"
@@ -101,6 +104,16 @@ scp() {
     esac
   done
   cp "${words[@]}"
+}
+
+# Asks the test to run the command in the shell of the other machine, which knows that machine's services.
+ssh() {
+  local remote=${MACHINE%/*}/$1 command=${*:2} status
+  printf '%s\n' "${command//"$MACHINE"/$remote}" >"$remote/command"
+  echo "ssh $1" >&3
+  read -r -u 4 status
+  cat "$remote/output"
+  return "$status"
 }
 
 # For the pages' hidden commands: the machine fails, and its data is gone.
@@ -154,6 +167,8 @@ is_installed=false is_enabled=false
 default_endpoint=127.0.0.1:$CLIENT_PORT
 # Anything can stall for seconds on a busy machine.
 export ETCDCTL_ENDPOINTS=$default_endpoint ETCDCTL_COMMAND_TIMEOUT=30s
+# The connection to the test, for ssh.
+exec 3>&1 4<&0
 while read -r; do
   run_command >"$MACHINE/output" 2>&1 </dev/null
   echo $?

@@ -9,10 +9,15 @@ use std::path::Path;
 use etch_cli::{Args, Command, Flag, Matches, Program, columns};
 use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
 
-use self::request::{Requests, check_name, extra_hosts, requests};
-use self::store::{Owner, Store};
+use self::request::{Requests, check_name, extra_hosts, members, requests};
+use self::store::{MEMBERS, Owner, SETTINGS, Store};
 use self::x509::{Certificate, check_days};
 use crate::tool::{Result, failure, say};
+
+const CREATE: &str = "Makes a CA, and certificates for members, root and other users.
+
+If the members have https:// URLs, the command also writes two files for their service: `members` is the member list for
+/etc/etcd/members, and `etcd.env` has the settings for /etc/default/etcd.";
 
 /// The tree of commands.
 pub fn program() -> Program {
@@ -29,7 +34,8 @@ pub fn program() -> Program {
             "Makes a CA, and certificates for members, root and other users",
             |m| create(m).map_err(failure),
         )
-        .example("  etch certs create --members-file members --user shop")
+        .long(CREATE)
+        .example("  etch certs create m1=https://10.0.0.11:2380 m2=https://10.0.0.12:2380 m3=https://10.0.0.13:2380\n  etch certs create --members-file members --user shop")
         .flags(new.clone()),
         Command::new(
             "add [NAME=URL...]",
@@ -68,17 +74,23 @@ fn dir(matches: &Matches) -> &Path {
 }
 
 fn create(matches: &Matches) -> Result<()> {
-    let requests = requests(matches, &["root"])?;
+    let members = members(matches)?;
+    let requests = requests(matches, &members, &["root"])?;
     let days = check_days(matches.number("days"))?;
     Store::create(dir(matches))?;
     let store = Store::open(dir(matches))?;
     let added = add_missing(&store, &requests, days)?;
+    let has_tls = !members.is_empty() && members.iter().all(|(_, url)| url.starts_with("https://"));
+    // A member or user may have the name of one of the files.
+    if has_tls && !requests.contains_key(MEMBERS) && !requests.contains_key(SETTINGS) {
+        store.write_settings(&members)?;
+    }
     let key = store.dir.join(CA_KEY);
     say(&format!("Made a CA. Keep {} secret, and off the members.\n{added}", key.display()))
 }
 
 fn add(matches: &Matches) -> Result<()> {
-    let requests = requests(matches, &[])?;
+    let requests = requests(matches, &members(matches)?, &[])?;
     let days = check_days(matches.number("days"))?;
     if requests.is_empty() {
         return Err("give NAME=URL, --members-file or --user".into());

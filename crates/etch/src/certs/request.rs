@@ -14,18 +14,24 @@ use super::x509::Subject;
 /// The requested certificates, keyed by the name of the member's or user's directory.
 pub type Requests = BTreeMap<String, (Kind, Subject)>;
 
-/// Collects certificate requests for the members in the arguments or `--members-file`, and for the
-/// users in `--user` and `more_users`.
-pub fn requests(matches: &Matches, more_users: &[&str]) -> Result<Requests> {
+/// Collects certificate requests for `members`, and for the users in `--user` and `more_users`.
+pub fn requests(
+    matches: &Matches,
+    members: &[(String, String)],
+    more_users: &[&str],
+) -> Result<Requests> {
     let mut all = Requests::new();
-    for (name, url) in members(matches)? {
-        let url = Url::parse(&url)?;
+    for (name, url) in members {
+        let url = Url::parse(url)?;
         let mut hosts = extra_hosts(matches)?;
         hosts.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
         if let Some((own, _)) = url.split_host().filter(|_| !url.is_unix()) {
             hosts.insert(host(own)?);
         }
-        all.insert(name, (Kind::Member, Subject { common_name: MEMBER_NAME.into(), hosts }));
+        all.insert(
+            name.clone(),
+            (Kind::Member, Subject { common_name: MEMBER_NAME.into(), hosts }),
+        );
     }
     if all.is_empty() && matches.is_given("host") {
         return Err("--host is only for members".into());
@@ -43,7 +49,8 @@ pub fn requests(matches: &Matches, more_users: &[&str]) -> Result<Requests> {
     Ok(all)
 }
 
-fn members(matches: &Matches) -> Result<Vec<(String, String)>> {
+/// Returns the name and the peer URL of each member in the arguments or in `--members-file`.
+pub fn members(matches: &Matches) -> Result<Vec<(String, String)>> {
     let list = match (matches.text("members-file"), matches.args.as_slice()) {
         ("", []) => return Ok(Vec::new()),
         ("", args) => etch_config::parse_member_list(&args.join(","))?,

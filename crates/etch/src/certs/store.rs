@@ -15,6 +15,10 @@ use super::x509::{Authority, Certificate, Subject, random};
 
 /// The file with a password for root, for the members' `--auto-join-password-file`.
 pub const PASSWORD: &str = "password";
+/// The member list, for the members' `--auto-join-file`.
+pub const MEMBERS: &str = "members";
+/// The settings of the members' service, for `/etc/default/etcd`.
+pub const SETTINGS: &str = "etcd.env";
 const PRIVATE: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 
@@ -87,6 +91,16 @@ impl Store {
             .map_err(failed("write", &dir))?;
         new.disable_cleanup(true);
         Ok(())
+    }
+
+    /// Writes the member list and the settings of the members' service.
+    ///
+    /// The files are not in the members' directories, because operators copy those directories
+    /// again later, and an outdated list would then remove members from the cluster.
+    pub fn write_settings(&self, members: &[(String, String)]) -> Result<()> {
+        let entries: Vec<_> = members.iter().map(|(name, url)| format!("{name}={url}\n")).collect();
+        write(self.dir.join(MEMBERS), &entries.concat(), PUBLIC)?;
+        write(self.dir.join(SETTINGS), include_str!("etcd.env"), PUBLIC)
     }
 
     /// Writes the certificate of a member or user, and a copy of the CA bundle next to it.
