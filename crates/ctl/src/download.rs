@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_cli::progress::Progress;
 use etch_client::Snapshot;
 use etch_gotext as go;
@@ -41,14 +42,14 @@ pub struct Part {
 impl Part {
     /// Creates the temporary file next to `target`. Only the owner can read the file, because a
     /// snapshot contains all keys and password hashes.
-    pub fn create(target: &Path) -> Result<Self, String> {
+    pub fn create(target: &Path) -> anyhow::Result<Self> {
         let mut path = target.as_os_str().to_owned();
         path.push(SUFFIX);
         let path = PathBuf::from(path);
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.map_err(|e| {
-            format!("could not open {} ({})", path.display(), go::io_error("open", &path, &e))
+            anyhow!("could not open {} ({})", path.display(), go::io_error("open", &path, &e))
         })?;
         Ok(Self { path, file, is_committed: false })
     }
@@ -95,11 +96,11 @@ impl Part {
     }
 
     /// Renames the temporary file to `target`.
-    pub fn commit(mut self, target: &Path) -> Result<(), String> {
+    pub fn commit(mut self, target: &Path) -> anyhow::Result<()> {
         fs::rename(&self.path, target).map_err(|e| {
             let part = self.path.display();
             let why = go::io_error(&format!("rename {part}"), target, &e);
-            format!("could not rename {part} to {} ({why})", target.display())
+            anyhow!("could not rename {part} to {} ({why})", target.display())
         })?;
         self.is_committed = true;
         let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());

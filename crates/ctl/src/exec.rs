@@ -7,6 +7,7 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
+use anyhow::{anyhow, bail};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::{exit, words};
@@ -51,20 +52,20 @@ fn judge(status: ExitStatus) -> Result<(), Ended> {
     }
 }
 
-fn not_run(why: String) -> Ended {
-    Ended { why, code: exit::ERROR }
+fn not_run(why: impl std::fmt::Display) -> Ended {
+    Ended { why: why.to_string(), code: exit::ERROR }
 }
 
 /// Looks up an executable in `path`, as Go's `exec.LookPath` does. A match in a relative directory
 /// is refused, because anybody could have put that file into the current directory.
-fn find(name: &OsStr, path: &OsStr) -> Result<PathBuf, String> {
+fn find(name: &OsStr, path: &OsStr) -> anyhow::Result<PathBuf> {
     if name.is_empty() {
-        return Err("exec: no command".into());
+        bail!("exec: no command");
     }
     if name.as_bytes().contains(&b'/') {
         return Ok(name.into());
     }
-    let wrong = |why| format!("exec: {}: {why}", etch_gotext::quote(name.as_bytes()));
+    let wrong = |why| anyhow!("exec: {}: {why}", etch_gotext::quote(name.as_bytes()));
     // An empty `PATH` has no directories, whereas an empty entry in `PATH` means the current
     // directory.
     let found = split_paths(path)
@@ -114,7 +115,9 @@ mod tests {
 
     #[test]
     fn commands_are_found_by_absolute_directories_alone() {
-        let find = |name: &str, path: &str| find(name.as_ref(), path.as_ref());
+        let find = |name: &str, path: &str| {
+            find(name.as_ref(), path.as_ref()).map_err(|why| why.to_string())
+        };
         let relative = "exec: \"sh\": cannot run executable found relative to current directory";
         let missing = |name| Err(format!("exec: \"{name}\": executable file not found in $PATH"));
         assert_eq!(find("sh", "/nowhere:/bin:."), Ok("/bin/sh".into()));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek as _};
 
+use anyhow::anyhow;
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
@@ -121,14 +122,13 @@ fn open(path: &str) -> io::Result<File> {
     })
 }
 
-fn read(mut file: &File, mut each: impl FnMut(Record) -> Result<(), String>) -> Result<(), String> {
-    file.rewind().map_err(|why| why.to_string())?;
-    export::read(file, &mut |record| each(record).map_err(anyhow::Error::msg))
-        .map_err(|e| e.to_string())
+fn read(mut file: &File, mut each: impl FnMut(Record) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    file.rewind()?;
+    export::read(file, &mut each)
 }
 
 /// Validates the whole file. Returns the number of keys, and the number of keys that had a lease.
-fn check(file: &File) -> Result<(u64, u64), String> {
+fn check(file: &File) -> anyhow::Result<(u64, u64)> {
     let mut progress = Progress::counting("checking", "keys", None).or_lines();
     // Detect duplicate keys by their hashes, so that memory use does not depend on the key length.
     let mut seen = BTreeSet::new();
@@ -138,7 +138,7 @@ fn check(file: &File) -> Result<(u64, u64), String> {
         leased += u64::from(record.has_lease);
         match seen.insert(Sha256::digest(&record.key).first_chunk::<16>().copied()) {
             true => Ok(()),
-            false => Err(format!("the key {} is repeated", visible(&record.key))),
+            false => Err(anyhow!("the key {} is repeated", visible(&record.key))),
         }
     })?;
     Ok((seen.len() as u64, leased))
@@ -181,7 +181,7 @@ impl Import {
                 bytes += size;
             }
             progress.add(1);
-            written.clone().map_err(|failure| failure.text)
+            written.clone().map_err(|failure| anyhow!(failure.text))
         });
         written?;
         parsed

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, Refusal};
 use etch_gotext as go;
@@ -77,10 +78,10 @@ fn save(matches: &Matches) -> Result<(), Failure> {
             false => work.await,
             true => tokio::time::timeout(ctl.limit(), work)
                 .await
-                .unwrap_or_else(|_| Err("context deadline exceeded".to_owned())),
+                .unwrap_or_else(|_| Err(anyhow!("context deadline exceeded"))),
         }
     });
-    let (version, losses) = fetched.map_err(failed)?;
+    let (version, losses) = fetched.map_err(|why| failed(why.to_string()))?;
     let mut said = format!("{losses}Snapshot saved at {path}\n");
     if !version.is_empty() {
         said.push_str(&format!("Server version {version}\n"));
@@ -90,10 +91,10 @@ fn save(matches: &Matches) -> Result<(), Failure> {
 
 /// Refuses a target such as a device or a pipe, which the final rename would replace. A directory
 /// passes this check, because the rename fails with its own error.
-fn check_target(path: &Path) -> Result<(), String> {
+fn check_target(path: &Path) -> anyhow::Result<()> {
     match fs::metadata(path) {
         Ok(there) if !there.is_file() && !there.is_dir() => {
-            Err(format!("could not save to {}: it is not a regular file", path.display()))
+            Err(anyhow!("could not save to {}: it is not a regular file", path.display()))
         }
         _ => Ok(()),
     }
@@ -101,16 +102,16 @@ fn check_target(path: &Path) -> Result<(), String> {
 
 /// Downloads a snapshot to a temporary file, and renames that to `path` once it is complete and
 /// durable. Returns the server's version and its report of the damaged keys that it skipped.
-async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, String), String> {
+async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(String, String)> {
     let mut part = Part::create(path)?;
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
-    let snapshot = client.snapshot().await.map_err(|e| refused(&e))?;
+    let snapshot = client.snapshot().await.map_err(|e| anyhow!(refused(&e)))?;
     let version = snapshot.version().to_owned();
     let losses = snapshot.losses().to_owned();
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
     let filled = part.fill(snapshot, Duration::MAX).await;
-    let size = filled.map_err(|(Broken::Source(why) | Broken::Disk(why))| why)?;
+    let size = filled.map_err(|(Broken::Source(why) | Broken::Disk(why))| anyhow!(why))?;
     let took = go::duration(started.elapsed());
     let fields = [
         ("endpoint", endpoint),

@@ -2,6 +2,7 @@
 
 use std::io::stdin;
 
+use anyhow::{anyhow, bail};
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Code, Error, Watch, WatchStream, pb};
 use etch_gotext as go;
@@ -97,20 +98,20 @@ struct Asked {
 }
 
 impl Asked {
-    fn new(matches: &Matches, given: &Given) -> Result<Self, String> {
+    fn new(matches: &Matches, given: &Given) -> anyhow::Result<Self> {
         let (keys, exec) = matches.args.split_at(matches.dash.unwrap_or(matches.args.len()));
         if matches.dash.is_some() && exec.is_empty() {
-            return Err(SEPARATOR.into());
+            bail!(SEPARATOR);
         }
         if given.key.is_some() && !keys.is_empty() {
-            return Err(CONFLICT.into());
+            bail!(CONFLICT);
         }
         let from_env = given.key.iter().chain(given.end.iter()).cloned();
         let keys: Vec<String> = from_env.chain(keys.iter().cloned()).collect();
         // If there is a command to execute but no key, `Spec::check` reports the missing key
         // instead.
         if keys.is_empty() && exec.is_empty() {
-            return Err(NUMBER.into());
+            bail!(NUMBER);
         }
         let spec = Spec {
             keys,
@@ -136,12 +137,12 @@ struct Spec {
 impl Spec {
     /// Validates the keys. In interactive mode, these errors reject only the current line, and the
     /// earlier watches keep running.
-    fn check(&self) -> Result<&Self, String> {
+    fn check(&self) -> anyhow::Result<&Self> {
         if self.keys.is_empty() {
-            return Err(NUMBER.into());
+            bail!(NUMBER);
         }
         let is_range = self.keys.len() == 2;
-        if is_range && self.prefix { Err(EXCLUSIVE.into()) } else { Ok(self) }
+        if is_range && self.prefix { Err(anyhow!(EXCLUSIVE)) } else { Ok(self) }
     }
 
     fn watch(&self, client: &Client) -> Watch {
@@ -322,8 +323,8 @@ mod tests {
 
     fn asked(line: &str, given: &Given) -> Result<(Vec<String>, Vec<String>), String> {
         let matches = words::tests::matches(flags(), line).map_err(|f| f.text)?;
-        let asked = Asked::new(&matches, given)?;
-        asked.spec.check()?;
+        let asked = Asked::new(&matches, given).map_err(|why| why.to_string())?;
+        asked.spec.check().map_err(|why| why.to_string())?;
         Ok((asked.spec.keys, asked.exec))
     }
 

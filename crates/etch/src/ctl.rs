@@ -68,9 +68,7 @@ fn rename(command: &mut Command, name: &str) {
 }
 
 fn backup(matches: &Matches) -> Result<(), Failure> {
-    etch_ctl::backup::run(matches, |path| {
-        etch_utl::verify_snapshot(path).map_err(|e| e.to_string())
-    })
+    etch_ctl::backup::run(matches, etch_utl::verify_snapshot)
 }
 
 fn defrag(matches: &Matches) -> Result<(), Failure> {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{error, fmt, thread};
 
+use anyhow::anyhow;
 use etch_os::log_error;
 use etch_os::logging::Logger;
 use tokio::sync::watch;
@@ -201,7 +202,7 @@ impl Lifecycle {
         self: &Arc<Self>,
         name: &str,
         body: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<Finished, String> {
+    ) -> anyhow::Result<Finished> {
         let lifecycle = Arc::clone(self);
         let thread = name.to_owned();
         let (running, finished) = mpsc::channel();
@@ -220,7 +221,7 @@ impl Lifecycle {
             }
             drop(running);
         });
-        spawned.map(|_| Finished(finished)).map_err(|e| format!("cannot start a thread: {e}"))
+        spawned.map(|_| Finished(finished)).map_err(|e| anyhow!("cannot start a thread: {e}"))
     }
 }
 

@@ -32,7 +32,7 @@ struct Scrubber {
 }
 
 /// Starts the thread. The first pass begins at once, since the start may have read the file from the page cache.
-pub fn spawn(member: &Arc<Member>, interval: Duration) -> Result<Finished, String> {
+pub fn spawn(member: &Arc<Member>, interval: Duration) -> anyhow::Result<Finished> {
     let position = Scrub::new(unix_ms() ^ member.identity.member);
     let scrubber = Scrubber {
         member: Arc::clone(member),

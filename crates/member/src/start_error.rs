@@ -36,6 +36,12 @@ impl Error for StartError {
     }
 }
 
+impl From<anyhow::Error> for StartError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
 impl From<String> for StartError {
     fn from(why: String) -> Self {
         Self::Other(why)

@@ -15,7 +15,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOW_USAGE_POLL_FACTOR: u32 = 5;
 
 /// Starts the thread, if there is a memory limit or a limits file. It ends with the member.
-pub fn start(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
+pub fn start(shared: &Arc<Shared>, limits_file: &str) -> anyhow::Result<()> {
     if shared.memory.limit() == 0 && !shared.usage.budgets.have_a_file() {
         return Ok(());
     }

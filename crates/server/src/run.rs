@@ -94,7 +94,7 @@ pub fn serve(
     join: Option<Arc<JoinState>>,
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
-) -> Result<Threads, String> {
+) -> anyhow::Result<Threads> {
     // Dropping `threads` joins the threads. Declare it first, so that on an error it is dropped
     // after every value that keeps a thread running.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
@@ -161,7 +161,7 @@ impl Supervisor {
         limits: Limits,
         mailboxes: Vec<Arc<Mailbox>>,
         tasks: ClusterTasks,
-    ) -> Result<NetThreads, String> {
+    ) -> anyhow::Result<NetThreads> {
         let lifecycle = &self.shared.member.lifecycle;
         let apis = Arc::new(HttpApis::new(config, &self.shared, &limits));
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
@@ -214,7 +214,7 @@ impl Supervisor {
         &mut self,
         all: Vec<Arc<Listener>>,
         threads: NetThreads,
-    ) -> Result<Sender<()>, String> {
+    ) -> anyhow::Result<Sender<()>> {
         let member = &self.shared.member;
         let threads = Arc::new(threads);
         let acceptor = |listeners, stop: &watch::Sender<bool>| {

@@ -128,7 +128,7 @@ impl Shared {
         config: &Config,
         member: &Arc<Member>,
         join: Option<Arc<JoinState>>,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let log = &member.log;
         let threads = &member.lifecycle.threads;
         let pool = |name| BackgroundPool::new(name, threads);
@@ -140,9 +140,7 @@ impl Shared {
             status: Status { instance: random(), ..bare_status(config) },
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Guard::new(config, log, threads)?,
-            needs_certificates: tls::options(&config.client_tls, config)
-                .map_err(|e| e.to_string())?
-                .demands_certificates(),
+            needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
             scans: pool("scan"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),

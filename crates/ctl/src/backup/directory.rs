@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use anyhow::{anyhow, bail};
 use etch_gotext as go;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -25,14 +26,14 @@ pub struct Directory {
 impl Directory {
     /// Opens and locks the directory, creating it if necessary. Deletes the partial files that a
     /// killed run has left.
-    pub fn open(path: &Path) -> Result<Self, String> {
+    pub fn open(path: &Path) -> anyhow::Result<Self> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        created.map_err(|e| go::io_error("mkdir", path, &e))?;
-        let lock = File::open(path).map_err(|e| go::io_error("open", path, &e))?;
+        created.map_err(|e| anyhow!(go::io_error("mkdir", path, &e)))?;
+        let lock = File::open(path).map_err(|e| anyhow!(go::io_error("open", path, &e)))?;
         // Ignore other lock errors: some file systems cannot lock a directory, and backups must
         // work there too.
         if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
-            return Err(format!("another backup is writing to {}", path.display()));
+            bail!("another backup is writing to {}", path.display());
         }
         let directory = Self { path: path.to_owned(), _lock: lock };
         directory.files(SUFFIX)?.iter().try_for_each(|part| remove(part))?;
@@ -52,7 +53,7 @@ impl Directory {
 
     /// Deletes all but the newest `keep` backups; 0 keeps all. The backup `new` is never deleted,
     /// even if the clock was set back.
-    pub fn prune(&self, new: &Path, keep: u64) -> Result<(), String> {
+    pub fn prune(&self, new: &Path, keep: u64) -> anyhow::Result<()> {
         let Some(others) = keep.checked_sub(1) else { return Ok(()) };
         let files = self.files("")?;
         let newest_first = files.iter().rev().filter(|path| *path != new);
@@ -60,8 +61,8 @@ impl Directory {
     }
 
     /// The backups whose names have this suffix, oldest first.
-    fn files(&self, suffix: &str) -> Result<Vec<PathBuf>, String> {
-        let failed = |e| go::io_error("read", &self.path, &e);
+    fn files(&self, suffix: &str) -> anyhow::Result<Vec<PathBuf>> {
+        let failed = |e| anyhow!(go::io_error("read", &self.path, &e));
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
@@ -75,8 +76,8 @@ impl Directory {
     }
 }
 
-fn remove(path: &Path) -> Result<(), String> {
-    fs::remove_file(path).map_err(|e| go::io_error("remove", path, &e))
+fn remove(path: &Path) -> anyhow::Result<()> {
+    fs::remove_file(path).map_err(|e| anyhow!(go::io_error("remove", path, &e)))
 }
 
 /// Writes the time of a successful backup for Prometheus' node exporter. The file is world-readable
@@ -84,7 +85,7 @@ fn remove(path: &Path) -> Result<(), String> {
 ///
 /// `source` is the ID of the member that was copied. The alerts find the backup's cluster by
 /// comparing the label with that of `etcd_server_id`.
-pub fn write_metrics(path: &Path, source: u64) -> Result<(), String> {
+pub fn write_metrics(path: &Path, source: u64) -> anyhow::Result<()> {
     const NAME: &str = "etch_backup_last_success_seconds";
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let text = format!(
@@ -98,7 +99,7 @@ pub fn write_metrics(path: &Path, source: u64) -> Result<(), String> {
         .and_then(|()| fs::rename(&part, path));
     written.map_err(|e| {
         let _ = fs::remove_file(&part);
-        go::io_error("write", path, &e)
+        anyhow!(go::io_error("write", path, &e))
     })
 }
 
@@ -117,7 +118,10 @@ mod tests {
         }
         let count = || fs::read_dir(&temp).expect("it can be read").count();
         let directory = Directory::open(temp.path()).expect("it opens");
-        assert!(Directory::open(temp.path()).is_err_and(|why| why.starts_with("another backup")));
+        assert!(
+            Directory::open(temp.path())
+                .is_err_and(|why| why.to_string().starts_with("another backup"))
+        );
         let new = temp.path().join(dated(2002));
         directory.prune(&new, 0).expect("nothing to delete");
         assert_eq!(count(), 7);

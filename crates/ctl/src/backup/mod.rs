@@ -5,6 +5,7 @@ mod directory;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_client::{Client, Error, EtcdError};
 use etch_gotext as go;
@@ -35,7 +36,7 @@ const SECOND: i64 = 1_000_000_000;
 const WATCHDOG_DELAY: Duration = Duration::from_secs(10);
 
 /// Checks a snapshot file, and returns the first damage in it.
-pub type Verify = fn(&Path) -> Result<(), String>;
+pub type Verify = fn(&Path) -> anyhow::Result<()>;
 
 /// Returns the definition of the `backup` command. The callback `run` must call [`run()`] with a
 /// [`Verify`] function, because this crate cannot read database files itself.
@@ -85,7 +86,7 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
     let backup = Backup { parts: &parts, directory: &directory, stall_timeout, verify };
     let mut failures = Vec::new();
     let saved = parts.runtime.block_on(async {
-        let mut signals = Signals::new().map_err(|e| not_saved(e.to_string()))?;
+        let mut signals = Signals::new().map_err(not_saved)?;
         tokio::select! {
             saved = backup.save(&mut failures) => saved,
             () = signals.wait() => Err(not_saved("interrupted")),
@@ -111,8 +112,8 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
     print_line(&format!("Saved {} ({}) from {endpoint}", path.display(), go::size(size)))
 }
 
-fn not_saved(why: impl AsRef<str>) -> Failure {
-    Failure::new(exit::ERROR, format!("no backup was saved: {}", why.as_ref()))
+fn not_saved(why: impl std::fmt::Display) -> Failure {
+    Failure::new(exit::ERROR, format!("no backup was saved: {why}"))
 }
 
 /// Starts a thread that exits the process after the given time. The runtime's timers cannot fire
@@ -183,13 +184,14 @@ impl Backup<'_> {
     /// errors of all endpoints. The endpoints are probed concurrently, so an endpoint that is down
     /// causes no delay.
     async fn choose(&self, endpoints: &[String]) -> Result<(usize, Source), Vec<String>> {
-        let probe = async |(at, endpoint): (usize, &String)| Ok((at, self.probe(endpoint).await?));
+        let probe =
+            async |(at, endpoint): (usize, &String)| anyhow::Ok((at, self.probe(endpoint).await?));
         let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
         let mut refusals = Vec::new();
         while let Some(probed) = probes.next().await {
             match probed {
                 Ok(chosen) => return Ok(chosen),
-                Err(why) => refusals.push(why),
+                Err(why) => refusals.push(why.to_string()),
             }
         }
         Err(refusals)
@@ -197,11 +199,11 @@ impl Backup<'_> {
 
     /// Checks that the endpoint is up to date and has no CORRUPT alarm. A member that answers a
     /// linearizable read has applied everything that the cluster committed before the read.
-    async fn probe(&self, endpoint: &str) -> Result<Source, String> {
-        let failed = |error| fail::at(endpoint, &error);
+    async fn probe(&self, endpoint: &str) -> anyhow::Result<Source> {
+        let failed = |error| anyhow!(fail::at(endpoint, &error));
         let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
             Error::Deadline { .. } => {
-                format!("{endpoint}: the login, which needs a leader, timed out")
+                anyhow!("{endpoint}: the login, which needs a leader, timed out")
             }
             error => failed(error),
         })?;
@@ -209,7 +211,7 @@ impl Backup<'_> {
         let status = asking.status(endpoint).await.map_err(failed)?;
         let member_id = status.header.map_or(0, |header| header.member_id);
         if status.errors.iter().any(|error| is_corrupt(error, member_id)) {
-            return Err(format!("{endpoint}: the member has the alarm CORRUPT"));
+            bail!("{endpoint}: the member has the alarm CORRUPT");
         }
         match asking.get("health").count_only().await {
             Ok(_) => Ok(Source { client, member_id }),
@@ -220,14 +222,14 @@ impl Backup<'_> {
 
     async fn download(&self, client: &Client) -> Result<(PathBuf, u64), Broken> {
         let path = self.directory.next_path();
-        let mut part = Part::create(&path).map_err(Broken::Disk)?;
+        let mut part = Part::create(&path).map_err(|why| Broken::Disk(why.to_string()))?;
         let opened = tokio::time::timeout(self.stall_timeout, client.snapshot()).await;
         let opened = opened.map_err(|_| stalled(self.stall_timeout))?;
         let snapshot = opened.map_err(|error| Broken::Source(fail::text(&error)))?;
         let size = part.fill(snapshot, self.stall_timeout).await?;
         (self.verify)(part.path())
             .map_err(|why| Broken::Source(format!("its database is damaged: {why}")))?;
-        part.commit(&path).map_err(Broken::Disk)?;
+        part.commit(&path).map_err(|why| Broken::Disk(why.to_string()))?;
         Ok((path, size))
     }
 }

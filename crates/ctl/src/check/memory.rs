@@ -1,20 +1,21 @@
 //! Reads a server's resident memory from its `/metrics` page.
 
+use anyhow::anyhow;
 use etch_client::Client;
 
 const NAME: &str = "process_resident_memory_bytes";
 
 /// Returns the resident memory of the server at `endpoint`, in bytes. The error is a message to
 /// print.
-pub async fn resident(client: &Client, endpoint: &str) -> Result<f64, String> {
-    let page = client.metrics(endpoint).await.map_err(|e| format!("fetch error: {e}"))?;
+pub async fn resident(client: &Client, endpoint: &str) -> anyhow::Result<f64> {
+    let page = client.metrics(endpoint).await.map_err(|e| anyhow!("fetch error: {e}"))?;
     value(&page)
 }
 
-fn value(page: &str) -> Result<f64, String> {
+fn value(page: &str) -> anyhow::Result<f64> {
     let found = page.lines().find_map(|line| line.strip_prefix(NAME)).map(str::trim);
-    let found = found.ok_or_else(|| format!("could not find: {NAME}"))?;
-    found.parse().map_err(|e| format!("parse error: {e}"))
+    let found = found.ok_or_else(|| anyhow!("could not find: {NAME}"))?;
+    found.parse().map_err(|e| anyhow!("parse error: {e}"))
 }
 
 #[cfg(test)]
@@ -43,7 +44,7 @@ mod tests {
         {
             let endpoint = format!("{host}:{port}{path}");
             let client = Client::connect(endpoint.as_str()).await.expect("a client");
-            assert_eq!(resident(&client, &endpoint).await, Ok(7.0), "{endpoint}");
+            assert_eq!(resident(&client, &endpoint).await.expect("a value"), 7.0, "{endpoint}");
         }
     }
 
@@ -51,7 +52,10 @@ mod tests {
     fn the_line_is_found() {
         let page =
             "# TYPE process_resident_memory_bytes gauge\nprocess_resident_memory_bytes 2.5e+07\n";
-        assert_eq!(value(page), Ok(2.5e7));
-        assert_eq!(value("x 1\n"), Err("could not find: process_resident_memory_bytes".into()));
+        assert_eq!(value(page).expect("a value"), 2.5e7);
+        assert_eq!(
+            value("x 1\n").expect_err("no value").to_string(),
+            "could not find: process_resident_memory_bytes"
+        );
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::fail::{failed, text};
+use crate::fail::failed;
 use crate::line::invalid;
 use crate::{bad_feature, program};
 use report::Timed;
@@ -99,7 +99,7 @@ impl Writers {
                     let Some(key) = queue.lock().await.recv().await else { return };
                     let begun = Instant::now();
                     let result = client.put(key, value.clone()).await;
-                    let result = result.map(|_| begun.elapsed()).map_err(|e| text(&e));
+                    let result = result.map(|_| begun.elapsed());
                     if tell.send(result).is_err() {
                         return;
                     }

@@ -3,8 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use etch_client::Error;
+
+use crate::fail;
+
 /// The latency of a successful call, or the error of a failed call.
-pub type Timed = Result<Duration, String>;
+pub type Timed = Result<Duration, Error>;
 
 /// Running statistics over the results of calls.
 #[derive(Debug, Default)]
@@ -28,7 +32,7 @@ impl Report {
                 self.sum_of_squares += seconds * seconds;
                 self.slowest = self.slowest.max(seconds);
             }
-            Err(why) => *self.errors.entry(why).or_default() += 1,
+            Err(error) => *self.errors.entry(fail::text(&error)).or_default() += 1,
         }
     }
 
@@ -70,11 +74,14 @@ mod tests {
         for millis in [100, 300] {
             report.add(Ok(Duration::from_millis(millis)));
         }
-        report.add(Err("late".into()));
+        report.add(Err(Error::Deadline { sent: true }));
         assert!((report.deviation() - 0.1).abs() < 1e-9);
         assert!((report.slowest() - 0.3).abs() < 1e-9);
         assert!((report.rate(Duration::from_secs(4)) - 0.5).abs() < 1e-9);
-        assert_eq!(report.failures(), "FAIL: too many errors\nFAIL: ERROR(late) -> 1\n");
+        assert_eq!(
+            report.failures(),
+            "FAIL: too many errors\nFAIL: ERROR(context deadline exceeded) -> 1\n"
+        );
         assert_eq!(Report::default().deviation(), 0.0);
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_auto_join::{
     CreateError, Entry, InitQuery, Judgment, ProbeResult, Survey, check_may_create,
@@ -58,7 +59,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             Err(CreateError::NotYet(why)) => return Err(not_founded(why, true)),
             Err(CreateError::Refused(why)) => return Err(not_founded(why, false)),
         };
-        check_record(matches.text("unless-exists")).map_err(|why| not_founded(why, false))?;
+        check_record(matches.text("unless-exists"))
+            .map_err(|why| not_founded(why.to_string(), false))?;
         match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
             Ok(Posted { status: StatusCode::OK, .. }) => Ok((survey, None)),
             Ok(Posted { why, is_temporary, .. }) => {
@@ -67,7 +69,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             Err(why) => {
                 unanswered += 1;
                 let failure = Failure::new(exit::ERROR, format!("{} did not answer", founder.name));
-                Err(Attempt::new(failure.because(why), unanswered < MAX_UNANSWERED))
+                Err(Attempt::new(failure.because(why.to_string()), unanswered < MAX_UNANSWERED))
             }
         }
     })?;
@@ -145,14 +147,14 @@ fn absolute(moment: &str, now: UtcDateTime) -> String {
 }
 
 /// Fails unless the file of `--unless-exists` is known to be absent.
-fn check_record(path: &str) -> Result<(), String> {
+fn check_record(path: &str) -> anyhow::Result<()> {
     match Path::new(path).try_exists() {
         Ok(false) => Ok(()),
-        Ok(true) => Err(format!(
+        Ok(true) => Err(anyhow!(
             "all members are empty, and {path} exists: they may have lost their data. Restore it with `etchctl cluster \
              init --from-archive` or `--snapshot`, or start anew with `etchctl cluster init`"
         )),
-        Err(error) => Err(go::io_error("stat", Path::new(path), &error)),
+        Err(error) => Err(anyhow!(go::io_error("stat", Path::new(path), &error))),
     }
 }
 

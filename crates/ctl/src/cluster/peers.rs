@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_auto_join::{
     ARCHIVE_PATH, ArchiveEnd, List, Mode, ProbeResult, ReasonKind, Roster, STATUS_PATH, Status,
@@ -230,16 +231,16 @@ impl Peers {
         url: &str,
         path: &str,
         body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
-    ) -> Result<Posted, String> {
+    ) -> anyhow::Result<Posted> {
         let url = self.reachable(url);
-        let request = Request::post(path).body(body).map_err(|why| why.to_string())?;
+        let request = Request::post(path).body(body)?;
         let limits = CallLimits { time: MAX_POST_TIMEOUT, ..CallLimits::default() };
         let answer = self.parts.runtime.block_on(async {
             tokio::select! {
                 answer = self.client.upload(&url, request, limits) => {
-                    answer.map_err(|why| without_repetition(&url, &why.to_string()))
+                    answer.map_err(|why| anyhow!(without_repetition(&url, &why.to_string())))
                 }
-                why = self.follow(&url) => Err(why),
+                why = self.follow(&url) => Err(anyhow!(why)),
             }
         })?;
         let status = answer.status();

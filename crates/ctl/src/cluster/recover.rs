@@ -159,7 +159,7 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
             let text = format!(
                 "{name} did not answer; `etchctl cluster status` shows whether it has recovered"
             );
-            Failure::new(exit::ERROR, text).because(why)
+            Failure::new(exit::ERROR, text).because(why.to_string())
         })
     };
     let mut answer = post(None)?;

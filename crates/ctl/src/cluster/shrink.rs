@@ -1,6 +1,7 @@
 //! `cluster shrink`: removes members whose machines are about to stop, when there is no time for
 //! them to leave by themselves through a shortened auto-join list.
 
+use anyhow::{anyhow, bail};
 use etch_auto_join::{Row, Survey};
 use etch_cli::{Failure, Matches, print_line};
 
@@ -25,7 +26,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let pending = |why: String| Attempt::new(Failure::new(exit::ERROR, why), true);
     Wait::always(matches).retry(|| {
         let survey = peers.survey()?;
-        let Some(row) = next(&survey, kept).map_err(pending)? else { return Ok(()) };
+        let Some(row) = next(&survey, kept).map_err(|why| pending(why.to_string()))? else {
+            return Ok(());
+        };
         peers.parts.runtime.block_on(async {
             let client = auth::log_in(&peers.parts).await?.with_timeout(peers.parts.limit);
             Attempt::call(client.member_remove(row.id)).await
@@ -36,10 +39,13 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
 }
 
 /// The member to remove next: those that are down come first, and the leader last. Observers stay.
-fn next<'s>(survey: &'s Survey, kept: &[String]) -> Result<Option<&'s Row>, String> {
-    survey.conflict().map_or(Ok(()), Err)?;
+fn next<'s>(survey: &'s Survey, kept: &[String]) -> anyhow::Result<Option<&'s Row>> {
+    if let Some(conflict) = survey.conflict() {
+        bail!(conflict);
+    }
     let members = || survey.running().map(|(.., member)| member);
-    let newest = members().max_by_key(|member| member.applied).ok_or("no member runs")?;
+    let newest =
+        members().max_by_key(|member| member.applied).ok_or_else(|| anyhow!("no member runs"))?;
     let leaves = |row: &&Row| {
         !kept.contains(&row.name) && (!row.is_learner || survey.list.has_any_url(&row.peer_urls))
     };
@@ -53,7 +59,7 @@ fn next<'s>(survey: &'s Survey, kept: &[String]) -> Result<Option<&'s Row>, Stri
     };
     match kept.iter().find(|name| !votes(name)) {
         Some(name) => {
-            Err(format!("{name} is named in --keep, but is not an intact voter with a leader"))
+            Err(anyhow!("{name} is named in --keep, but is not an intact voter with a leader"))
         }
         None => Ok(Some(row)),
     }
@@ -69,7 +75,7 @@ mod tests {
         let survey = survey([etch(voter("a", 1, 7)), etch(voter("b", 1, 7)), silent()]);
         let leaving = |kept: &str| {
             let kept: Vec<String> = kept.split(',').map(Into::into).collect();
-            next(&survey, &kept).map(|row| row.map(|row| row.name.as_str()))
+            next(&survey, &kept).map(|row| row.map(|row| row.name.as_str())).map_err(drop)
         };
         assert_eq!(leaving("a"), Ok(Some("c")));
         assert_eq!(leaving("a,b,c"), Ok(None));

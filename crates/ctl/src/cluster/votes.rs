@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{anyhow, bail};
 use etch_auto_join::{Entry, MemberStatus, ProbeResult, State, Survey};
 use etch_cli::{Failure, print_line};
 
@@ -69,23 +70,23 @@ fn missing_votes(survey: &Survey) -> Vec<String> {
 /// Checks that the member at `url` is a voter in `founder`'s member table. The member's own status
 /// is not enough: after a recovery, the other survivors consider themselves voters until they learn
 /// of their removal.
-fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Result<(), String> {
+fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> anyhow::Result<()> {
     let mut voters = founder.iter().flat_map(|founder| founder.voters());
     // A member publishes its client URLs just before it serves clients.
     let row =
         voters.find(|row| row.peer_urls.iter().any(|u| u == url) && !row.client_urls.is_empty());
     let status = match survey.answers.get(url) {
         Some(ProbeResult::Etch(status)) => status,
-        Some(ProbeResult::Etcd(_)) => return row.map(drop).ok_or_else(|| "runs etcd".into()),
-        Some(ProbeResult::Silent(why)) => return Err(format!("no answer: {why}")),
-        None => return Err("the member is no longer listed".into()),
+        Some(ProbeResult::Etcd(_)) => return row.map(drop).ok_or_else(|| anyhow!("runs etcd")),
+        Some(ProbeResult::Silent(why)) => bail!("no answer: {why}"),
+        None => bail!("the member is no longer listed"),
     };
     let is_that_row = |us: &MemberStatus| us.leader != 0 && row.is_some_and(|row| row.id == us.id);
     match (status.state, &status.reason) {
         (State::Voter, _) if status.member.as_ref().is_some_and(is_that_row) => Ok(()),
-        (State::Voter, None) => Err("starting".into()),
-        (state, None) => Err(state.name().into()),
-        (_, Some(reason)) => Err(reason.clone()),
+        (State::Voter, None) => Err(anyhow!("starting")),
+        (state, None) => Err(anyhow!(state.name())),
+        (_, Some(reason)) => Err(anyhow!(reason.clone())),
     }
 }
 
@@ -117,7 +118,8 @@ mod tests {
         let table = founder.member.clone();
         let waiting = Status { reason: Some("the learner place is taken".into()), ..empty("c") };
         let survey = survey([etch(founder), etch(voter("b", 1, 7)), etch(waiting)]);
-        let vote = |name| check_vote(&survey, table.as_ref(), &url(name));
+        let vote =
+            |name| check_vote(&survey, table.as_ref(), &url(name)).map_err(|why| why.to_string());
         assert_eq!(vote("a"), Ok(()));
         assert!(vote("b").is_err());
         assert_eq!(vote("c"), Err("the learner place is taken".into()));

@@ -25,7 +25,7 @@ pub struct Probed {
     /// The member's entry in the member list.
     pub member: Member,
     /// The member's status, or the error.
-    pub answer: Result<Answer, String>,
+    pub answer: Result<Answer, ProbeError>,
 }
 
 /// What a member says about itself.
@@ -35,6 +35,20 @@ pub struct Answer {
     pub status: StatusResponse,
     /// `etch` or `etcd`, if that is known.
     pub server: Option<&'static str>,
+}
+
+/// The reason why the status of a member is unknown.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ProbeError {
+    /// The request has failed. The message names the endpoint.
+    #[error("{0}")]
+    Failed(String),
+    /// Another member answers at the member's client URL.
+    #[error("{url}: member {id:x} answers there")]
+    OtherMember { url: String, id: u64 },
+    /// The member has not published any client URLs.
+    #[error("it was added, but has never started")]
+    NeverStarted,
 }
 
 /// Runs the `member status` command.
@@ -86,7 +100,7 @@ pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
 }
 
 /// An endpoint, and its answer or error.
-pub type Probe<'u> = (&'u str, Result<Answer, String>);
+pub type Probe<'u> = (&'u str, Result<Answer, ProbeError>);
 
 /// Asks one client port for its status, and finds out which program serves it.
 pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
@@ -96,7 +110,7 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
     };
     let status = match asked {
         Ok(status) => status,
-        Err(error) => return (url, Err(fail::at(url, &error))),
+        Err(error) => return (url, Err(ProbeError::Failed(fail::at(url, &error)))),
     };
     // etch and etcd both report an etcd version, but only etch implements `Top`. Any refusal other
     // than `Unimplemented` also shows that the call exists.
@@ -125,7 +139,7 @@ fn is_same(endpoint: &str, url: &str) -> bool {
     endpoint == url || etch_net::Url::unchecked(url).host == endpoint
 }
 
-fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, String> {
+fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, ProbeError> {
     let id = |answer: &Answer| answer.status.header.map_or(0, |header| header.member_id);
     let mut answers = probes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     if let Some(answer) = answers.find(|answer| id(answer) == member.id) {
@@ -134,8 +148,8 @@ fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, String> {
     let is_its = |asked: &str| member.client_ur_ls.iter().any(|url| is_same(asked, url));
     Err(match probes.iter().find(|(asked, _)| is_its(asked)) {
         Some((_, Err(why))) => why.clone(),
-        Some((url, Ok(other))) => format!("{url}: member {:x} answers there", id(other)),
-        None => "it was added, but has never started".to_owned(),
+        Some((url, Ok(other))) => ProbeError::OtherMember { url: (*url).to_owned(), id: id(other) },
+        None => ProbeError::NeverStarted,
     })
 }
 
@@ -211,7 +225,11 @@ mod tests {
 
     #[test]
     fn the_leader_is_that_of_the_newest_term() {
-        let answers = [Ok(answer(1, 2, 1, 10)), Ok(answer(2, 3, 2, 17)), Err("refused".to_owned())];
+        let answers = [
+            Ok(answer(1, 2, 1, 10)),
+            Ok(answer(2, 3, 2, 17)),
+            Err(ProbeError::Failed("refused".into())),
+        ];
         let all = (1..).zip(answers).map(|(id, answer)| Probed { member: member(id, ""), answer });
         let all: Vec<Probed> = all.collect();
         let rows: Vec<_> = rows(&all).iter().map(|row| (row.role, row.lag)).collect();
@@ -224,7 +242,8 @@ mod tests {
     fn an_answer_counts_for_the_member_that_gave_it() {
         let probes = [("localhost:1", Ok(answer(1, 1, 1, 1)))];
         assert!(answer_of(&member(1, "http://elsewhere:1"), &probes).is_ok());
-        let other = answer_of(&member(2, "http://localhost:1"), &probes).err();
+        let other =
+            answer_of(&member(2, "http://localhost:1"), &probes).err().map(|why| why.to_string());
         assert_eq!(other.as_deref(), Some("localhost:1: member 1 answers there"));
     }
 }

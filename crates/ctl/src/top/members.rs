@@ -21,22 +21,32 @@ use crate::endpoint;
 use crate::fail;
 use crate::usage::is_unknown;
 
-/// The message for a server that does not implement `Top`.
-const UNKNOWN: &str = "this server does not count requests by key, user or client: it is etcd, or an older etch. \
-    Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes";
-
-/// The message for a member that has request counting turned off.
-const OFF: &str = "this member does not count requests: it runs with --usage-depth=0";
-
 /// The message for a member that has not answered twice in a row: it is new, has just come back, or
 /// shares a load-balanced endpoint with other members.
 const ONCE: &str = "left out: rates need two answers of one member in a row";
 
-/// The message for an endpoint whose response is still pending.
-const SLOW: &str = "no answer yet";
+/// The reason why an endpoint has no counters to show. Each message begins with the endpoint.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum TopError {
+    /// The connection or the request has failed.
+    #[error("{0}")]
+    Failed(String),
+    /// The server does not implement `Top`.
+    #[error(
+        "{0}: this server does not count requests by key, user or client: it is etcd, or an older etch. \
+    Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes"
+    )]
+    Unsupported(String),
+    /// The member has request counting turned off.
+    #[error("{0}: this member does not count requests: it runs with --usage-depth=0")]
+    CountingOff(String),
+    /// The response has not arrived yet.
+    #[error("{0}: no answer yet")]
+    Pending(String),
+}
 
 /// The result of one `Top` request: the client to reuse, and the response or error.
-type Heard = (Option<Client>, Result<TopResponse, String>);
+type Heard = (Option<Client>, Result<TopResponse, TopError>);
 
 /// The names of members by their IDs.
 type Names = Rc<RefCell<BTreeMap<u64, String>>>;
@@ -51,7 +61,7 @@ struct Endpoint<'p> {
     answer: Option<TopResponse>,
     /// The ID of the member that answered last, or the last error. Initially `Ok`, so that the
     /// first round waits for every endpoint.
-    answered: Result<Id, String>,
+    answered: Result<Id, TopError>,
 }
 
 /// Polls all endpoints in rounds, and keeps their latest counters.
@@ -120,7 +130,8 @@ impl<'p> Members<'p> {
 
     /// Returns the error of each endpoint that has not answered.
     pub fn failures(&self) -> Vec<String> {
-        self.endpoints.iter().filter_map(|endpoint| endpoint.answered.clone().err()).collect()
+        let errors = self.endpoints.iter().filter_map(|endpoint| endpoint.answered.as_ref().err());
+        errors.map(ToString::to_string).collect()
     }
 
     /// Returns a reason for each endpoint that is not included in [`Self::between`].
@@ -155,7 +166,7 @@ async fn hear(endpoints: &mut [Endpoint<'_>], patience: Duration) {
     }
     for endpoint in endpoints {
         if endpoint.question.is_some() && endpoint.answered.is_ok() {
-            endpoint.answered = Err(format!("{}: {SLOW}", endpoint.name));
+            endpoint.answered = Err(TopError::Pending(endpoint.name.clone()));
         }
     }
 }
@@ -197,14 +208,14 @@ async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) 
         Some(client) => client,
         None => match connect(parts, &name, &names).await {
             Ok(client) => client,
-            Err(error) => return (None, Err(fail::at(&name, &error))),
+            Err(error) => return (None, Err(TopError::Failed(fail::at(&name, &error)))),
         },
     };
     let answer = match client.top(&name).await {
-        Ok(answer) if answer.total.is_none() => Err(format!("{name}: {OFF}")),
+        Ok(answer) if answer.total.is_none() => Err(TopError::CountingOff(name)),
         Ok(answer) => Ok(answer),
-        Err(error) if is_unknown(&error) => Err(format!("{name}: {UNKNOWN}")),
-        Err(error) => Err(fail::at(&name, &error)),
+        Err(error) if is_unknown(&error) => Err(TopError::Unsupported(name)),
+        Err(error) => Err(TopError::Failed(fail::at(&name, &error))),
     };
     (Some(client), answer)
 }
@@ -252,7 +263,7 @@ mod tests {
         };
         runtime.block_on(hear(&mut endpoints, Duration::from_millis(1)));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
-        assert_eq!(endpoints[1].answered, Err(format!("one: {SLOW}")));
+        assert_eq!(endpoints[1].answered, Err(TopError::Pending("one".into())));
         // There is no timeout, so this round would hang if it waited for the unresponsive endpoint.
         endpoints[0].question = Some(answers(1));
         runtime.block_on(hear(&mut endpoints, Duration::MAX));

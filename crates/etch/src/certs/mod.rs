@@ -6,13 +6,14 @@ mod x509;
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow, bail};
 use etch_cli::{Args, Command, Flag, Matches, Program, columns};
 use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
 
 use self::request::{Requests, check_name, extra_hosts, members, requests};
 use self::store::{MEMBERS, Owner, SETTINGS, Store};
 use self::x509::{Certificate, check_days};
-use crate::tool::{Result, failure, say};
+use crate::tool::{failure, say};
 
 const CREATE: &str = "Makes a CA, and certificates for members, root and other users.
 
@@ -93,7 +94,7 @@ fn add(matches: &Matches) -> Result<()> {
     let requests = requests(matches, &members(matches)?, &[])?;
     let days = check_days(matches.number("days"))?;
     if requests.is_empty() {
-        return Err("give NAME=URL, --members-file or --user".into());
+        bail!("give NAME=URL, --members-file or --user");
     }
     say(&add_missing(&Store::open(dir(matches))?, &requests, days)?)
 }
@@ -114,7 +115,7 @@ fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> 
         } else {
             continue;
         };
-        return Err(format!("{} exists, and {why}", paths.cert).into());
+        bail!("{} exists, and {why}", paths.cert);
     }
     let mut lines = Vec::new();
     for (name, (kind, subject)) in requests {
@@ -143,14 +144,14 @@ fn renew(matches: &Matches) -> Result<()> {
         let Owner { kind, paths, cert: Certificate { mut subject, days, .. }, key } =
             store.owner(name)?;
         if kind == Kind::User && !hosts.is_empty() {
-            return Err(format!("--host is only for members, and {name} is a user").into());
+            bail!("--host is only for members, and {name} is a user");
         }
         subject.hosts.extend(hosts.clone());
         renewed
             .push((paths, store.authority.issue(kind, &subject, &key, new_days.unwrap_or(days))?));
     }
     if renewed.is_empty() {
-        return Err(format!("{} has no members or users", store.dir.display()).into());
+        bail!("{} has no members or users", store.dir.display());
     }
     renewed.iter().try_for_each(|(paths, cert)| store.write_certificates(paths, cert))?;
     say(&format!("Renewed {}. Copy their *.crt files to where they are used.", names.join(", ")))
@@ -178,5 +179,5 @@ fn list(matches: &Matches) -> Result<()> {
         rows.push(vec![name, kind.into(), expires, Vec::from_iter(cert.subject.hosts).join(",")]);
     }
     say(columns::left_aligned(&["NAME", "KIND", "EXPIRES", "HOSTS"], rows).trim_end())?;
-    if problems.is_empty() { Ok(()) } else { Err(problems.join("; ").into()) }
+    if problems.is_empty() { Ok(()) } else { Err(anyhow!(problems.join("; "))) }
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use anyhow::{Result, anyhow, bail};
 use etch_cli::Matches;
 use etch_config::Url;
 use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, MEMBER_NAME, without_zone};
 
-use super::Result;
 use super::store::PASSWORD;
 use super::x509::Subject;
 
@@ -34,15 +34,15 @@ pub fn requests(
         );
     }
     if all.is_empty() && matches.is_given("host") {
-        return Err("--host is only for members".into());
+        bail!("--host is only for members");
     }
     for name in matches.list("user").iter().map(String::as_str).chain(more_users.iter().copied()) {
         if name.eq_ignore_ascii_case(MEMBER_NAME) {
-            return Err(format!("no user can be called {name}: peer ports accept that name").into());
+            bail!("no user can be called {name}: peer ports accept that name");
         }
         let subject = Subject { common_name: name.into(), ..Subject::default() };
         if let Some((Kind::Member, _)) = all.insert(name.into(), (Kind::User, subject)) {
-            return Err(format!("{name} cannot be both a member and a user").into());
+            bail!("{name} cannot be both a member and a user");
         }
     }
     all.keys().try_for_each(|name| check_name(name))?;
@@ -55,7 +55,7 @@ pub fn members(matches: &Matches) -> Result<Vec<(String, String)>> {
         ("", []) => return Ok(Vec::new()),
         ("", args) => etch_config::parse_member_list(&args.join(","))?,
         (path, []) => etch_config::read_member_list("--members-file", path)?,
-        _ => return Err("give the members as arguments or in --members-file, not both".into()),
+        _ => bail!("give the members as arguments or in --members-file, not both"),
     };
     Ok(list.entries().iter().map(|entry| (entry.name.clone(), entry.url.clone())).collect())
 }
@@ -67,10 +67,10 @@ pub fn check_name(name: &str) -> Result<()> {
         && name.chars().all(|c| c.is_alphanumeric() || "-_.@".contains(c));
     if !is_valid {
         let rule = "a letter or digit, then also - _ . @, and at most 64 bytes";
-        return Err(format!("invalid name {name:?}: expected {rule}").into());
+        bail!("invalid name {name:?}: expected {rule}");
     }
     if [CA_CERT, CA_KEY, PASSWORD].contains(&name) {
-        return Err(format!("invalid name {name:?}: it is one of the CA's files").into());
+        bail!("invalid name {name:?}: it is one of the CA's files");
     }
     Ok(())
 }
@@ -90,6 +90,6 @@ fn host(text: &str) -> Result<String> {
     };
     match name.strip_prefix("*.").unwrap_or(&name).split('.').all(is_label) {
         true => Ok(name),
-        false => Err(format!("{text:?} is neither a DNS name nor an IP address").into()),
+        false => Err(anyhow!("{text:?} is neither a DNS name nor an IP address")),
     }
 }

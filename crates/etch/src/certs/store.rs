@@ -6,11 +6,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow, bail};
 use etch_gotext::io_error;
 use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
 use rcgen::KeyPair;
 
-use super::Result;
 use super::x509::{Authority, Certificate, Subject, random};
 
 /// The file with a password for root, for the members' `--auto-join-password-file`.
@@ -38,7 +38,7 @@ impl Store {
         let _lock = lock(dir)?;
         if fs::read_dir(dir).map_err(failed("open", dir))?.next().is_some() {
             let advice = "use `etch certs add` if it has your CA, or give another --dir";
-            return Err(format!("{} is not empty: {advice}", dir.display()).into());
+            bail!("{} is not empty: {advice}", dir.display());
         }
         let key = KeyPair::generate()?;
         let password = format!("{:032x}\n", u128::from_le_bytes(random()?));
@@ -49,15 +49,16 @@ impl Store {
 
     /// Reads the CA.
     pub fn open(dir: &Path) -> Result<Self> {
-        let advice = |why| format!("{why}; --dir must be the directory of `etch certs create`");
+        let advice = |why| anyhow!("{why}; --dir must be the directory of `etch certs create`");
         let _lock = lock(dir).map_err(advice)?;
         let key = read_key(&dir.join(CA_KEY)).map_err(advice)?;
         let path = dir.join(CA_CERT);
         let cert = read_certificates(&path)?.into_iter().find(|cert| cert.has_key(&key));
-        let cert = cert.ok_or(format!("{} has no certificate for {CA_KEY}", path.display()))?;
+        let cert =
+            cert.ok_or_else(|| anyhow!("{} has no certificate for {CA_KEY}", path.display()))?;
         if !cert.is_current {
             let why = "the CA has expired or is not valid yet; check this machine's clock";
-            return Err(format!("{}: {why}", path.display()).into());
+            bail!("{}: {why}", path.display());
         }
         Ok(Self {
             dir: dir.into(),
@@ -126,10 +127,10 @@ impl Owner {
         let cert = read_certificates(paths.cert.as_ref())?.swap_remove(0);
         let key = read_key(paths.key.as_ref())?;
         if !cert.has_key(&key) {
-            return Err(format!("{} is not the key of {}", paths.key, paths.cert).into());
+            bail!("{} is not the key of {}", paths.key, paths.cert);
         }
         if !cas.iter().any(|ca| cert.names_issuer(ca)) {
-            return Err(format!("{} is from another CA", paths.cert).into());
+            bail!("{} is from another CA", paths.cert);
         }
         Ok(Self { kind, paths, cert, key })
     }
@@ -150,11 +151,11 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
 
 /// Reads all certificates in a PEM file. Fails if there are none.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>> {
-    Ok(Certificate::parse_all(&read(path)?).map_err(|why| format!("{}: {why}", path.display()))?)
+    Certificate::parse_all(&read(path)?).map_err(|why| anyhow!("{}: {why}", path.display()))
 }
 
 fn read_key(path: &Path) -> Result<KeyPair> {
-    Ok(KeyPair::from_pem(&read(path)?).map_err(|why| format!("{}: {why}", path.display()))?)
+    KeyPair::from_pem(&read(path)?).map_err(|why| anyhow!("{}: {why}", path.display()))
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -173,7 +174,7 @@ fn write(path: impl AsRef<Path>, text: &str, mode: u32) -> Result<()> {
         file.persist(path)?;
         sync(dir)
     };
-    Ok(replace().map_err(failed("write", path))?)
+    replace().map_err(failed("write", path))
 }
 
 fn sync(dir: &Path) -> io::Result<()> {
@@ -187,6 +188,6 @@ fn lock(dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| io_error(action, path, &error)
+fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
+    move |error| anyhow!(io_error(action, path, &error))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use anyhow::{Result, anyhow, bail};
 use etch_tls::certs_dir::Kind;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
@@ -10,8 +11,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, SerialNumber,
 };
 use x509_parser::prelude::{ASN1Time, GeneralName, ParsedExtension, Pem};
-
-use super::Result;
 
 /// A day in seconds.
 const DAY: i64 = 24 * 60 * 60;
@@ -48,7 +47,7 @@ impl Certificate {
     pub fn parse_all(text: &str) -> Result<Vec<Self>> {
         let blocks = Pem::iter_from_buffer(text.as_bytes());
         let all: Vec<_> = blocks.map(|block| Self::parse(&block?)).collect::<Result<_>>()?;
-        if all.is_empty() { Err("it has no certificate".into()) } else { Ok(all) }
+        if all.is_empty() { Err(anyhow!("it has no certificate")) } else { Ok(all) }
     }
 
     fn parse(block: &Pem) -> Result<Self> {
@@ -122,7 +121,7 @@ impl Authority {
         let mut leaf = params(subject, days)?;
         if leaf.not_after > self.cert.not_after.to_datetime() {
             let end = self.cert.expires();
-            return Err(format!("the CA expires on {end}: give fewer --days, or replace it").into());
+            bail!("the CA expires on {end}: give fewer --days, or replace it");
         }
         leaf.is_ca = IsCa::ExplicitNoCa;
         leaf.key_usages = vec![DigitalSignature];
@@ -137,7 +136,7 @@ impl Authority {
         }
         let pem = leaf.signed_by(key, &Issuer::new(ca, &self.key))?.pem();
         if !Certificate::parse_all(&pem)?[0].names_issuer(&self.cert) {
-            return Err("the CA's subject must have only a common name, in UTF-8".into());
+            bail!("the CA's subject must have only a common name, in UTF-8");
         }
         Ok(pem)
     }
@@ -158,13 +157,13 @@ fn params(subject: &Subject, days: i64) -> Result<CertificateParams> {
 pub fn check_days(days: i64) -> Result<i64> {
     match days {
         1..CA_DAYS => Ok(days),
-        _ => Err(format!("--days must be from 1 to {}", CA_DAYS - 1).into()),
+        _ => Err(anyhow!("--days must be from 1 to {}", CA_DAYS - 1)),
     }
 }
 
 /// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the system gives no random numbers")?;
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| anyhow!("the system gives no random numbers"))?;
     Ok(bytes)
 }

@@ -2,9 +2,11 @@
 
 use std::fs;
 
+use anyhow::{Result, anyhow};
+
 use super::member::{BALANCE, Member};
 use super::{COMMANDS, Demo, PASSWORD};
-use crate::tool::{Result, say};
+use crate::tool::say;
 
 /// Limits how long a command of the demo waits for the members.
 const WAIT_TIMEOUT: &str = "--wait-timeout=2m";
@@ -36,7 +38,11 @@ impl Demo {
     /// Runs a command for the member `name`.
     pub(super) fn change(&mut self, verb: &str, name: &str) -> Result<String> {
         let flags = self.server_flags();
-        let member = self.members.iter_mut().find(|member| member.name == name).ok_or(COMMANDS)?;
+        let member = self
+            .members
+            .iter_mut()
+            .find(|member| member.name == name)
+            .ok_or_else(|| anyhow!(COMMANDS))?;
         match verb {
             "stop" => {
                 member.stop();

@@ -10,9 +10,8 @@ use std::process::{self, Child, Command, Stdio};
 use std::time::Duration;
 use std::{env, thread};
 
+use anyhow::{Result, anyhow, bail};
 use etch_auto_join::{STATUS_PATH, Status};
-
-use crate::tool::Result;
 
 /// The environment variable that marks the demo's child processes.
 const IS_CHILD: &str = "ETCH_DEMO_CHILD";
@@ -89,7 +88,7 @@ impl Member {
     /// Starts the member's process with its own flags and the `shared` flags.
     pub fn start(&mut self, shared: &[String]) -> Result<()> {
         if self.is_running() {
-            return Err(format!("{} is already running.", self.name).into());
+            bail!("{} is already running.", self.name);
         }
         let own = [
             format!("--name={}", self.name),
@@ -131,10 +130,7 @@ impl Member {
         let copies: Vec<_> = (0..bytes.len()).filter(is_copy).collect();
         if copies.is_empty() {
             let name = &self.name;
-            return Err(format!(
-                "{name} has not written {BALANCE} to its database file yet; try later"
-            )
-            .into());
+            bail!("{name} has not written {BALANCE} to its database file yet; try later");
         }
         let file = File::options().write(true).open(path)?;
         for at in copies {
@@ -151,8 +147,7 @@ impl Member {
         self.stop();
         let log = fs::read_to_string(self.data.with_extension("log"))?;
         let last = log.lines().last().unwrap_or_default();
-        Err(format!("{} has exited ({status}). The last line of its log is: {last}", self.name)
-            .into())
+        Err(anyhow!("{} has exited ({status}). The last line of its log is: {last}", self.name))
     }
 
     /// Returns a status line if the member responds and its state has changed since the last call.
@@ -177,6 +172,8 @@ impl Member {
         socket.write_all(format!("GET {STATUS_PATH} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
         socket.read_to_string(&mut response)?;
-        Ok(serde_json::from_str(response.split_once("\r\n\r\n").ok_or("no body")?.1)?)
+        Ok(serde_json::from_str(
+            response.split_once("\r\n\r\n").ok_or_else(|| anyhow!("no body"))?.1,
+        )?)
     }
 }

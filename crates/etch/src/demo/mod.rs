@@ -14,6 +14,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use etch_cli::{Args, Command, Program};
 use signal_hook::consts::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use tempfile::TempDir;
@@ -21,7 +22,7 @@ use tempfile::TempDir;
 use self::commands::hint;
 pub use self::member::end_with_parent;
 use self::member::{BALANCE, Member, Process, url};
-use crate::tool::{Result, failure, say};
+use crate::tool::{failure, say};
 
 const ABOUT: &str = "Runs a cluster of three members on 127.0.0.1, without TLS or authentication. The data is in a temporary directory, which is deleted when you quit.";
 
@@ -97,7 +98,7 @@ impl Demo {
         };
         let found = (24790..25790).step_by(10).find_map(reserve);
         let (base, _reservation) =
-            found.ok_or("127.0.0.1 has no free ports from 24790 to 25789")?;
+            found.ok_or_else(|| anyhow!("127.0.0.1 has no free ports from 24790 to 25789"))?;
         let mode = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix("etch-demo-").permissions(mode).tempdir()?;
         fs::create_dir(dir.path().join("archive"))?;
@@ -175,12 +176,12 @@ impl Demo {
         while !is_ending() {
             if let Some(status) = process.0.try_wait()? {
                 let output = fs::read_to_string(path)?.trim_end().to_owned();
-                return if status.success() { Ok(output) } else { Err(output.into()) };
+                return if status.success() { Ok(output) } else { Err(anyhow!(output)) };
             }
             self.members.iter_mut().try_for_each(Member::check_alive)?;
             thread::sleep(POLL_INTERVAL);
         }
-        Err("interrupted".into())
+        Err(anyhow!("interrupted"))
     }
 
     fn interact(&mut self) -> Result<()> {

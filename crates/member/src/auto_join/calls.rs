@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use etch_auto_join::{Added, CallError, Roster, Row};
 use etch_client::{Client, Error, Route, Tls};
@@ -55,7 +56,7 @@ impl Calls {
     ///
     /// # Errors
     /// A certificate or key cannot be used.
-    pub fn new(config: &Config, log: &Logger) -> Result<Self, String> {
+    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<Self> {
         let mut tls = Tls::new();
         if !config.auto_join.cert.is_empty() {
             tls = tls.identity_files(&config.auto_join.cert, &config.auto_join.key);
@@ -66,7 +67,7 @@ impl Calls {
             tls = tls.dangerously_skip_verify();
         }
         if tls != Tls::new() {
-            tls.load().map_err(|why| format!("TLS for member calls: {why}"))?;
+            tls.load().map_err(|why| anyhow!("TLS for member calls: {why}"))?;
         }
         Ok(Self { config: config.clone(), log: log.clone(), tls, cache: Mutex::default() })
     }
@@ -118,7 +119,7 @@ impl Calls {
         url: &str,
     ) -> Result<Added, CallError> {
         let compatible = ask::check_versions(peers, via, self.dial_timeout(), &self.log);
-        compatible.await.map_err(CallError::Other)?;
+        compatible.await.map_err(|why| CallError::Other(why.to_string()))?;
         let add = async |client: &Client| client.member_add_as_learner([url]).await;
         let added = self.change(&self.in_order(via), add).await?;
         let us = rows(added.member).pop();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_auto_join::{ProbeResult, Roster, STATUS_PATH};
 use etch_config::{Config, Mode};
@@ -48,7 +49,8 @@ pub async fn probe(peers: &Client, urls: &[String], config: &Config) -> Vec<Prob
     let timeout = Duration::from_millis(config.election_timeout).max(MIN_TIMEOUT);
 
     let answers = join_all(urls.iter().map(|url| status(peers, url, timeout, config))).await;
-    answers.into_iter().map(|answer| answer.unwrap_or_else(ProbeResult::Silent)).collect()
+    let silent = |why: anyhow::Error| ProbeResult::Silent(why.to_string());
+    answers.into_iter().map(|answer| answer.unwrap_or_else(silent)).collect()
 }
 
 async fn status(
@@ -56,25 +58,24 @@ async fn status(
     url: &str,
     timeout: Duration,
     config: &Config,
-) -> Result<ProbeResult, String> {
+) -> anyhow::Result<ProbeResult> {
     let mut request = Request::get(STATUS_PATH);
     if let Some(own) =
         config.initial_advertise_peer_urls.first().filter(|_| config.mode() == Mode::AutoJoin)
     {
         request = request.header(FROM, own.to_string());
     }
-    let request = request.body(Bytes::new()).map_err(|why| why.to_string())?;
+    let request = request.body(Bytes::new())?;
     let limits = CallLimits { time: timeout, ..CallLimits::default() };
-    let answer = peers.call(&[url.to_owned()], request, limits).await;
-    let answer = answer.map_err(|why| why.to_string())?;
+    let answer = peers.call(&[url.to_owned()], request, limits).await?;
     match answer.status() {
         StatusCode::OK => serde_json::from_slice(answer.body())
             .map(ProbeResult::Etch)
-            .map_err(|why| format!("{url}{STATUS_PATH}: {why}")),
+            .map_err(|why| anyhow!("{url}{STATUS_PATH}: {why}")),
         StatusCode::NOT_FOUND => {
             let running = ask::members(peers, url, timeout).await.map_err(|(_, why)| why)?;
             Ok(ProbeResult::Etcd(Roster { cluster: running.cluster, members: running.members }))
         }
-        other => Err(format!("{url}{STATUS_PATH}: {other}")),
+        other => Err(anyhow!("{url}{STATUS_PATH}: {other}")),
     }
 }

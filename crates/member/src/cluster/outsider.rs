@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_os::log_error;
@@ -118,7 +119,7 @@ fn explain(why: &str, marker: &Path) -> String {
 ///
 /// # Errors
 /// The text says what has happened and what to do.
-pub fn check_not_diverged(snap_dir: &Path) -> Result<(), String> {
+pub fn check_not_diverged(snap_dir: &Path) -> anyhow::Result<()> {
     let path = marker(snap_dir);
-    fs::read_to_string(&path).map_or(Ok(()), |why| Err(explain(&why, &path)))
+    fs::read_to_string(&path).map_or(Ok(()), |why| Err(anyhow!(explain(&why, &path))))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
@@ -67,17 +68,16 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
     versions
 }
 
-async fn server_version(member: &Member, id: u64, urls: &[String]) -> Result<Version, String> {
+async fn server_version(member: &Member, id: u64, urls: &[String]) -> anyhow::Result<Version> {
     // A member whose machine is off must not delay the initial cluster version for long.
     let is_connected = member.peers.transport.active_since(id).is_some();
     let ms = if is_connected { member.request_timeout_ms } else { member.election_ms };
     let limits = CallLimits { time: Duration::from_millis(ms), ..CallLimits::default() };
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = http::Uri::from_static("/version");
-    let answer = member.peers.client.call(urls, request, limits).await;
-    let answer = answer.map_err(|e| e.to_string())?;
-    let versions: Versions = serde_json::from_slice(answer.body()).map_err(|e| e.to_string())?;
-    versions.etcdserver.parse().map_err(|()| format!("{:?}", versions.etcdserver))
+    let answer = member.peers.client.call(urls, request, limits).await?;
+    let versions: Versions = serde_json::from_slice(answer.body())?;
+    versions.etcdserver.parse().map_err(|()| anyhow!("{:?}", versions.etcdserver))
 }
 
 /// Ends a downgrade once every member runs the target version.

@@ -9,25 +9,22 @@ use etch_os::{log_info, log_warn};
 /// Resolves host names.
 pub(super) trait Names {
     /// The host's lowest address, which stays the same when DNS rotates its answers.
-    async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String>;
+    async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr>;
 
     /// The hosts that offer a service in a domain.
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String>;
+    async fn services(&self, service: &str, domain: &str) -> anyhow::Result<Vec<Service>>;
 }
 
 /// The system's hosts file and name servers.
 pub(super) struct SystemNames;
 
 impl Names for SystemNames {
-    async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        etch_net::lowest_address(host, port).await.map_err(|e| e.to_string())
+    async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
+        Ok(etch_net::lowest_address(host, port).await?)
     }
 
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
-        etch_net::Resolver::system()
-            .services(service, domain)
-            .await
-            .map_err(|error| error.to_string())
+    async fn services(&self, service: &str, domain: &str) -> anyhow::Result<Vec<Service>> {
+        Ok(etch_net::Resolver::system().services(service, domain).await?)
     }
 }
 
@@ -61,7 +58,7 @@ impl<N: Names> Lookup for Logged<'_, N> {
                 "error" => why,
             ),
         }
-        found.map_err(anyhow::Error::msg)
+        found
     }
 }
 
@@ -72,6 +69,7 @@ pub(super) mod tests {
     use std::cell::Cell;
     use std::time::Duration;
 
+    use anyhow::anyhow;
     use etch_net::{parse_ip, same_texts, urls};
     use tokio::time::Instant;
 
@@ -85,17 +83,17 @@ pub(super) mod tests {
     }
 
     impl Names for Table {
-        async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
+        async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
             self.asked.set(self.asked.get() + 1);
             let late = if self.asked.get() > 2 { &self.late[..] } else { &[] };
             let found = self.hosts.iter().chain(late).find(|(name, _)| *name == host);
             found
                 .map(|(_, ip)| SocketAddr::from((*ip, port)))
                 .or_else(|| Some(SocketAddr::new(parse_ip(host)?, port)))
-                .ok_or_else(|| format!("lookup {host}: no such host"))
+                .ok_or_else(|| anyhow!("lookup {host}: no such host"))
         }
 
-        async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
+        async fn services(&self, service: &str, domain: &str) -> anyhow::Result<Vec<Service>> {
             let name = format!("_{service}._tcp.{domain}");
             let records = self.records.iter().filter(|(known, ..)| *known == name);
             let found: Vec<Service> = records
@@ -106,7 +104,7 @@ pub(super) mod tests {
                     weight: 0,
                 })
                 .collect();
-            if found.is_empty() { Err(format!("lookup {name}: no such host")) } else { Ok(found) }
+            if found.is_empty() { Err(anyhow!("lookup {name}: no such host")) } else { Ok(found) }
         }
     }
 

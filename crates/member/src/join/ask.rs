@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_os::log_warn;
 use etch_os::logging::Logger;
@@ -28,17 +29,16 @@ pub(crate) struct Page {
 /// Sends HTTP GET requests to peer ports.
 pub(crate) trait Peers {
     /// Gets `path` below a peer URL.
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String>;
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page>;
 }
 
 impl Peers for etch_raft_transport::Client {
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String> {
-        let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page> {
+        let request = Request::get(path).body(Bytes::new())?;
         let limits = CallLimits { time: timeout, ..CallLimits::default() };
-        let answer = self.call(&[url.to_owned()], request, limits).await;
-        let answer = answer.map_err(|why| why.to_string())?;
+        let answer = self.call(&[url.to_owned()], request, limits).await?;
         if answer.status() != StatusCode::OK {
-            return Err(format!("{url}{path}: {}", answer.status()));
+            bail!("{url}{path}: {}", answer.status());
         }
         let cluster = answer.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
         Ok(Page { cluster: cluster.map(str::to_owned), body: answer.into_body() })
@@ -61,14 +61,14 @@ pub(crate) async fn members(
     peers: &impl Peers,
     url: &str,
     timeout: Duration,
-) -> Result<Running, (&'static str, String)> {
+) -> Result<Running, (&'static str, anyhow::Error)> {
     let page = peers.get(url, "/members", timeout).await;
     let page = page.map_err(|why| ("failed to get cluster response", why))?;
     let members: Vec<Member> = serde_json::from_slice(&page.body)
-        .map_err(|why| ("failed to unmarshal cluster response", why.to_string()))?;
+        .map_err(|why| ("failed to unmarshal cluster response", why.into()))?;
     let id = page.cluster.unwrap_or_default();
     let cluster = u64::from_str_radix(&id, 16).map_err(|why| {
-        ("failed to parse cluster ID", format!("X-Etcd-Cluster-ID {id:?}: {why}"))
+        ("failed to parse cluster ID", anyhow!("X-Etcd-Cluster-ID {id:?}: {why}"))
     })?;
     Ok(Running { cluster, members, source_url: url.to_owned() })
 }
@@ -88,7 +88,7 @@ pub(crate) async fn check_versions(
     others: &[Member],
     timeout: Duration,
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let answers = cluster_versions(peers, others, timeout, log).await;
     // Ask the members that have just answered first.
     let (up, down): (Vec<_>, Vec<_>) =
@@ -100,7 +100,7 @@ pub(crate) async fn check_versions(
     } else {
         (MIN_CLUSTER, ETCD.cluster())
     };
-    let refused = |why: String| format!("incompatible with current running cluster: {why}");
+    let refused = |why: String| anyhow!("incompatible with current running cluster: {why}");
     let mut known = false;
     for (other, version) in others.iter().zip(answers) {
         let Some(version) = version else { continue };
@@ -189,7 +189,7 @@ async fn first<T>(
                 Some(found) => return Some(found),
                 None => {
                     let start = &page.body[..page.body.len().min(200)];
-                    ("failed to unmarshal response", start.escape_ascii().to_string())
+                    ("failed to unmarshal response", anyhow!("{}", start.escape_ascii()))
                 }
             },
             Err(why) => ("failed to reach the peer URL", why),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use etch_config::Config;
 use etch_os::log_info;
 use etch_os::logging::Logger;
@@ -19,7 +20,7 @@ pub(super) async fn check_no_leader(
     cluster: u64,
     others: &[Member],
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     if others.is_empty() {
         return Ok(());
     }
@@ -31,13 +32,13 @@ pub(super) async fn check_no_leader(
     let mut asked: FuturesUnordered<_> = urls.map(String::as_str).map(ask).collect();
     while let Some((url, has_leader)) = asked.next().await {
         if has_leader {
-            return Err(format!(
+            bail!(
                 "--force-new-cluster is refused: {url} is a member of cluster {cluster:x}, which has a leader, and \
                  the flag would remove and stop its members. Start without it (ETCD_FORCE_NEW_CLUSTER). To give \
                  that cluster up, stop its members first; to make a separate cluster of a copy of the data, run \
                  `etchutl recover {}`",
                 config.data_dir
-            ));
+            );
         }
     }
     Ok(())

@@ -13,6 +13,7 @@ mod srv;
 use std::thread;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_config::{Config, urls};
 use etch_net::InitialCluster;
 use etch_os::log_warn;
@@ -55,7 +56,7 @@ pub fn find_cluster(
     config: &Config,
     client: &etch_raft_transport::Client,
     log: &Logger,
-) -> Result<Origin, String> {
+) -> anyhow::Result<Origin> {
     block_on(|| find(config, client, &SystemNames, log))
 }
 
@@ -70,17 +71,17 @@ pub fn check_no_leader(
     cluster: u64,
     others: &[Member],
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     block_on(|| force::check_no_leader(config, client, cluster, others, log))
 }
 
-fn block_on<T: Send, F: Future<Output = Result<T, String>>>(
+fn block_on<T: Send, F: Future<Output = anyhow::Result<T>>>(
     task: impl FnOnce() -> F + Send,
-) -> Result<T, String> {
+) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|why| format!("cannot start a runtime: {why}"))?;
+        .map_err(|why| anyhow!("cannot start a runtime: {why}"))?;
     // The client pools connections per thread, and they die with this runtime. A thread of its own keeps a later
     // runtime from reusing them.
     thread::scope(|scope| {
@@ -94,7 +95,7 @@ async fn find(
     peers: &impl Peers,
     names: &impl Names,
     log: &Logger,
-) -> Result<Origin, String> {
+) -> anyhow::Result<Origin> {
     let discovery = &config.discovery;
     let found = if !discovery.endpoints.is_empty() {
         // The discovery service lists the other members after this member has registered.
@@ -102,38 +103,33 @@ async fn find(
     } else if !discovery.srv.is_empty() {
         srv::find(config, names, log).await
     } else {
-        InitialCluster::parse(&config.initial_cluster).map_err(String::from)
+        InitialCluster::parse(&config.initial_cluster).map_err(anyhow::Error::from)
     };
-    let initial = found.map_err(|why| format!("error setting up initial cluster: {why}"))?;
+    let initial = found.map_err(|why| anyhow!("error setting up initial cluster: {why}"))?;
     initial.urls_of(&config.name)?;
     if config.initial_cluster_state == "existing" {
         initial.check_urls_differ("initial")?;
         if !discovery.endpoints.is_empty() {
-            return Err(
-                "discovery URL should not be set when joining existing initial cluster".into()
-            );
+            bail!("discovery URL should not be set when joining existing initial cluster");
         }
         return running::join(config, &initial, peers, names, log).await;
     }
     let advertised = &config.initial_advertise_peer_urls;
-    resolver(names, log)
-        .check_advertised(&initial, &config.name, advertised)
-        .await
-        .map_err(|e| e.to_string())?;
+    resolver(names, log).check_advertised(&initial, &config.name, advertised).await?;
     initial.check_urls_differ("initial")?;
     found_cluster(config, &initial, peers, log).await
 }
 
 /// The members with the ids that they have in a new cluster, by name.
-fn founders(initial: &InitialCluster, token: &str) -> Result<Vec<Member>, String> {
+fn founders(initial: &InitialCluster, token: &str) -> anyhow::Result<Vec<Member>> {
     let mut founders: Vec<Member> = Vec::new();
     for (name, urls) in initial.iter() {
         let member = Member::new(name, &urls::strings(urls), token, None);
         if founders.iter().any(|known| known.id == member.id) {
-            return Err(format!("member exists with identical ID {:x}: {name}", member.id));
+            bail!("member exists with identical ID {:x}: {name}", member.id);
         }
         if member.id == 0 {
-            return Err("cannot use 0 as member id".to_owned());
+            bail!("cannot use 0 as member id");
         }
         founders.push(member);
     }
@@ -146,7 +142,7 @@ async fn found_cluster(
     initial: &InitialCluster,
     peers: &impl Peers,
     log: &Logger,
-) -> Result<Origin, String> {
+) -> anyhow::Result<Origin> {
     let discovery = &config.discovery;
     let discovers = !discovery.endpoints.is_empty();
     let token = if discovers { &discovery.token } else { &config.initial_cluster_token };
@@ -157,7 +153,7 @@ async fn found_cluster(
     }
     let found = registry::join(discovery, us.id, initial, log).await;
     let initial = found.map_err(|why| {
-        let why = format!("failed to join discovery cluster ({why})");
+        let why = anyhow!("failed to join discovery cluster ({why})");
         log_warn!(
             log,
             "failed to bootstrap; discovery token was already used",
@@ -173,9 +169,9 @@ async fn found_cluster(
     Ok(Origin::Founded { us, others })
 }
 
-fn take_ours(mut founders: Vec<Member>, name: &str) -> Result<(Member, Vec<Member>), String> {
+fn take_ours(mut founders: Vec<Member>, name: &str) -> anyhow::Result<(Member, Vec<Member>)> {
     let at = founders.iter().position(|member| member.name == name);
-    let at = at.ok_or_else(|| format!("the initial cluster has no member {name:?}"))?;
+    let at = at.ok_or_else(|| anyhow!("the initial cluster has no member {name:?}"))?;
     Ok((founders.remove(at), founders))
 }
 
@@ -187,7 +183,7 @@ async fn check_never_bootstrapped(
     others: &[Member],
     peers: &impl Peers,
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let urls = initial.urls_of_others(&config.name);
     let answers =
         join_all(urls.iter().map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
@@ -196,11 +192,14 @@ async fn check_never_bootstrapped(
     let known =
         |running: &&ask::Running| running.members.iter().any(|m| m.id == us.id && m.has_run());
     if let Some(running) = answers.iter().find(known) {
-        return Err(format!(
+        bail!(
             "member {:x} has already been bootstrapped: {} has it in cluster {:x}, and its data is not in \
              {}. Remove it from the cluster, add it again, and start it with --initial-cluster-state=existing",
-            us.id, running.source_url, running.cluster, config.data_dir
-        ));
+            us.id,
+            running.source_url,
+            running.cluster,
+            config.data_dir
+        );
     }
     let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
     let cluster = cluster_id(&founders);
@@ -226,31 +225,35 @@ async fn check_never_bootstrapped(
 /// Fails if a running cluster has added this member with `MemberAdd`. An added member is matched by
 /// peer URL: its id differs from the id derived from the flags, and it has no name until it has
 /// run.
-fn check_not_added(us: &Member, running: &ask::Running) -> Result<(), String> {
+fn check_not_added(us: &Member, running: &ask::Running) -> anyhow::Result<()> {
     let is_us = |m: &&Member| m.peer_urls.iter().any(|url| us.peer_urls.contains(url));
     let Some(added) = running.members.iter().filter(is_us).find(|m| !m.is_started()) else {
         return Ok(());
     };
-    Err(format!(
+    Err(anyhow!(
         "--initial-cluster-state=existing is missing: {} has added the peer URL of this member to cluster {:x}, as \
          member {:x}",
-        running.source_url, running.cluster, added.id
+        running.source_url,
+        running.cluster,
+        added.id
     ))
 }
 
 /// Fails if this member was removed: it was an initial member of the running cluster, and is no
 /// longer listed.
-fn check_not_removed(us: &Member, running: &ask::Running) -> Result<(), String> {
+fn check_not_removed(us: &Member, running: &ask::Running) -> anyhow::Result<()> {
     // A member list is incomplete until the bootstrap entries are applied. Members publish their
     // client URLs only after those entries.
     let is_complete = running.members.iter().any(Member::has_run);
     if !is_complete || running.members.iter().any(|member| member.id == us.id) {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "the member has been permanently removed from the cluster: {} no longer has member {:x} in cluster {:x}. Add \
          it again, and start it with --initial-cluster-state=existing",
-        running.source_url, us.id, running.cluster
+        running.source_url,
+        us.id,
+        running.cluster
     ))
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use etch_client::{Client, Error, KeyValue, Tls};
 use etch_config::Discovery;
 use etch_net::InitialCluster;
@@ -36,7 +37,7 @@ pub(super) async fn join(
     id: u64,
     ours: &InitialCluster,
     log: &Logger,
-) -> Result<InitialCluster, String> {
+) -> anyhow::Result<InitialCluster> {
     let service = Service { discovery, id, log };
     let mut client = None;
     let mut tries = 0;
@@ -53,7 +54,7 @@ pub(super) async fn join(
                 log_info!(log, "discovery joined cluster successfully", "cluster" => cluster.to_string());
                 return Ok(cluster);
             }
-            Err(Failure::Permanent(why)) => return Err(why),
+            Err(Failure::Permanent(why)) => bail!(why),
             Err(Failure::Temporary(step, why)) => {
                 tries = MAX_BACKOFF_EXPONENT.min(tries + 1);
                 let pause = Duration::from_secs(1 << tries);
@@ -263,7 +264,6 @@ impl Registered {
     fn cluster(&self, size: usize) -> Result<InitialCluster, Failure> {
         let members: Vec<&str> = self.rows.iter().take(size).map(|row| row.2.as_str()).collect();
         InitialCluster::parse(&members.join(","))
-            .map_err(String::from)
             .map_err(|why| Failure::Permanent(format!("discovery: invalid peer URL: {why}")))
     }
 }

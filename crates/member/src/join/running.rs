@@ -4,6 +4,7 @@
 use std::future::ready;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_config::{Config, Url};
 use etch_net::{InitialCluster, Lookup, UrlResolver, same_texts};
 use etch_os::log_warn;
@@ -26,7 +27,7 @@ pub(super) async fn join(
     peers: &impl Peers,
     names: &impl Names,
     log: &Logger,
-) -> Result<Origin, String> {
+) -> anyhow::Result<Origin> {
     let resolver = resolver(names, log);
     let mut refusal = None;
     // Concurrently, so that a member that is down does not delay the others.
@@ -54,9 +55,10 @@ pub(super) async fn join(
         }
     }
     Err(refusal.unwrap_or_else(|| {
-        "cannot fetch cluster info from peer urls: could not retrieve cluster information from the \
-         given URLs"
-            .to_owned()
+        anyhow!(
+            "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
+             the given URLs"
+        )
     }))
 }
 
@@ -68,7 +70,7 @@ async fn accept(
     rest: impl Stream<Item = Running>,
     peers: &impl Peers,
     log: &Logger,
-) -> Result<Origin, String> {
+) -> anyhow::Result<Origin> {
     check_never_voted(config, us.id, &running)?;
     let learners = running.members.iter().filter(|member| member.is_learner).count();
     let others: Vec<Member> =
@@ -80,10 +82,10 @@ async fn accept(
     rest.iter().try_for_each(|list| check_never_voted(config, us.id, list))?;
     versions?;
     if i64::try_from(learners).unwrap_or(i64::MAX) > config.max_learners {
-        return Err(format!(
+        bail!(
             "membership: too many learner members in cluster: it has {learners}, and --max-learners is {}",
             config.max_learners
-        ));
+        );
     }
     if us.has_run() {
         log_warn!(
@@ -99,11 +101,11 @@ async fn accept(
 
 /// A voter that has lost its data could vote twice in a term, or for a candidate that lacks acknowledged writes. A
 /// learner, and a voter that has never run, have promised nothing.
-fn check_never_voted(config: &Config, us: u64, running: &Running) -> Result<(), String> {
+fn check_never_voted(config: &Config, us: u64, running: &Running) -> anyhow::Result<()> {
     if !running.members.iter().any(|m| m.id == us && m.has_run() && !m.is_learner) {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "member {us:x} has already been bootstrapped, and its data is not in {}: it has lost the log that it voted \
          on. Remove it from the cluster, add it again, and start it with the new entry",
         config.data_dir
@@ -117,15 +119,15 @@ async fn find_us(
     initial: &InitialCluster,
     running: &Running,
     resolver: &UrlResolver<impl Lookup>,
-) -> Result<Member, String> {
+) -> anyhow::Result<Member> {
     if running.members.is_empty() {
-        return Err(format!(
+        bail!(
             "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the \
              given URLs: {} knows none",
             running.source_url
-        ));
+        );
     }
-    let refused = |why: String| format!("error validating peerURLs {}: {why}", shown(running));
+    let refused = |why: String| anyhow!("error validating peerURLs {}: {why}", shown(running));
     let mut ours: Vec<(&str, &[Url])> = initial.iter().collect();
     if ours.len() != running.members.len() {
         return Err(refused(unequal(initial, running)));

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use anyhow::anyhow;
 use etch_config::{Config, Url, urls};
 use etch_net::InitialCluster;
 use etch_os::logging::Logger;
@@ -15,7 +16,7 @@ pub(super) async fn find(
     config: &Config,
     names: &impl Names,
     log: &Logger,
-) -> Result<InitialCluster, String> {
+) -> anyhow::Result<InitialCluster> {
     let discovery = &config.discovery;
     let mut found = Vec::new();
     let mut wrong = Vec::new();
@@ -48,9 +49,9 @@ pub(super) async fn find(
     }
     let cluster = InitialCluster::parse(&found.join(","))?;
     match (found.is_empty(), cluster.has(&config.name)) {
-        (true, _) if !wrong.is_empty() => Err(wrong),
+        (true, _) if !wrong.is_empty() => Err(anyhow!(wrong)),
         (_, true) => Ok(cluster),
-        (_, false) => Err(format!(
+        (_, false) => Err(anyhow!(
             "cannot find local etcd member {:?} in SRV records: {} lead to no address of \
              --initial-advertise-peer-urls={}",
             config.name,
@@ -66,7 +67,7 @@ async fn records(
     scheme: &str,
     service: &str,
     names: &impl Names,
-) -> Result<Vec<String>, String> {
+) -> anyhow::Result<Vec<String>> {
     let mut ours: Vec<(SocketAddr, &Url)> = Vec::new();
     for url in &config.initial_advertise_peer_urls {
         ours.push((resolve(url, names).await?, url));
@@ -88,7 +89,7 @@ async fn records(
         let url = format!("{scheme}://{}:{}", record.host_without_dot(), record.port);
         match ours.iter().find(|(known, _)| *known == address) {
             Some((_, own)) if own.scheme != scheme => {
-                wrong = Some(format!(
+                wrong = Some(anyhow!(
                     "bootstrap at {url} from DNS for {service} has scheme mismatch with expected peer {own}"
                 ));
             }
@@ -105,9 +106,9 @@ async fn records(
     }
 }
 
-async fn resolve(url: &Url, names: &impl Names) -> Result<SocketAddr, String> {
+async fn resolve(url: &Url, names: &impl Names) -> anyhow::Result<SocketAddr> {
     let host = url.split_host().filter(|_| !url.is_unix());
-    let (host, port) = host.ok_or_else(|| format!("{url} is no address that DNS could name"))?;
-    let port = port.parse().map_err(|why| format!("port of {url}: {why}"))?;
+    let (host, port) = host.ok_or_else(|| anyhow!("{url} is no address that DNS could name"))?;
+    let port = port.parse().map_err(|why| anyhow!("port of {url}: {why}"))?;
     names.address(host, port).await
 }

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
@@ -33,9 +34,11 @@ impl Answers {
 }
 
 impl Peers for Answers {
-    async fn get(&self, url: &str, path: &str, _: Duration) -> Result<Page, String> {
-        let (cluster, body) =
-            self.0.get(&format!("{url}{path}")).ok_or("connect: connection refused")?;
+    async fn get(&self, url: &str, path: &str, _: Duration) -> anyhow::Result<Page> {
+        let (cluster, body) = self
+            .0
+            .get(&format!("{url}{path}"))
+            .ok_or_else(|| anyhow!("connect: connection refused"))?;
         Ok(Page { cluster: cluster.clone(), body: Bytes::from(body.clone()) })
     }
 }
@@ -70,14 +73,14 @@ fn run<T>(task: impl Future<Output = T>) -> T {
 struct Changing(Answers, Answers, OnceCell<Instant>);
 
 impl Peers for Changing {
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String> {
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page> {
         let is_early = self.2.get_or_init(Instant::now).elapsed() < Duration::from_secs(2);
         (if is_early { &self.0 } else { &self.1 }).get(url, path, timeout).await
     }
 }
 
 fn search_among(config: &Config, peers: &impl Peers, names: &Table) -> Result<Origin, String> {
-    run(find(config, peers, names, &Logger::bootstrap()))
+    run(find(config, peers, names, &Logger::bootstrap())).map_err(|why| why.to_string())
 }
 
 fn search(config: &Config, peers: &impl Peers) -> Result<Origin, String> {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_config::tls::{event_logger, peer_options};
 use etch_config::{Config, urls};
 use etch_net::{DialOptions, Route};
@@ -29,15 +30,15 @@ pub struct MemberDialer {
 ///
 /// # Errors
 /// A file of certificates cannot be used.
-pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
-    let tls = peer_options(config).map_err(|e| e.to_string())?;
+pub fn dialer(config: &Config, log: &Logger) -> anyhow::Result<Arc<MemberDialer>> {
+    let tls = peer_options(config)?;
     let skip_verify = config.peer_tls.is_self_signed();
     // With SRV discovery and no trusted CA file, certificates are verified against the discovery domain.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();
     let server_name = if by_domain { config.discovery.srv.clone() } else { String::new() };
     let options = PeerClientOptions { tls, server_name, skip_verify };
     let tls = Connector::new(options, event_logger("peer client", log))
-        .map_err(|why| format!("peer TLS: {why}"))?;
+        .map_err(|why| anyhow!("peer TLS: {why}"))?;
     let local = config.member_local_address();
     if config.feature_gates.enabled("SetMemberLocalAddr") {
         let advertised = urls::strings(&config.initial_advertise_peer_urls);

@@ -7,6 +7,7 @@ mod settings;
 
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
@@ -56,7 +57,7 @@ impl<'a> Startup<'a> {
         // itself.
         if !is_new || config.mode().joins_by_itself() {
             check_not_marked(&recovery, disk.as_ref())
-                .map_err(|why| StartError::Damaged(StartFailure::new(why, None)))?;
+                .map_err(|why| StartError::Damaged(StartFailure::new(why.to_string(), None)))?;
         }
         let dialer = peers::dialer(config, log)?;
         Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
@@ -73,7 +74,7 @@ impl<'a> Startup<'a> {
     /// alone first calls `check_alone`, which fails if a running cluster has it already.
     pub fn recover(
         mut self,
-        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
+        check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> Result<Stopped<'a>, StartError> {
         let recovered = self.open(&check_alone)?;
         let recovery = &self.recovery;
@@ -108,7 +109,7 @@ impl<'a> Startup<'a> {
 
     fn open(
         &mut self,
-        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
+        check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> Result<Recovered, StartError> {
         if self.recovery.joins.is_some() {
             if !self.recovery.is_empty(self.disk.as_ref()) {
@@ -124,15 +125,14 @@ impl<'a> Startup<'a> {
         let may_force = |identity: Identity, others: &[MemberRow]| {
             let client = Client::new(self.dialer.clone());
             join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
-                .map_err(anyhow::Error::msg)
         };
         self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
     }
 
     fn find_cluster(
         &mut self,
-        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
-    ) -> Result<(), String> {
+        check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
                 // Check before creating the data directory, which would prevent joining an existing
@@ -150,10 +150,10 @@ impl<'a> Startup<'a> {
     }
 }
 
-fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), String> {
+fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> anyhow::Result<()> {
     outsider::check_not_diverged(&recovery.snap_dir)?;
     let Some(why) = recovery.marked(disk) else { return Ok(()) };
-    Err(format!(
+    Err(anyhow!(
         "the data of this member is marked as damaged: {why}. With --auto-join the member replaces itself. To use the \
          data all the same, delete {}",
         recovery.member_dir().join(REPLACE).display()

@@ -131,9 +131,9 @@ impl<'a> Stopped<'a> {
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the
     /// returned tasks, and halt the member if this fails.
-    pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> Result<(Running, ClusterTasks), String> {
+    pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> anyhow::Result<(Running, ClusterTasks)> {
         let Self { member, config, node, log_writer, committer, received } = self;
-        let compaction = config.auto_compaction().map_err(|e| e.to_string())?;
+        let compaction = config.auto_compaction()?;
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let config = config.clone();
@@ -169,7 +169,7 @@ fn spawn_threads(
     log_writer: LogWriter,
     committer: Committer,
     mailboxes: &[Arc<Mailbox>],
-) -> Result<(Arc<SharedDriver>, [Finished; 5]), String> {
+) -> anyhow::Result<(Arc<SharedDriver>, [Finished; 5])> {
     let Member { lifecycle, metrics, peers: Peers { transport, .. }, .. } = &**member;
     let context = || Context {
         identity: member.identity,

@@ -20,7 +20,7 @@ pub fn disk(config: &Config) -> Arc<dyn Disk> {
 }
 
 /// The paths of the member's files, and the options to open them with.
-pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, String> {
+pub fn recovery(config: &Config, memory: MemoryShares) -> anyhow::Result<Recovery> {
     let member_dir = Path::new(&config.data_dir).join("member");
     let wal_dir = if config.wal_dir.is_empty() {
         member_dir.join("wal")
@@ -53,7 +53,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
         state: StateConfig {
             quota_bytes: u64::try_from(config.quota()).unwrap_or(0),
             leases: LessorConfig {
-                min_ttl: i64::try_from(min_ttl).map_err(|e| e.to_string())?,
+                min_ttl: i64::try_from(min_ttl)?,
                 checkpoint_interval_ms: checkpoints.then_some(5 * 60 * 1000),
                 ..LessorConfig::default()
             },

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_archive::{Archive, Maintainer, Member as _, Operation, Settings, Uploader};
 use etch_archive_store::{Access, Cancel};
 use etch_auto_join::health;
@@ -64,7 +65,7 @@ struct Worker {
 
 impl Archiver {
     /// Starts the threads if the flags ask for an archive. It sends no request to the store.
-    pub fn start(config: &Config, server: &Arc<Shared>) -> Result<Option<Self>, String> {
+    pub fn start(config: &Config, server: &Arc<Shared>) -> anyhow::Result<Option<Self>> {
         if !config.archive.is_on() {
             return Ok(None);
         }
@@ -72,7 +73,7 @@ impl Archiver {
         let progress = Arc::<etch_archive::Shared>::default();
         let context = Arc::new(Context {
             server: Arc::downgrade(server),
-            access: Access::new(&config.archive.store).map_err(|e| e.to_string())?,
+            access: Access::new(&config.archive.store)?,
             settings: settings(config, server)?,
             progress: Arc::clone(&progress),
             memory_limit: config.memory_limit,
@@ -109,8 +110,8 @@ impl Archiver {
     fn spawn(
         &mut self,
         name: &str,
-        work: fn(&Context, &Source<'_>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        work: fn(&Context, &Source<'_>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let (context, (sender, running)): (_, (Sender<()>, _)) =
             (Arc::clone(&self.context), mpsc::channel());
         let body = move || {
@@ -120,7 +121,7 @@ impl Archiver {
             let run = || Source::new(&context).and_then(|source| work(&context, &source));
             while !context.cancel.is_canceled()
                 && let Err(why) = catch_unwind(AssertUnwindSafe(run))
-                    .unwrap_or_else(|_| Err("its thread has panicked".into()))
+                    .unwrap_or_else(|_| Err(anyhow!("its thread has panicked")))
             {
                 if let Some(server) = context.server.upgrade() {
                     log_error!(server.member.log, "the archive cannot be written", "error" => why);
@@ -128,7 +129,7 @@ impl Archiver {
                 thread::park_timeout(RESTART_PAUSE);
             }
         };
-        let handle = Builder::new().name(name.into()).spawn(body).map_err(|why| why.to_string())?;
+        let handle = Builder::new().name(name.into()).spawn(body)?;
         self.threads.push(Worker { handle, running });
         Ok(())
     }
@@ -159,7 +160,7 @@ impl Drop for Archiver {
 impl Context {
     /// Opens the archive once the member has published its attributes, since that log entry
     /// identifies the member's history. Returns `None` if the archiver stops first.
-    fn open(&self) -> Result<Option<Archive>, String> {
+    fn open(&self) -> anyhow::Result<Option<Archive>> {
         let is_published = |server: Arc<Shared>| server.member.lifecycle.progress().is_published;
         while !self.server.upgrade().is_some_and(is_published) {
             if self.cancel.is_canceled() || self.is_finishing.load(Ordering::Acquire) {
@@ -167,13 +168,13 @@ impl Context {
             }
             thread::park_timeout(MARK_INTERVAL);
         }
-        self.access.open(&self.cancel).map(Some).map_err(|e| e.to_string())
+        self.access.open(&self.cancel).map(Some)
     }
 }
 
 /// Runs the uploader. The thread keeps normal priority: its work is proportional to the write rate,
 /// and entries that are not yet uploaded would be lost with the cluster.
-fn upload(context: &Context, source: &Source<'_>) -> Result<(), String> {
+fn upload(context: &Context, source: &Source<'_>) -> anyhow::Result<()> {
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut uploader =
         Uploader::new(archive, context.settings.clone(), Arc::clone(&context.progress));
@@ -188,7 +189,7 @@ fn upload(context: &Context, source: &Source<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn maintain(context: &Context, source: &Source<'_>) -> Result<(), String> {
+fn maintain(context: &Context, source: &Source<'_>) -> anyhow::Result<()> {
     low_priority::lower();
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut maintainer =
@@ -199,7 +200,7 @@ fn maintain(context: &Context, source: &Source<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn settings(config: &Config, server: &Shared) -> Result<Settings, String> {
+fn settings(config: &Config, server: &Shared) -> anyhow::Result<Settings> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let files = start::recovery(config, MemoryShares::UNLIMITED)?;
     Ok(Settings {

@@ -40,10 +40,10 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(context: &'a Context) -> Result<Self, String> {
+    pub fn new(context: &'a Context) -> anyhow::Result<Self> {
         let clock =
             context.server.upgrade().map_or_else(Clock::start, |server| server.member.clock);
-        let runtime = Builder::new_current_thread().build().map_err(|why| why.to_string())?;
+        let runtime = Builder::new_current_thread().build()?;
         Ok(Self { context, clock, runtime, logged: Default::default() })
     }
 

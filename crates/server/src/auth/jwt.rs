@@ -8,13 +8,14 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use etch_state::auth::AuthInfo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::keys::{Algorithm, Keys};
+use super::keys::{Algorithm, Keys, SignError};
 
 /// The lifetime of a token without the option `ttl`.
 const DEFAULT_TTL_SECONDS: f64 = 300.0;
@@ -36,15 +37,15 @@ impl std::fmt::Debug for Jwt {
 }
 
 /// Parses the options that follow the token type in `--auth-token`. Each may occur once.
-pub fn options(text: &str) -> Result<Vec<(&str, &str)>, String> {
+pub fn options(text: &str) -> anyhow::Result<Vec<(&str, &str)>> {
     let mut options: Vec<(&str, &str)> = Vec::new();
     for option in text.split(',').skip(1) {
         let mut parts = option.split('=');
         let (Some(name), Some(value), None) = (parts.next(), parts.next(), parts.next()) else {
-            return Err(BAD_OPTIONS.to_owned());
+            bail!(BAD_OPTIONS);
         };
         if options.iter().any(|(known, _)| *known == name) {
-            return Err(BAD_OPTIONS.to_owned());
+            bail!(BAD_OPTIONS);
         }
         options.push((name, value));
     }
@@ -53,7 +54,7 @@ pub fn options(text: &str) -> Result<Vec<(&str, &str)>, String> {
 
 impl Jwt {
     /// Creates a signer and verifier from the `--auth-token` options, and reads the key files.
-    pub fn open(options: &[(&str, &str)]) -> Result<Self, String> {
+    pub fn open(options: &[(&str, &str)]) -> anyhow::Result<Self> {
         let option = |name: &str| {
             options.iter().find(|(n, _)| *n == name).map(|(_, v)| *v).filter(|v| !v.is_empty())
         };
@@ -61,7 +62,7 @@ impl Jwt {
             None => DEFAULT_TTL_SECONDS,
             Some(text) => {
                 let nanos = etch_gotext::parse_duration(text)
-                    .map_err(|why| format!("{BAD_OPTIONS}: ttl: {why}"))?;
+                    .map_err(|why| anyhow!("{BAD_OPTIONS}: ttl: {why}"))?;
                 nanos as f64 / 1e9
             }
         };
@@ -69,7 +70,7 @@ impl Jwt {
             None => Ok(None),
             Some(path) => std::fs::read(path)
                 .map(Some)
-                .map_err(|e| format!("{BAD_OPTIONS}: {name}: {path}: {e}")),
+                .map_err(|e| anyhow!("{BAD_OPTIONS}: {name}: {path}: {e}")),
         };
         let public = read("pub-key")?;
         let private = read("priv-key")?;
@@ -83,16 +84,16 @@ impl Jwt {
         private: Option<&[u8]>,
         public: Option<&[u8]>,
         ttl_seconds: f64,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let algorithm = Algorithm::named(method).ok_or_else(|| {
-            format!("{BAD_OPTIONS}: sign-method: auth: invalid auth signature method")
+            anyhow!("{BAD_OPTIONS}: sign-method: auth: invalid auth signature method")
         })?;
         let keys = Keys::new(algorithm, private, public)?;
         Ok(Self { algorithm, keys, ttl_seconds })
     }
 
     /// Signs a token for a user at an auth revision. The error text is etcd's.
-    pub fn sign(&self, user: &str, revision: u64, now_seconds: f64) -> Result<String, String> {
+    pub fn sign(&self, user: &str, revision: u64, now_seconds: f64) -> Result<String, SignError> {
         let header = json!({"alg": self.algorithm.name(), "typ": "JWT"});
         let exp = (now_seconds + self.ttl_seconds).floor() as i64;
         let claims = json!({"exp": exp, "revision": revision, "username": user});
@@ -325,16 +326,19 @@ ybEZknygoNYW8/96PQIDAQAB
             let keys = Keys::new(algorithm, None, Some(&public)).unwrap();
             let verifier = Jwt { algorithm, keys, ttl_seconds: 60.0 };
             assert!(verifier.verify(&token, 1.0).is_ok());
-            let refused = verifier.sign("ann", 7, 0.0).unwrap_err();
+            let refused = verifier.sign("ann", 7, 0.0).unwrap_err().to_string();
             assert_eq!(refused, "auth: token signing attempted with verify-only key");
         }
         assert!(Keys::new(algorithm, Some(&private), Some(&public)).is_ok());
         let other = super::tests::private("RS256");
         let mismatch = Keys::new(algorithm, Some(&other), Some(&public)).err();
-        assert_eq!(mismatch.unwrap(), "auth: public and private keys don't match");
-        assert_eq!(Keys::new(algorithm, None, None).err().unwrap(), "auth: missing key data");
+        assert_eq!(mismatch.unwrap().to_string(), "auth: public and private keys don't match");
+        assert_eq!(
+            Keys::new(algorithm, None, None).err().unwrap().to_string(),
+            "auth: missing key data"
+        );
         assert!(Keys::new(algorithm, Some(b"nonsense"), None).is_err());
-        let short = Keys::new(algorithm, None, Some(SHORT.as_bytes())).err().unwrap();
+        let short = Keys::new(algorithm, None, Some(SHORT.as_bytes())).err().unwrap().to_string();
         assert!(short.ends_with("an RSA key needs 2048 bits or more"), "{short}");
     }
 
@@ -342,9 +346,11 @@ ybEZknygoNYW8/96PQIDAQAB
     fn options_come_once_and_with_a_value() {
         assert_eq!(options("jwt,a=b,c=").unwrap(), [("a", "b"), ("c", "")]);
         for bad in ["jwt,a", "jwt,a=b=c", "jwt,a=b,a=c", "jwt,"] {
-            assert_eq!(options(bad), Err(BAD_OPTIONS.to_owned()), "{bad}");
+            assert_eq!(options(bad).unwrap_err().to_string(), BAD_OPTIONS, "{bad}");
         }
-        let open = |options: &[(&str, &str)]| Jwt::open(options).err().unwrap_or_default();
+        let open = |options: &[(&str, &str)]| {
+            Jwt::open(options).err().map(|why| why.to_string()).unwrap_or_default()
+        };
         assert!(open(&[]).contains("invalid auth signature method"));
         assert!(open(&[("sign-method", "none")]).contains("invalid auth signature method"));
         assert!(open(&[("sign-method", "RS256")]).contains("missing key data"));

@@ -1,7 +1,8 @@
 //! The keys for signed tokens, read from PEM files.
 
+use anyhow::{anyhow, bail};
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
-use aws_lc_rs::error::KeyRejected;
+use aws_lc_rs::error::{KeyRejected, Unspecified};
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::PublicEncryptingKey;
@@ -9,6 +10,17 @@ use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, ParsedPublicKey,
     RsaEncoding, RsaKeyPair, VerificationAlgorithm,
 };
+
+/// The reason why a token cannot be signed. The messages are those of etcd.
+#[derive(Debug, thiserror::Error)]
+pub enum SignError {
+    /// The member has only the public key.
+    #[error("auth: token signing attempted with verify-only key")]
+    VerifyOnly,
+    /// The cryptography library has failed.
+    #[error(transparent)]
+    Failed(#[from] Unspecified),
+}
 
 /// How an algorithm signs.
 #[derive(Clone, Copy)]
@@ -95,7 +107,6 @@ pub struct Signer(Private);
 
 const MISSING: &str = "auth: missing key data";
 const MISMATCH: &str = "auth: public and private keys don't match";
-const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 
 impl Keys {
     /// Parses the contents of the key files.
@@ -103,11 +114,11 @@ impl Keys {
         algorithm: Algorithm,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let filled = |file: Option<&[u8]>| file.is_some_and(|bytes| !bytes.is_empty());
         let (method, verify) = match &algorithm.0.kind {
             Kind::Secret(hash) => {
-                let secret = private.filter(|_| filled(private)).ok_or(MISSING)?;
+                let secret = private.filter(|_| filled(private)).ok_or_else(|| anyhow!(MISSING))?;
                 return Ok(Self::Secret(Box::new(hmac::Key::new(**hash, secret))));
             }
             Kind::Pair(method, verify) => (*method, *verify),
@@ -117,23 +128,23 @@ impl Keys {
             .map(|file| parse_public(method, verify, file))
             .transpose()?;
         let Some(private) = private.filter(|_| filled(private)) else {
-            return Ok(Self::Pair(None, given.ok_or(MISSING)?));
+            return Ok(Self::Pair(None, given.ok_or_else(|| anyhow!(MISSING))?));
         };
         let signer = Signer::parse(method, private)?;
         let own = ParsedPublicKey::new(verify, signer.public_key())
-            .map_err(|e| format!("the private key is of no use: {e}"))?;
+            .map_err(|e| anyhow!("the private key is of no use: {e}"))?;
         if given.is_some_and(|given| !same(&given, &own)) {
-            return Err(MISMATCH.to_owned());
+            bail!(MISMATCH);
         }
         Ok(Self::Pair(Some(Box::new(signer)), own))
     }
 
-    /// A signature of the message.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
+    /// Signs the message.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError> {
         match self {
             Self::Secret(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
             Self::Pair(Some(signer), _) => signer.sign(message),
-            Self::Pair(None, _) => Err(VERIFY_ONLY.to_owned()),
+            Self::Pair(None, _) => Err(SignError::VerifyOnly),
         }
     }
 
@@ -148,10 +159,10 @@ impl Keys {
 }
 
 impl Signer {
-    fn parse(method: Method, file: &[u8]) -> Result<Self, String> {
-        let pem = pem::parse(file).map_err(|e| format!("the private key's file: {e}"))?;
+    fn parse(method: Method, file: &[u8]) -> anyhow::Result<Self> {
+        let pem = pem::parse(file).map_err(|e| anyhow!("the private key's file: {e}"))?;
         let der = pem.contents();
-        let refused = |e: KeyRejected| format!("the private key is refused: {}", explain(e));
+        let refused = |e: KeyRejected| anyhow!("the private key is refused: {}", explain(e));
         let private = match method {
             Method::Rsa(encoding) => {
                 let key = RsaKeyPair::from_pkcs8(der).or_else(|_| RsaKeyPair::from_der(der));
@@ -173,16 +184,16 @@ impl Signer {
         }
     }
 
-    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignError> {
         let random = SystemRandom::new();
         match &self.0 {
             Private::Rsa(key, encoding) => {
                 let mut signature = vec![0; key.public_modulus_len()];
-                key.sign(*encoding, &random, message, &mut signature).map_err(|e| e.to_string())?;
+                key.sign(*encoding, &random, message, &mut signature)?;
                 Ok(signature)
             }
             Private::Ec(key) => {
-                let signature = key.sign(&random, message).map_err(|e| e.to_string())?;
+                let signature = key.sign(&random, message)?;
                 Ok(signature.as_ref().to_vec())
             }
             Private::Ed(key) => Ok(key.sign(message).as_ref().to_vec()),
@@ -195,18 +206,18 @@ fn parse_public(
     method: Method,
     verify: &'static dyn VerificationAlgorithm,
     file: &[u8],
-) -> Result<ParsedPublicKey, String> {
-    let pem = pem::parse(file).map_err(|e| format!("the public key's file: {e}"))?;
+) -> anyhow::Result<ParsedPublicKey> {
+    let pem = pem::parse(file).map_err(|e| anyhow!("the public key's file: {e}"))?;
     let key = if pem.tag() == "CERTIFICATE" && !matches!(method, Method::Ed) {
-        etch_tls::public_key(pem.contents()).map_err(|e| format!("the public key's file: {e}"))?
+        etch_tls::public_key(pem.contents()).map_err(|e| anyhow!("the public key's file: {e}"))?
     } else {
         pem.contents().to_vec()
     };
-    let refused = |e: KeyRejected| format!("the public key is refused: {}", explain(e));
+    let refused = |e: KeyRejected| anyhow!("the public key is refused: {}", explain(e));
     let key = ParsedPublicKey::new(verify, &key).map_err(refused)?;
     if matches!(method, Method::Rsa(_)) {
         // The library checks the key's size only when it verifies. Fail now instead of refusing every token.
-        let der: PublicKeyX509Der<'_> = key.as_der().map_err(|e| e.to_string())?;
+        let der: PublicKeyX509Der<'_> = key.as_der()?;
         PublicEncryptingKey::from_der(der.as_ref()).map_err(refused)?;
     }
     Ok(key)

@@ -7,6 +7,7 @@ mod known;
 pub mod password;
 mod throttle;
 
+use anyhow::bail;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etch_config::Config;
 use etch_member::thread_group::ThreadGroup;
@@ -44,7 +45,7 @@ const PREFIX_LEN: usize = 16;
 
 impl Guard {
     /// Sets up authentication from the flags, and reads the key files.
-    pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> Result<Self, String> {
+    pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> anyhow::Result<Self> {
         let options = jwt::options(&config.auth_token)?;
         let tokens = match config.auth_token.split(',').next().unwrap_or_default() {
             "simple" => TokenKind::Simple,
@@ -56,7 +57,7 @@ impl Guard {
                 TokenKind::Jwt(Box::new(Jwt::open(&options)?))
             }
             "" => TokenKind::None,
-            _ => return Err(jwt::BAD_OPTIONS.to_owned()),
+            _ => bail!(jwt::BAD_OPTIONS),
         };
         if !Passwords::is_cost(config.bcrypt_cost) {
             log_warn!(log, "use default bcrypt cost instead of the invalid given cost", "given-cost" => config.bcrypt_cost);

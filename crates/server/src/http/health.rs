@@ -7,11 +7,10 @@ use etch_os::{log_debug, log_error, log_warn};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
-use super::pages::{Alarm, Member, Site, error, guessed_text, text, wrong_method};
+use super::pages::{Alarm, CheckError, Member, Site, error, guessed_text, text, wrong_method};
 use super::query;
 
 const GOOD: &str = r#"{"health":"true","reason":""}"#;
-const TIMED_OUT: &str = "etcdserver: request timed out";
 
 /// One check of `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,18 +120,18 @@ impl<M: Member> Site<M> {
             return Some("RAFT NO LEADER".to_owned());
         }
         let why = self.read(serializable).await.err()?;
-        log_warn!(self.log, "serving /health false; Range fails", "error" => why);
+        log_warn!(self.log, "serving /health false; Range fails", "error" => why.to_string());
         Some(format!("RANGE ERROR:{why}"))
     }
 
-    async fn read(&self, serializable: bool) -> Result<(), String> {
+    async fn read(&self, serializable: bool) -> Result<(), CheckError> {
         if serializable {
             return self.member.serializable_read();
         }
         let read = self.member.linearizable_read();
         match tokio::time::timeout(self.settings.read_timeout, read).await {
             Ok(result) => result,
-            Err(_) => Err(TIMED_OUT.to_owned()),
+            Err(_) => Err(CheckError::TimedOut),
         }
     }
 
@@ -209,16 +208,16 @@ impl<M: Member> Site<M> {
         }
     }
 
-    async fn check(&self, check: Check) -> Result<(), String> {
+    async fn check(&self, check: Check) -> Result<(), CheckError> {
         match check {
             Check::DataCorruption if self.member.alarms().contains(&Alarm::Corrupt) => {
-                Err("alarm activated: CORRUPT".to_owned())
+                Err(CheckError::CorruptAlarm)
             }
             // Fail only if the member refuses clients. A damaged member whose clients no other
             // member can take over must stay in its load balancer's pool.
             Check::DataCorruption => match self.member.serving() {
                 Serving::Outvoted | Serving::Damaged => {
-                    Err(format!("damaged: {}", self.member.damage().unwrap_or_default()))
+                    Err(CheckError::Damaged(self.member.damage().unwrap_or_default()))
                 }
                 // The other checks cover these states.
                 Serving::Removed
@@ -228,9 +227,7 @@ impl<M: Member> Site<M> {
                 | Serving::Leaderless
                 | Serving::Ready => Ok(()),
             },
-            Check::NonLearner if self.member.is_learner() => {
-                Err("not supported for learner".to_owned())
-            }
+            Check::NonLearner if self.member.is_learner() => Err(CheckError::Learner),
             Check::NonLearner => Ok(()),
             // A replica still reports a leader while it briefly switches to another source, and so
             // stays ready.
@@ -241,10 +238,12 @@ impl<M: Member> Site<M> {
                 if self.member.leader() == 0
                     && self.join.as_ref().is_some_and(|join| !join.config.mode().is_member()) =>
             {
-                Err(etch_api::Error::NoLeader.message().to_owned())
+                Err(CheckError::NoReadIndex(etch_api::Error::NoLeader))
             }
             Check::AutoJoin | Check::Replica => match &self.join {
-                Some(join) if !join.report.borrow().is_ready => Err(join.describe()),
+                Some(join) if !join.report.borrow().is_ready => {
+                    Err(CheckError::NotReady(join.describe()))
+                }
                 _ => Ok(()),
             },
             Check::SerializableRead => self.read(true).await,

@@ -22,6 +22,32 @@ use serde::Serialize;
 use super::query;
 use crate::process::join_state::JoinState;
 
+/// The reason why a health check has failed. The message is part of the response.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CheckError {
+    /// The cluster has the alarm CORRUPT.
+    #[error("alarm activated: CORRUPT")]
+    CorruptAlarm,
+    /// The member refuses clients because of the described damage.
+    #[error("damaged: {0}")]
+    Damaged(String),
+    /// The member is a learner.
+    #[error("not supported for learner")]
+    Learner,
+    /// A process with `--auto-join`, `--observer` or `--replica-of` waits for the given reason.
+    #[error("{0}")]
+    NotReady(String),
+    /// The member cannot get a read index, for example because it has no leader.
+    #[error("{}", .0.message())]
+    NoReadIndex(etch_api::Error),
+    /// The read of the local store has failed with the given message.
+    #[error("{0}")]
+    ReadFailed(String),
+    /// The read has not finished in time.
+    #[error("etcdserver: request timed out")]
+    TimedOut,
+}
+
 /// An active alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
@@ -81,9 +107,9 @@ pub trait Member {
     /// The active alarms of all members.
     fn alarms(&self) -> Vec<Alarm>;
     /// Tries a read of the local store.
-    fn serializable_read(&self) -> Result<(), String>;
+    fn serializable_read(&self) -> Result<(), CheckError>;
     /// Tries a linearizable read.
-    fn linearizable_read(&self) -> impl Future<Output = Result<(), String>>;
+    fn linearizable_read(&self) -> impl Future<Output = Result<(), CheckError>>;
     /// The cluster's version (`3.7.0`), once there is one.
     fn cluster_version(&self) -> Option<String>;
     /// The storage's version (`3.7.0`), if it is known.

@@ -9,7 +9,7 @@ use etch_member::inbox::{Command, answer_channel};
 use etch_member::serving::Serving;
 use etch_raft_node::RaftStatus;
 
-use super::pages;
+use super::pages::{self, CheckError};
 
 impl pages::Member for Arc<Member> {
     fn leader(&self) -> u64 {
@@ -46,14 +46,14 @@ impl pages::Member for Arc<Member> {
         alarms.list(AlarmType::None).iter().filter_map(shown).collect()
     }
 
-    fn serializable_read(&self) -> Result<(), String> {
+    fn serializable_read(&self) -> Result<(), CheckError> {
         let request =
             RangeRequest { key: Bytes::from_static(b"a"), limit: 1, ..RangeRequest::default() };
-        self.store.range(&request).map(drop).map_err(|e| e.to_string())
+        self.store.range(&request).map(drop).map_err(|e| CheckError::ReadFailed(e.to_string()))
     }
 
-    async fn linearizable_read(&self) -> Result<(), String> {
-        self.linearize().await.map_err(|e| e.message().to_owned())?;
+    async fn linearizable_read(&self) -> Result<(), CheckError> {
+        self.linearize().await.map_err(CheckError::NoReadIndex)?;
         self.serializable_read()
     }
 

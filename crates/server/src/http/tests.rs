@@ -13,7 +13,7 @@ use etch_raft_node::{Progress, RaftStatus};
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::pages::{Alarm, Member, MemberInfo};
+use super::pages::{Alarm, CheckError, Member, MemberInfo};
 use super::*;
 
 #[derive(Clone)]
@@ -21,9 +21,9 @@ struct Fake {
     leader: u64,
     learner: bool,
     alarms: Vec<Alarm>,
-    serializable: Result<(), String>,
+    serializable: Result<(), CheckError>,
     /// The result of a linearizable read. With `None`, the read never completes.
-    linearizable: Option<Result<(), String>>,
+    linearizable: Option<Result<(), CheckError>>,
     version: Option<&'static str>,
 }
 
@@ -49,11 +49,11 @@ impl Member for Fake {
         self.alarms.clone()
     }
 
-    fn serializable_read(&self) -> Result<(), String> {
+    fn serializable_read(&self) -> Result<(), CheckError> {
         self.serializable.clone()
     }
 
-    async fn linearizable_read(&self) -> Result<(), String> {
+    async fn linearizable_read(&self) -> Result<(), CheckError> {
         match &self.linearizable {
             Some(result) => result.clone(),
             None => std::future::pending().await,
@@ -189,7 +189,7 @@ async fn health_is_as_etcd_says_it() {
             r#"{"health":"true","reason":""}"#,
         ),
         (
-            Fake { linearizable: Some(Err("\"no\"".into())), ..HEALTHY },
+            Fake { linearizable: Some(Err(CheckError::ReadFailed("\"no\"".into()))), ..HEALTHY },
             "/health",
             503,
             "{\"health\":\"false\",\"reason\":\"RANGE ERROR:\\\"no\\\"\"}\n",
@@ -210,7 +210,7 @@ async fn health_is_as_etcd_says_it() {
         (HEALTHY, "/livez?verbose", 200, "[+]serializable_read ok\nok\n"),
         (Fake { leader: 0, linearizable: None, ..HEALTHY }, "/livez", 200, "ok\n"),
         (
-            Fake { serializable: Err("broken".into()), ..HEALTHY },
+            Fake { serializable: Err(CheckError::ReadFailed("broken".into())), ..HEALTHY },
             "/livez",
             503,
             "[-]serializable_read failed: broken\n\n",

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_archive::{Archive, Error, Mark, format_time};
 use etch_archive_store::{Access, Cancel};
 use etch_auto_join::{ArchiveEnd, ArchivedMoment};
@@ -36,14 +37,14 @@ pub fn archived_moment(
 }
 
 pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
-    look_up(join, move |archive| last(archive, cluster)).await
+    look_up(join, move |archive| last(archive, cluster)).await.map_err(|why| why.to_string())
 }
 
 /// Runs `query` on the archive, and gives up after [`TIMEOUT`].
 pub async fn look_up<T: Send + 'static>(
     join: &JoinState,
     query: impl FnOnce(&Archive) -> Result<T, Error> + Send + 'static,
-) -> Result<T, String> {
+) -> anyhow::Result<T> {
     let flags = join.config.archive.store.clone();
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
@@ -52,20 +53,17 @@ pub async fn look_up<T: Send + 'static>(
         let reader = Arc::clone(&join.archive_reader).lock_owned().await;
         let (sender, end) = oneshot::channel();
         let work = move || {
-            let archive = Access::new(&flags)
-                .and_then(|access| access.open(&cancel))
-                .map_err(|e| e.to_string());
-            let _ = sender
-                .send(archive.and_then(|archive| query(&archive).map_err(|why| why.to_string())));
+            let archive = Access::new(&flags).and_then(|access| access.open(&cancel));
+            let _ = sender.send(archive.and_then(|archive| Ok(query(&archive)?)));
             drop(reader);
         };
         // The thread is never joined: it may hang in a network file system, which must not keep a
         // recovery from stopping the member.
-        Builder::new().name("archive-end".into()).spawn(work).map_err(|why| why.to_string())?;
-        end.await.map_err(|why| why.to_string())?
+        Builder::new().name("archive-end".into()).spawn(work)?;
+        end.await?
     };
     let end = tokio::time::timeout(TIMEOUT, read).await;
-    end.unwrap_or_else(|_| Err("the store does not answer in time".into()))
+    end.unwrap_or_else(|_| Err(anyhow!("the store does not answer in time")))
 }
 
 fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error> {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use etch_config::{Config, Tls, Url, urls};
 use etch_gotext::os_error_text;
 use etch_member::start::{StartError, StartFailure};
@@ -60,7 +61,7 @@ fn clients(
     secure: &Secure,
     ports: &mut Vec<Binding>,
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let split = !config.listen_client_http_urls.is_empty();
     let client = if split { PortKind::Grpc } else { PortKind::Everything };
     let lists =
@@ -69,13 +70,13 @@ fn clients(
         warn_of_plain("client-url", urls, &config.client_tls, log);
         for url in urls.iter().filter(|url| url.is_tls()) {
             let Some(tls) = &secure.client else {
-                return Err(format!(
+                bail!(
                     "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} \
                      with HTTPS scheme"
-                ));
+                );
             };
             if kind != PortKind::Grpc && config.tls_min_version != "TLS1.3" {
-                etch_tls::check_http2(&tls.options().cipher_suites).map_err(|e| e.to_string())?;
+                etch_tls::check_http2(&tls.options().cipher_suites)?;
             }
         }
     }
@@ -113,7 +114,7 @@ fn add(
     url: &Url,
     kind: PortKind,
     tls: &Option<Arc<Acceptor>>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let same = |binding: &&mut Binding| {
         binding.url.is_unix() == url.is_unix()
             && binding.url.socket_path() == url.socket_path()
@@ -121,7 +122,7 @@ fn add(
     };
     let tls = if url.is_tls() { tls.clone() } else { None };
     match ports.iter_mut().find(same) {
-        Some(binding) if binding.kind != kind => Err(format!(
+        Some(binding) if binding.kind != kind => Err(anyhow!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
         )),
         Some(binding) => {

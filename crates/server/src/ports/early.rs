@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_config::Config;
 use etch_member::Member;
@@ -73,11 +74,11 @@ pub(super) fn serve_during<T, F: Future<Output = Option<Response<Bytes>>>>(
     task: impl Future<Output = T>,
     listeners: &[Arc<Listener>],
     handler: impl Fn(Request<Bytes>) -> F,
-) -> Result<T, String> {
+) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|why| format!("cannot start a runtime: {why}"))?;
+        .map_err(|why| anyhow!("cannot start a runtime: {why}"))?;
     Ok(runtime.block_on(async {
         let reader = Reader { handshakes: HandshakeLimiter::new(Bounds::default()), handler };
         let mut task = pin!(task);

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use etch_config::{Config, Url};
 use etch_member::cluster::outsider::{Caller, SoleFounder};
@@ -36,7 +37,7 @@ pub fn check_not_called(
     us: SoleFounder,
     listeners: &[Arc<Listener>],
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let Some(time) = listening_time(config) else { return Ok(()) };
     log_info!(log, "listening for members of an existing cluster before starting a new one", "timeout" => time);
     let found = RefCell::new(None);
@@ -53,12 +54,14 @@ pub fn check_not_called(
     let wait = async { tokio::time::timeout(time, called.notified()).await.ok() };
     early::serve_during(wait, listeners, handler)?;
     let Some(caller) = found.take() else { return Ok(()) };
-    Err(format!(
+    Err(anyhow!(
         "member {:x} has already been bootstrapped: {caller} has it in cluster {:x}, and its data is not in {}. \
          Remove it from the cluster, add it again, and start it on an empty directory with \
          --initial-cluster-state=existing. To begin a new cluster instead, stop the old members, or use another \
          --initial-cluster-token (also for the restore of a snapshot)",
-        us.identity.member, caller.cluster, config.data_dir
+        us.identity.member,
+        caller.cluster,
+        config.data_dir
     ))
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use etch_config::tls::{event_logger, options, peer_options, warn_of_checks};
 use etch_config::{Config, Tls, Url};
 use etch_os::logging::Logger;
@@ -20,8 +21,8 @@ pub struct Secure {
 
 impl Secure {
     /// Loads the certificate files, or generates them for auto TLS.
-    pub fn new(config: &Config, log: &Logger) -> Result<Secure, String> {
-        etch_tls::check_ciphers(&config.cipher_suites).map_err(|e| e.to_string())?;
+    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<Secure> {
+        etch_tls::check_ciphers(&config.cipher_suites)?;
         warn_of_checks(config, log);
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
             lists.iter().flat_map(|list| list.iter()).map(|url| url.host.clone()).collect()
@@ -34,9 +35,8 @@ impl Secure {
         ]);
         // As in etcd, a start does not fail for files that no port needs.
         let is_used = config.client_side_urls().any(Url::is_tls);
-        let of_peers =
-            Options { prefers_http1: true, ..peer_options(config).map_err(|e| e.to_string())? };
-        let of_clients = options(&config.client_tls, config).map_err(|e| e.to_string())?;
+        let of_peers = Options { prefers_http1: true, ..peer_options(config)? };
+        let of_clients = options(&config.client_tls, config)?;
         Ok(Secure {
             peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
@@ -52,7 +52,7 @@ fn side(
     is_used: bool,
     config: &Config,
     log: &Logger,
-) -> Result<Option<Arc<Acceptor>>, String> {
+) -> anyhow::Result<Option<Arc<Acceptor>>> {
     if tls.auto {
         if options.is_empty() {
             use_self_signed(name, &mut options, hosts, config, log)?;
@@ -73,7 +73,7 @@ fn side(
         return Ok(None);
     }
     let acceptor = Acceptor::new(options, event_logger(name, log))
-        .map_err(|why| format!("{name} TLS: {why}"))?;
+        .map_err(|why| anyhow!("{name} TLS: {why}"))?;
     Ok(Some(Arc::new(acceptor)))
 }
 
@@ -84,10 +84,10 @@ fn use_self_signed(
     hosts: &[String],
     config: &Config,
     log: &Logger,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let dir = Path::new(&config.data_dir).join("fixtures").join(name);
     let made = self_signed(&dir, hosts, config.self_signed_cert_validity)
-        .map_err(|why| format!("failed to get {name} self-signed certs: {why}"))?;
+        .map_err(|why| anyhow!("failed to get {name} self-signed certs: {why}"))?;
     made.apply_to(options);
     if let Some(end) = made.made_until {
         log_warn!(log, "automatically generate certificates", "certificate-validity-bound-not-after" => end);

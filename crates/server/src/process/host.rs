@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
@@ -29,7 +30,7 @@ pub trait Role: Sized {
     const THREAD: &'static str;
 
     /// Creates the role. An error aborts the server's startup.
-    fn new(host: Host, requests: Requests) -> Result<Self, String>;
+    fn new(host: Host, requests: Requests) -> anyhow::Result<Self>;
 
     /// Returns the host that was passed to [`Role::new`].
     fn host(&self) -> &Host;
@@ -166,14 +167,14 @@ pub fn start<R: Role>(
     let (started, has_started) = std::sync::mpsc::channel();
     on_event(Event::Stoppable(&lifecycle));
     threads.0.spawn(R::THREAD, move || {
-        let made = thread::runtime().map_err(|why| format!("cannot start a runtime: {why}"));
+        let made = thread::runtime().map_err(|why| anyhow!("cannot start a runtime: {why}"));
         let made = made.and_then(|runtime| {
             let listeners = listeners.iter().map(Arc::downgrade).collect();
             let lifecycle = Arc::clone(&lifecycle);
             let host = Host { join, lifecycle, deployment, listeners, threads: RefCell::default() };
             Ok((runtime, R::new(host, requests)?))
         });
-        let _ = started.send(made.as_ref().map(drop).map_err(String::clone));
+        let _ = started.send(made.as_ref().map(drop).map_err(ToString::to_string));
         let (runtime, process) = made.ok()?;
         runtime.block_on(live(&process, listeners, &lifecycle, on_event));
         // Return the role and the runtime, so that they are dropped after the thread's exit is

@@ -217,12 +217,9 @@ struct ListCache {
 impl JoinState {
     /// Creates the state and reads the member list. Also returns the queue of operator requests.
     /// While the queue is full, further requests wait.
-    pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
-        let list = if config.mode().joins_by_itself() {
-            config.member_list().map_err(|e| e.to_string())?
-        } else {
-            List::default()
-        };
+    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<(Arc<Self>, Requests)> {
+        let list =
+            if config.mode().joins_by_itself() { config.member_list()? } else { List::default() };
         let list = ListCache { list, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // Remove an uploaded snapshot that a crash may have left behind.

@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use etch_config::Config;
 use etch_gotext::os_error_text;
 
@@ -14,7 +15,7 @@ const LOG_BYTES: u64 = 2 * 64_000_000;
 
 /// Checks that the present data can be renamed, and that a WAL and a database of this size can be
 /// written beside it. Performs blocking I/O.
-pub(crate) fn check(config: &Config, database_bytes: u64) -> Result<(), String> {
+pub(crate) fn check(config: &Config, database_bytes: u64) -> anyhow::Result<()> {
     let member = Path::new(&config.data_dir).join("member");
     if config.wal_dir.is_empty() || Path::new(&config.wal_dir).starts_with(&member) {
         return check_directory(&member, database_bytes + LOG_BYTES);
@@ -23,18 +24,16 @@ pub(crate) fn check(config: &Config, database_bytes: u64) -> Result<(), String> 
     check_directory(Path::new(&config.wal_dir), LOG_BYTES)
 }
 
-fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
+fn check_directory(dir: &Path, bytes: u64) -> anyhow::Result<()> {
     let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed =
-        |e: io::Error| format!("cannot write to {}: {}", parent.display(), os_error_text(&e));
+        |e: io::Error| anyhow!("cannot write to {}: {}", parent.display(), os_error_text(&e));
     if parent.is_symlink() && !parent.exists() {
-        return Err(format!("{} is a link to nothing; is its volume mounted?", parent.display()));
+        bail!("{} is a link to nothing; is its volume mounted?", parent.display());
     }
     if is_mount_point(dir, parent) {
         let dir = dir.display();
-        return Err(format!(
-            "{dir} is a mount point, which cannot be renamed; use a directory within it"
-        ));
+        bail!("{dir} is a mount point, which cannot be renamed; use a directory within it");
     }
     write_in(parent).map_err(failed)?;
     let stats = rustix::fs::statvfs(parent).map_err(|e| failed(e.into()))?;
@@ -47,9 +46,9 @@ fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
         // Round the size, because the message is logged again whenever its text changes.
         let parent = parent.display();
         let megabytes = bytes.div_ceil(100_000_000) * 100;
-        return Err(format!(
+        bail!(
             "{parent} has no room for a new copy of the data: it needs up to {megabytes} MB of free space"
-        ));
+        );
     }
     Ok(())
 }
@@ -104,7 +103,7 @@ mod tests {
     fn a_directory_that_cannot_take_a_member_is_refused() {
         let root = tempfile::tempdir().unwrap();
         let at = |path| root.path().join(path);
-        assert_eq!(check_directory(&at("data/member"), 1), Ok(()));
+        check_directory(&at("data/member"), 1).unwrap();
         assert_eq!(fs::read_dir(at("data")).unwrap().count(), 0);
         std::os::unix::fs::symlink(at("gone"), at("link")).unwrap();
         fs::write(at("file"), "").unwrap();
@@ -114,7 +113,7 @@ mod tests {
             (at("file/member"), 1, "cannot write"),
             ("/dev".into(), 1, "is a mount point"),
         ] {
-            let why = check_directory(&dir, bytes).unwrap_err();
+            let why = check_directory(&dir, bytes).unwrap_err().to_string();
             assert!(why.contains(cause), "{why}");
         }
     }

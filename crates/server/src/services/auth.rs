@@ -344,7 +344,9 @@ async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Rep
     let shared = Arc::clone(&net.shared);
     let user = user.to_owned();
     let sign = move || match &shared.guard.tokens {
-        TokenKind::Jwt(jwt) => jwt.sign(&user, revision, unix_ms() as f64 / 1e3),
+        TokenKind::Jwt(jwt) => {
+            jwt.sign(&user, revision, unix_ms() as f64 / 1e3).map_err(|e| e.to_string())
+        }
         _ => Err(BAD_OPTIONS.to_owned()),
     };
     let token = tokio::task::spawn_blocking(sign).await.unwrap_or_else(|e| Err(e.to_string()));

@@ -148,15 +148,15 @@ impl UsageTracker {
         metrics: &Arc<Metrics>,
         log: &Logger,
         threads: &ThreadGroup,
-    ) -> Result<Self, String> {
-        let access_log = match config.open_access_log().map_err(|e| e.to_string())? {
+    ) -> anyhow::Result<Self> {
+        let access_log = match config.open_access_log()? {
             None => None,
             Some(file) => {
                 let metrics = Arc::clone(metrics);
                 let log = log.clone();
                 let started =
                     AccessLog::start(file, config.access_log_sample, metrics, log, threads);
-                Some(started.map_err(|error| error.to_string())?)
+                Some(started?)
             }
         };
         let levels = Levels::new(config.usage_separators.as_bytes(), config.usage_depth as usize);

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_auto_join::{Row, Stored};
@@ -29,7 +30,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn new(config: &Config, log: &Logger) -> Result<Arc<Self>, String> {
+    pub(super) fn new(config: &Config, log: &Logger) -> anyhow::Result<Arc<Self>> {
         let recovery = start::recovery(config, memory_shares(config))?;
         let archive_url = config.archive.is_on().then(|| config.archive.store.url.clone());
         Ok(Arc::new(Self { disk: start::disk(config), recovery, archive_url, log: log.clone() }))
@@ -50,16 +51,16 @@ impl Directory {
         self: Arc<Self>,
         password: Option<String>,
         passwords: &Passwords,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let hash = blocking(move || self.recovery.root_hash(&*self.disk)).await;
-        let Some(hash) = hash.map_err(|why| format!("cannot read the users: {why}"))? else {
+        let Some(hash) = hash.map_err(|why| anyhow!("cannot read the users: {why}"))? else {
             return Ok(());
         };
-        let password = password.ok_or(NEEDS_PASSWORD)?;
+        let password = password.ok_or_else(|| anyhow!(NEEDS_PASSWORD))?;
         match passwords.matches("root", None, password, Some(hash)).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(etch_api::Error::AuthFailed.message().into()),
-            Err(why) => Err(why.to_string()),
+            Ok(false) => Err(anyhow!(etch_api::Error::AuthFailed.message())),
+            Err(why) => Err(anyhow!("{why}")),
         }
     }
 
@@ -76,10 +77,10 @@ impl Directory {
         }
     }
 
-    pub(super) async fn set_aside(self: Arc<Self>) -> Result<(), String> {
+    pub(super) async fn set_aside(self: Arc<Self>) -> anyhow::Result<()> {
         blocking(move || {
             let moved = self.recovery.set_aside(&*self.disk);
-            moved.map_err(|why| format!("cannot move the old data away: {why}"))?;
+            moved.map_err(|why| anyhow!("cannot move the old data away: {why}"))?;
             log_warn!(self.log, "moved the old data to member.old in the data directory");
             Ok(())
         })
@@ -94,12 +95,12 @@ impl Directory {
         init: Init,
         highest_archived: i64,
         passwords: &Passwords,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let mut root_hash = None;
         if let Some(password) = init.root_password {
             let hash = passwords.hash(password).await;
-            let hash = hash.map_err(|why| format!("cannot use root's password: {why}"))?;
-            root_hash = Some(STANDARD.decode(hash).map_err(|why| why.to_string())?);
+            let hash = hash.map_err(|why| anyhow!("cannot use root's password: {why}"))?;
+            root_hash = Some(STANDARD.decode(hash)?);
         }
         // A random token gives cluster and member IDs that differ from those of any earlier cluster
         // with the same member list.
@@ -108,7 +109,7 @@ impl Directory {
         blocking(move || {
             let snapshot = self.snapshot_file(&init.data, init.source, highest_archived);
             let founded = self.recovery.create_cluster(&self.disk, us, snapshot.as_ref(), root_hash.as_deref());
-            let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);
+            let cluster = format!("{:x}", founded?.cluster);
             log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());
             Ok(())
         })
@@ -138,9 +139,9 @@ impl Directory {
         })
     }
 
-    pub(super) async fn recover(self: Arc<Self>, last: (u64, u64)) -> Result<(), String> {
+    pub(super) async fn recover(self: Arc<Self>, last: (u64, u64)) -> anyhow::Result<()> {
         blocking(move || {
-            let revision = self.recovery.recover_alone(&self.disk, last, unix_ms()).map_err(|e| e.to_string())?;
+            let revision = self.recovery.recover_alone(&self.disk, last, unix_ms())?;
             log_warn!(self.log, "recovered the cluster with this member alone", "last-index" => last.1, "revision" => revision);
             Ok(())
         })

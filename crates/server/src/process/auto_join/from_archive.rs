@@ -31,8 +31,8 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
         match &data {
             Data::Archive(moment, timeline, file) => {
                 let reporter = Arc::clone(&join);
-                let access = Access::new(&join.config.archive.store).map_err(|e| e.to_string())?;
-                let archive = access.open_retrying(&cancel, move |line| report(&reporter, line)).map_err(|e| e.to_string())?;
+                let access = Access::new(&join.config.archive.store)?;
+                let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
                 join.set_report(Report::default());
                 restored.map_err(refusal)?;
@@ -92,7 +92,7 @@ fn refusal(error: Error) -> CommandError {
 
 fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError> {
     let archive = Access::new(&join.config.archive.store).and_then(|access| access.open(cancel));
-    let timelines = archive.map_err(|e| e.to_string())?.timelines();
+    let timelines = archive?.timelines();
     Ok(!timelines.map_err(refusal)?.is_empty())
 }
 

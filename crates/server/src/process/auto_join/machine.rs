@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
     Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode, ProbeResult,
@@ -48,11 +49,14 @@ pub struct Process {
 impl Role for Process {
     const THREAD: &'static str = "auto-join";
 
-    fn new(host: Host, requests: Requests) -> Result<Self, String> {
+    fn new(host: Host, requests: Requests) -> anyhow::Result<Self> {
         let join = Arc::clone(&host.join);
         let config = &join.config;
         let log = &join.log;
-        let url = config.initial_advertise_peer_urls.first().ok_or("no peer URL is advertised")?;
+        let url = config
+            .initial_advertise_peer_urls
+            .first()
+            .ok_or_else(|| anyhow!("no peer URL is advertised"))?;
         let is_observer = config.mode() == Mode::Observer;
         Ok(Self {
             settings: Settings { name: config.name.clone(), url: url.to_string(), is_observer },
@@ -220,9 +224,7 @@ impl Machine for Process {
 
     async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()> {
         let join = Arc::clone(&self.join);
-        blocking(move || room::check(&join.config, database_bytes))
-            .await
-            .map_err(anyhow::Error::msg)
+        blocking(move || room::check(&join.config, database_bytes)).await
     }
 
     async fn create_cluster(&self) -> Result<(), CommandError> {
@@ -250,11 +252,11 @@ impl Machine for Process {
             let join = Arc::clone(&self.join);
             blocking(move || join.record_repair()).await;
         }
-        Arc::clone(&self.directory).set_aside().await.map_err(anyhow::Error::msg)
+        Arc::clone(&self.directory).set_aside().await
     }
 
     async fn recover(&self, last: (u64, u64)) -> anyhow::Result<()> {
-        Arc::clone(&self.directory).recover(last).await.map_err(anyhow::Error::msg)
+        Arc::clone(&self.directory).recover(last).await
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_auto_join::{CallError, ProbeResult, Row};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, probe};
@@ -78,20 +79,20 @@ impl Login {
         }
         // Check that the credential files still load: a process that restarts after a disk
         // replacement has no cached credentials.
-        let fresh = Calls::new(&join.config, &join.log).map_err(CallError::Denied)?;
+        let fresh = Calls::new(&join.config, &join.log)
+            .map_err(|why| CallError::Denied(why.to_string()))?;
         self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await?;
-        reaches_itself(join).await.map_err(CallError::Other)
+        reaches_itself(join).await.map_err(|why| CallError::Other(why.to_string()))
     }
 }
 
 /// A repair begins only if the process answers at its own peer URL.
-async fn reaches_itself(join: &JoinState) -> Result<(), String> {
+async fn reaches_itself(join: &JoinState) -> anyhow::Result<()> {
     let dialer = join.current().member.as_ref().map(|member| Arc::clone(&member.peers.dialer));
-    let peers = etch_raft_transport::Client::new(dialer.ok_or("no member runs")?);
+    let peers = etch_raft_transport::Client::new(dialer.ok_or_else(|| anyhow!("no member runs"))?);
     let urls = etch_config::urls::strings(&join.config.initial_advertise_peer_urls);
     let answers = probe(&peers, &urls, &join.config).await;
     ProbeResult::check_own(answers.first(), &urls.concat(), join.current().instance)
-        .map_err(|why| why.to_string())
 }
 
 /// Repeats the dry run of a repair and publishes the results. Never returns.
@@ -114,8 +115,8 @@ pub(super) async fn run(join: &Arc<JoinState>) {
             join.current().tested = None;
             continue;
         };
-        let obstacles: Vec<String> =
-            credentials.err().into_iter().chain(room.clone().err()).collect();
+        let no_room = room.as_ref().err().map(ToString::to_string);
+        let obstacles: Vec<String> = credentials.err().into_iter().chain(no_room).collect();
         for why in obstacles.iter().filter(|why| !logged.contains(*why)) {
             log_warn!(join.log, "this member could not repair itself", "error" => why);
         }

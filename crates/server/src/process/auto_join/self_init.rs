@@ -32,7 +32,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
 }
 
 async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
-    let root_password = join.config.join_password().map_err(|e| e.to_string())?;
+    let root_password = join.config.join_password()?;
     let data = Data::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]
     let data = super::from_archive::latest(join).await?.unwrap_or(data);

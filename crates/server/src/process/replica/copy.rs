@@ -42,7 +42,7 @@ impl Replica {
             let directory = Arc::clone(&self.directory);
             let check_room = move || {
                 room::check(&checked, bytes).map_err(|why| match &directory.kept_files()[..] {
-                    [] => why,
+                    [] => why.to_string(),
                     kept => format!("{why}; move {} elsewhere", kept.join(" and ")),
                 })
             };

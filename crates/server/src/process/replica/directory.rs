@@ -6,6 +6,7 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use etch_gotext::os_error_text;
 use sha2::{Digest as _, Sha256};
 
@@ -23,30 +24,27 @@ const KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
 
 /// Refuses to begin a member where a replica has run: its `--replica-of` may have been lost, and its clients would write
 /// to an empty cluster.
-pub fn check_unused(data_dir: &Path) -> Result<(), String> {
+pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join("replica");
     if path.join(LOCK).exists() && !data_dir.join("member").exists() {
-        return Err(format!(
-            "{} is the directory of a replica: give --replica-of, or delete it",
-            path.display()
-        ));
+        bail!("{} is the directory of a replica: give --replica-of, or delete it", path.display());
     }
     Ok(())
 }
 
 impl Directory {
-    pub fn open(data_dir: &Path) -> Result<Self, String> {
+    pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join("replica");
         let has_member = |dir: &Path| dir.join("member").exists() && !dir.join(LOCK).exists();
         if let Some(dir) = [data_dir, &path].into_iter().find(|dir| has_member(dir)) {
-            return Err(format!(
+            bail!(
                 "--replica-of: {} has the data of a member; give the replica another --data-dir",
                 dir.display()
-            ));
+            );
         }
-        let failed = |error| format!("{}: {}", path.display(), os_error_text(&error));
+        let failed = |error| anyhow!("{}: {}", path.display(), os_error_text(&error));
         let lock = create(&path, LOCK).map_err(failed)?;
-        lock.try_lock().map_err(|_| format!("{} is in use by another process", path.display()))?;
+        lock.try_lock().map_err(|_| anyhow!("{} is in use by another process", path.display()))?;
         Ok(Self { path, _lock: lock })
     }
 

@@ -63,10 +63,10 @@ impl Backoff {
 impl Role for Replica {
     const THREAD: &'static str = "replica";
 
-    fn new(host: Host, _: Requests) -> Result<Self, String> {
+    fn new(host: Host, _: Requests) -> anyhow::Result<Self> {
         let config = &host.join.config;
         let log = &host.join.log;
-        let urls = config.replica_sources().map_err(|e| e.to_string())?;
+        let urls = config.replica_sources()?;
         let id = host.join.current().instance;
         Ok(Self {
             id,
