@@ -25,7 +25,7 @@ const PIECE: usize = 1 << 20;
 pub const SUFFIX: &str = ".part";
 
 /// Why a download failed.
-pub enum Broken {
+pub enum DownloadError {
     /// The member or the connection failed. Another member may work.
     Source(String),
     /// Writing the local file failed.
@@ -33,13 +33,13 @@ pub enum Broken {
 }
 
 /// A temporary file. It is deleted when it is dropped, unless it was committed.
-pub struct Part {
+pub struct PartialFile {
     path: PathBuf,
     file: File,
     is_committed: bool,
 }
 
-impl Part {
+impl PartialFile {
     /// Creates the temporary file next to `target`. Only the owner can read the file, because a
     /// snapshot contains all keys and password hashes.
     pub fn create(target: &Path) -> anyhow::Result<Self> {
@@ -65,7 +65,7 @@ impl Part {
         &mut self,
         mut from: Snapshot,
         stall_timeout: Duration,
-    ) -> Result<u64, Broken> {
+    ) -> Result<u64, DownloadError> {
         let text = |e: io::Error| format!("could not write snapshot: {e}");
         let mut piece = vec![0; PIECE];
         let mut size = 0;
@@ -74,24 +74,25 @@ impl Part {
         loop {
             let read = tokio::time::timeout(stall_timeout, from.read(&mut piece)).await;
             let read = read.map_err(|_| stalled(stall_timeout))?;
-            let got = read.map_err(|e| Broken::Source(text(e)))?;
+            let got = read.map_err(|e| DownloadError::Source(text(e)))?;
             if got == 0 {
                 break;
             }
-            self.file.write_all(&piece[..got]).map_err(|e| Broken::Disk(text(e)))?;
+            self.file.write_all(&piece[..got]).map_err(|e| DownloadError::Disk(text(e)))?;
             checksum.add(&piece[..got]);
             size += got as u64;
             let all = from.remaining() + size;
             progress.get_or_insert_with(|| Progress::new("saving", Some(all))).add(got as u64);
         }
-        let damaged = |what| Err(Broken::Source(format!("sha256 checksum {what} [bytes: {size}]")));
+        let damaged =
+            |what| Err(DownloadError::Source(format!("sha256 checksum {what} [bytes: {size}]")));
         if size % SECTOR != DIGEST {
             return damaged("not found");
         }
         if !checksum.is_right() {
             return damaged("does not match: the snapshot is damaged");
         }
-        self.file.sync_all().map_err(|e| Broken::Disk(text(e)))?;
+        self.file.sync_all().map_err(|e| DownloadError::Disk(text(e)))?;
         Ok(size)
     }
 
@@ -111,7 +112,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         if !self.is_committed {
             // Ignore a failure here, so that the error that ended the download is reported.
@@ -121,8 +122,8 @@ impl Drop for Part {
 }
 
 /// Returns the error for a member that has sent no data for `timeout`.
-pub fn stalled(timeout: Duration) -> Broken {
-    Broken::Source(format!("the download stalled for {}", go::duration(timeout)))
+pub fn stalled(timeout: Duration) -> DownloadError {
+    DownloadError::Source(format!("the download stalled for {}", go::duration(timeout)))
 }
 
 /// Checks a stream that ends with the SHA-256 of the bytes before.

@@ -10,9 +10,9 @@ use futures_util::future::join_all;
 use prost::Message;
 
 use crate::connect::Parts;
-use crate::display::cluster::{Answer, Health};
+use crate::display::cluster::{EndpointResponse, Health};
 use crate::fail::{self, not_connected, text};
-use crate::split::{self, Seen};
+use crate::split::{self, EndpointView};
 use crate::wait::{self, Attempt, Wait};
 use crate::{exit, program};
 
@@ -84,7 +84,7 @@ fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
 }
 
 /// The result of a health check.
-struct Checked {
+struct HealthCheck {
     health: Health,
     /// The endpoint's status. Fetched only if there are several endpoints, to check that they
     /// belong to one cluster.
@@ -103,16 +103,18 @@ fn health(matches: &Matches) -> Result<(), Failure> {
         verdict(last.insert(parts.runtime.block_on(join_all(checks))))
     });
     let Some(last) = last else { return verdict };
-    let seen = |checked: &Checked| Seen::new(&checked.health.endpoint, checked.status.as_ref()?);
-    let seen: Vec<Seen> = last.iter().filter_map(seen).collect();
+    let seen = |checked: &HealthCheck| {
+        EndpointView::new(&checked.health.endpoint, checked.status.as_ref()?)
+    };
+    let seen: Vec<EndpointView> = last.iter().filter_map(seen).collect();
     parts.display.health(&last.into_iter().map(|checked| checked.health).collect::<Vec<_>>())?;
     split::warn(&parts, &seen);
     verdict
 }
 
-fn verdict(all: &[Checked]) -> Result<(), Attempt> {
+fn verdict(all: &[HealthCheck]) -> Result<(), Attempt> {
     let unhealthy = || all.iter().filter(|checked| !checked.health.is_healthy);
-    let cause = |Checked { health, error, .. }: &Checked| match error {
+    let cause = |HealthCheck { health, error, .. }: &HealthCheck| match error {
         Some(error) => fail::at(&health.endpoint, error),
         None => format!("{}: {}", health.endpoint, health.error.trim_end()),
     };
@@ -130,11 +132,11 @@ fn verdict(all: &[Checked]) -> Result<(), Attempt> {
 
 /// An endpoint is healthy if a linearizable read succeeds there and no alarm is raised. A denied permission counts as
 /// success, since it is checked after the leader was asked.
-async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> Checked {
+async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> HealthCheck {
     let result = |took, why: String, status, error| {
         let endpoint = endpoint.to_owned();
         let is_healthy = why.is_empty();
-        Checked { health: Health { endpoint, is_healthy, took, error: why }, status, error }
+        HealthCheck { health: Health { endpoint, is_healthy, took, error: why }, status, error }
     };
     let client = match parts.client_of(endpoint).await {
         Ok(client) => client.with_timeout(parts.limit),
@@ -174,7 +176,7 @@ fn status(matches: &Matches) -> Result<(), Failure> {
     let (list, failed) =
         each(&parts, "status", async |client, endpoint| client.status(endpoint).await)?;
     parts.display.status(&list)?;
-    let seen = list.iter().filter_map(|one| Seen::new(&one.endpoint, &one.answer));
+    let seen = list.iter().filter_map(|one| EndpointView::new(&one.endpoint, &one.answer));
     split::warn(&parts, &seen.collect::<Vec<_>>());
     failed.map_or(Ok(()), |failure| Err(Failure { text: String::new(), ..failure }))
 }
@@ -190,13 +192,13 @@ fn hashkv(matches: &Matches) -> Result<(), Failure> {
 
 /// The responses of the endpoints that answered and, if any endpoint failed, a failure with the
 /// last error.
-type Asked<M> = (Vec<Answer<M>>, Option<Failure>);
+type EndpointResponses<M> = (Vec<EndpointResponse<M>>, Option<Failure>);
 
 fn each<M: Message>(
     parts: &Parts,
     what: &str,
     ask: impl AsyncFn(Client, String) -> etch_client::Result<M>,
-) -> Result<Asked<M>, Failure> {
+) -> Result<EndpointResponses<M>, Failure> {
     let mut list = Vec::new();
     let mut causes = Vec::new();
     let mut failed = None;
@@ -204,7 +206,7 @@ fn each<M: Message>(
         let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
         match parts.runtime.block_on(ask(client, endpoint.clone())) {
-            Ok(answer) => list.push(Answer { endpoint, answer }),
+            Ok(answer) => list.push(EndpointResponse { endpoint, answer }),
             Err(error) => {
                 let why = text(&error);
                 eprintln!("Failed to get the {what} of endpoint {endpoint} ({why})");

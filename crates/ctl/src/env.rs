@@ -40,7 +40,7 @@ fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
 
 /// The result of matching environment variables against flags.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Found {
+struct EnvMatches {
     /// The flags that variables set, with their values.
     set: Vec<(&'static str, String)>,
     /// The variables that set no flag, as `NAME=value`.
@@ -49,8 +49,8 @@ struct Found {
     conflict: Option<String>,
 }
 
-fn look(flags: &[Flag], variables: &[(String, String)]) -> Found {
-    let mut found = Found::default();
+fn look(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
+    let mut found = EnvMatches::default();
     for (name, value) in variables.iter().filter(|(name, _)| name.starts_with(PREFIX)) {
         let flag = flags.iter().find(|f| variable(f.name) == *name);
         match flag {
@@ -151,7 +151,7 @@ mod tests {
             ("ETCDCTL_USER", ""),
             ("PATH", "/bin"),
         ]);
-        let want = Found {
+        let want = EnvMatches {
             set: vec![("dial-timeout", "3s".into())],
             unknown: vec!["ETCDCTL_NOPE=1".into(), "ETCDCTL_USER=".into()],
             conflict: None,

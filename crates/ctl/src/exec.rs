@@ -14,7 +14,7 @@ use crate::{exit, words};
 
 /// The failure of a child process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct ChildError {
     /// The error message, worded as in Go's `os/exec`.
     pub why: String,
     /// The child's exit status: 1 if the child could not be started, and 255 if a signal killed it.
@@ -23,7 +23,10 @@ pub struct Ended {
 
 /// Runs the command in `words` with extra environment variables and without standard input, and
 /// waits for it to exit.
-pub async fn run(words: &[String], variables: Vec<(&'static str, OsString)>) -> Result<(), Ended> {
+pub async fn run(
+    words: &[String],
+    variables: Vec<(&'static str, OsString)>,
+) -> Result<(), ChildError> {
     let words: Vec<OsString> =
         words.iter().map(|word| OsString::from_vec(words::bytes(word).into())).collect();
     let work = tokio::task::spawn_blocking(move || {
@@ -34,26 +37,26 @@ pub async fn run(words: &[String], variables: Vec<(&'static str, OsString)>) -> 
         let failed = |e| not_run(etch_gotext::io_error("fork/exec", &file, &e));
         command.status().map_err(failed).and_then(judge)
     });
-    work.await.unwrap_or_else(|e| Err(Ended { why: e.to_string(), code: exit::ERROR }))
+    work.await.unwrap_or_else(|e| Err(ChildError { why: e.to_string(), code: exit::ERROR }))
 }
 
-fn judge(status: ExitStatus) -> Result<(), Ended> {
+fn judge(status: ExitStatus) -> Result<(), ChildError> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => {
             // An exit status has eight bits, so the cast loses nothing.
-            Err(Ended { why: format!("exit status {code}"), code: code as u8 })
+            Err(ChildError { why: format!("exit status {code}"), code: code as u8 })
         }
         (None, Some(number)) => {
             let dumped = if status.core_dumped() { " (core dumped)" } else { "" };
-            Err(Ended { why: format!("signal: {}{dumped}", signal(number)), code: u8::MAX })
+            Err(ChildError { why: format!("signal: {}{dumped}", signal(number)), code: u8::MAX })
         }
-        (None, None) => Err(Ended { why: "it has not ended".into(), code: exit::ERROR }),
+        (None, None) => Err(ChildError { why: "it has not ended".into(), code: exit::ERROR }),
     }
 }
 
-fn not_run(why: impl std::fmt::Display) -> Ended {
-    Ended { why: why.to_string(), code: exit::ERROR }
+fn not_run(why: impl std::fmt::Display) -> ChildError {
+    ChildError { why: why.to_string(), code: exit::ERROR }
 }
 
 /// Looks up an executable in `path`, as Go's `exec.LookPath` does. A match in a relative directory
@@ -107,7 +110,7 @@ fn signal(number: i32) -> String {
 mod tests {
     use super::*;
 
-    fn ended(words: &[&str]) -> Result<(), Ended> {
+    fn ended(words: &[&str]) -> Result<(), ChildError> {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime.block_on(run(&words, vec![("ETCD_TEST", "a\nb".into())]))
@@ -143,7 +146,7 @@ mod tests {
             (&["/no/such"], "fork/exec /no/such: no such file or directory", 1),
         ];
         for (words, why, code) in rows {
-            assert_eq!(ended(words), Err(Ended { why: why.into(), code }), "{words:?}");
+            assert_eq!(ended(words), Err(ChildError { why: why.into(), code }), "{words:?}");
         }
     }
 }

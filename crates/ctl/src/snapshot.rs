@@ -12,7 +12,7 @@ use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::download::{Broken, Part};
+use crate::download::{DownloadError, PartialFile};
 use crate::fail::text;
 use crate::{bad_args, exit, log, program, trace};
 
@@ -103,7 +103,7 @@ fn check_target(path: &Path) -> anyhow::Result<()> {
 /// Downloads a snapshot to a temporary file, and renames that to `path` once it is complete and
 /// durable. Returns the server's version and its report of the damaged keys that it skipped.
 async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(String, String)> {
-    let mut part = Part::create(path)?;
+    let mut part = PartialFile::create(path)?;
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
     let snapshot = client.snapshot().await.map_err(|e| anyhow!(refused(&e)))?;
@@ -111,7 +111,8 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(
     let losses = snapshot.losses().to_owned();
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
     let filled = part.fill(snapshot, Duration::MAX).await;
-    let size = filled.map_err(|(Broken::Source(why) | Broken::Disk(why))| anyhow!(why))?;
+    let size =
+        filled.map_err(|(DownloadError::Source(why) | DownloadError::Disk(why))| anyhow!(why))?;
     let took = go::duration(started.elapsed());
     let fields = [
         ("endpoint", endpoint),

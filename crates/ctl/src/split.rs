@@ -5,14 +5,14 @@ use etch_api::pb::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 use crate::connect::Parts;
 
 /// The cluster ID, member ID, term and leader that an endpoint has reported.
-pub struct Seen {
+pub struct EndpointView {
     endpoint: String,
     header: ResponseHeader,
     /// The ID of the endpoint's leader; 0 if it has none.
     leader: u64,
 }
 
-impl Seen {
+impl EndpointView {
     /// Extracts the values from a status response. Returns `None` if the response has no header.
     pub fn new(endpoint: &str, status: &StatusResponse) -> Option<Self> {
         Some(Self { endpoint: endpoint.to_owned(), header: status.header?, leader: status.leader })
@@ -20,15 +20,16 @@ impl Seen {
 }
 
 /// Writes a warning to standard error for the first two endpoints that cannot be of one cluster.
-pub fn warn(parts: &Parts, seen: &[Seen]) {
+pub fn warn(parts: &Parts, seen: &[EndpointView]) {
     // Equal member IDs can mean two URLs of one member, or two clusters that were restored with the
     // same flags. Compare each endpoint's own entry in its member list to tell the cases apart.
-    let ask = |one: &Seen| {
+    let ask = |one: &EndpointView| {
         let has_twin =
             seen.iter().filter(|s| s.header.member_id == one.header.member_id).count() > 1;
         has_twin.then(|| parts.runtime.block_on(own_row(parts, one))).flatten()
     };
-    let seen: Vec<(&Seen, Option<Member>)> = seen.iter().map(|one| (one, ask(one))).collect();
+    let seen: Vec<(&EndpointView, Option<Member>)> =
+        seen.iter().map(|one| (one, ask(one))).collect();
     for (at, (a, a_row)) in seen.iter().enumerate() {
         for (b, b_row) in &seen[at + 1..] {
             if let Some(why) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
@@ -40,13 +41,17 @@ pub fn warn(parts: &Parts, seen: &[Seen]) {
     }
 }
 
-async fn own_row(parts: &Parts, seen: &Seen) -> Option<Member> {
+async fn own_row(parts: &Parts, seen: &EndpointView) -> Option<Member> {
     let client = parts.client_of(&seen.endpoint).await.ok()?.with_timeout(parts.limit);
     let list = client.member_list_serializable().await.ok()?;
     list.members.into_iter().find(|member| member.id == seen.header.member_id)
 }
 
-fn contradiction(a: &Seen, b: &Seen, rows: Option<(&Member, &Member)>) -> Option<String> {
+fn contradiction(
+    a: &EndpointView,
+    b: &EndpointView,
+    rows: Option<(&Member, &Member)>,
+) -> Option<String> {
     let ours = &a.header;
     let theirs = &b.header;
     if ours.cluster_id != theirs.cluster_id {
@@ -68,9 +73,9 @@ fn contradiction(a: &Seen, b: &Seen, rows: Option<(&Member, &Member)>) -> Option
 mod tests {
     use super::*;
 
-    fn seen(cluster_id: u64, member_id: u64, raft_term: u64, leader: u64) -> Seen {
+    fn seen(cluster_id: u64, member_id: u64, raft_term: u64, leader: u64) -> EndpointView {
         let header = ResponseHeader { cluster_id, member_id, raft_term, revision: 1 };
-        Seen { endpoint: String::new(), header, leader }
+        EndpointView { endpoint: String::new(), header, leader }
     }
 
     #[test]

@@ -103,7 +103,7 @@ fn request(matches: &Matches) -> Result<UsageRequest, Failure> {
 
 /// Computes the usage on the client by reading all keys, for a server without the `Usage` method.
 async fn count(client: &Client, request: &UsageRequest) -> etch_client::Result<UsageResponse> {
-    let mut counted = Counted::new(request);
+    let mut counted = UsageCounter::new(request);
     let mut pieces = client.get(request.prefix.clone()).prefix().serializable().stream();
     let mut header = None;
     while let Some(piece) = pieces.next().await {
@@ -114,13 +114,13 @@ async fn count(client: &Client, request: &UsageRequest) -> etch_client::Result<U
     Ok(UsageResponse { header, ..counted.finish(request) })
 }
 
-struct Counted {
+struct UsageCounter {
     base: usize,
     levels: Levels,
     groups: BTreeMap<(Bytes, bool), KeyUsage>,
 }
 
-impl Counted {
+impl UsageCounter {
     fn new(request: &UsageRequest) -> Self {
         let separators = if request.separators.is_empty() { b"/" } else { &request.separators[..] };
         let levels = Levels::new(separators, request.depth as usize);
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn keys_of_an_etcd_are_counted_by_their_latest_versions() {
         let request = asked("a/ --limit=1").expect("valid");
-        let mut counted = Counted::new(&request);
+        let mut counted = UsageCounter::new(&request);
         let mut bytes = 0;
         for (key, len) in [("a/b/1", 5), ("a/b/2", 5), ("a/c", 3)] {
             let value = vec![0; len].into();

@@ -9,7 +9,7 @@ use etch_gotext as go;
 use tokio::sync::mpsc;
 
 use crate::connect::Ctl;
-use crate::display::watch::{Watched, kind};
+use crate::display::watch::{WatchOutput, kind};
 use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
 use crate::line::{self, invalid};
@@ -43,12 +43,12 @@ fn flags() -> Vec<Flag> {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let given = Given::from_env()?;
+    let given = EnvRange::from_env()?;
     if matches.is_on("interactive") {
         let ctl = lasting(matches)?;
         return ctl.run(interactive(&ctl, &given));
     }
-    let asked = Asked::new(matches, &given).map_err(bad_args)?;
+    let asked = WatchCommand::new(matches, &given).map_err(bad_args)?;
     let ctl = lasting(matches)?;
     let spec = asked.spec.check().map_err(bad_args)?;
     ctl.run(async {
@@ -68,12 +68,12 @@ fn lasting(matches: &Matches) -> Result<Ctl, Failure> {
 
 /// The key and range end from `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`.
 #[derive(Default)]
-struct Given {
+struct EnvRange {
     key: Option<String>,
     end: Option<String>,
 }
 
-impl Given {
+impl EnvRange {
     fn from_env() -> Result<Self, Failure> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let given = Self {
@@ -92,13 +92,13 @@ impl Given {
 
 /// A watch, and the command to run for each of its events.
 #[derive(Debug, PartialEq, Eq)]
-struct Asked {
+struct WatchCommand {
     spec: Spec,
     exec: Vec<String>,
 }
 
-impl Asked {
-    fn new(matches: &Matches, given: &Given) -> anyhow::Result<Self> {
+impl WatchCommand {
+    fn new(matches: &Matches, given: &EnvRange) -> anyhow::Result<Self> {
         let (keys, exec) = matches.args.split_at(matches.dash.unwrap_or(matches.args.len()));
         if matches.dash.is_some() && exec.is_empty() {
             bail!(SEPARATOR);
@@ -171,7 +171,7 @@ async fn follow(
 ) -> Result<(), Failure> {
     let mut watch = match watch {
         Ok(watch) => watch,
-        Err(error) => return over(&display, &refused(&error), Watched::default()),
+        Err(error) => return over(&display, &refused(&error), WatchOutput::default()),
     };
     let created = *watch.created();
     while let Some(message) = watch.next().await {
@@ -189,7 +189,7 @@ async fn follow(
         }
         let header = message.header;
         let events = message.events;
-        let watched = Watched { header, events, ..Watched::default() };
+        let watched = WatchOutput { header, events, ..WatchOutput::default() };
         display.watched(&watched)?;
         for event in watched.events.iter().filter(|_| !exec.is_empty()) {
             run_for(event, revision, exec).await?;
@@ -214,16 +214,16 @@ fn refused(error: &Error) -> String {
 
 /// Builds the final response of a canceled watch. The server sends such a response only if the
 /// watched revision was compacted.
-fn last(created: pb::ResponseHeader, error: &Error) -> Watched {
-    let Error::Compacted { revision } = *error else { return Watched::default() };
+fn last(created: pb::ResponseHeader, error: &Error) -> WatchOutput {
+    let Error::Compacted { revision } = *error else { return WatchOutput::default() };
     let header = pb::ResponseHeader { revision: 0, ..created };
-    Watched { header, compact_revision: revision, ..Watched::default() }
+    WatchOutput { header, compact_revision: revision, ..WatchOutput::default() }
 }
 
 /// Prints why a watch was canceled, and its final response.
-fn over(display: &Display, why: &str, last: Watched) -> Result<(), Failure> {
+fn over(display: &Display, why: &str, last: WatchOutput) -> Result<(), Failure> {
     eprintln!("watch was canceled ({why})");
-    display.watched(&Watched { canceled: true, ..last })
+    display.watched(&WatchOutput { canceled: true, ..last })
 }
 
 async fn run_for(
@@ -246,7 +246,7 @@ async fn run_for(
 }
 
 /// Reads `watch` and `progress` commands, one on each line.
-async fn interactive(ctl: &Ctl, given: &Given) -> Result<(), Failure> {
+async fn interactive(ctl: &Ctl, given: &EnvRange) -> Result<(), Failure> {
     let (send, mut lines) = mpsc::unbounded_channel();
     // A blocking read of stdin cannot be canceled, so this thread is left running until the process
     // exits.
@@ -277,7 +277,7 @@ async fn interactive(ctl: &Ctl, given: &Given) -> Result<(), Failure> {
 /// Executes one `watch` or `progress` line in interactive mode.
 async fn obey(
     ctl: &Ctl,
-    given: &Given,
+    given: &EnvRange,
     line: &[u8],
     tell: &mpsc::UnboundedSender<Failure>,
 ) -> Result<(), Failure> {
@@ -293,7 +293,7 @@ async fn obey(
         }
         "watch" => {
             let matches = ctl.matches.again(flags(), rest).map_err(bad_args)?;
-            let asked = Asked::new(&matches, given).map_err(bad_args)?;
+            let asked = WatchCommand::new(&matches, given).map_err(bad_args)?;
             if let Err(why) = asked.spec.check() {
                 eprintln!("Invalid command {line} ({why})");
                 return Ok(());
@@ -321,9 +321,9 @@ async fn obey(
 mod tests {
     use super::*;
 
-    fn asked(line: &str, given: &Given) -> Result<(Vec<String>, Vec<String>), String> {
+    fn asked(line: &str, given: &EnvRange) -> Result<(Vec<String>, Vec<String>), String> {
         let matches = words::tests::matches(flags(), line).map_err(|f| f.text)?;
-        let asked = Asked::new(&matches, given).map_err(|why| why.to_string())?;
+        let asked = WatchCommand::new(&matches, given).map_err(|why| why.to_string())?;
         asked.spec.check().map_err(|why| why.to_string())?;
         Ok((asked.spec.keys, asked.exec))
     }
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn arguments_are_keys_up_to_the_dashes() {
-        let none = Given::default();
+        let none = EnvRange::default();
         let rows = [
             ("a", Ok((list(&["a"]), list(&[])))),
             ("a b --rev 3", Ok((list(&["a", "b"]), list(&[])))),
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn keys_may_be_variables() {
-        let given = Given { key: Some("k".into()), end: Some("l".into()) };
+        let given = EnvRange { key: Some("k".into()), end: Some("l".into()) };
         assert_eq!(asked("-- ls", &given), Ok((list(&["k", "l"]), list(&["ls"]))));
         assert_eq!(asked("--rev 1", &given), Ok((list(&["k", "l"]), list(&[]))));
         assert_eq!(asked("a -- ls", &given), Err(CONFLICT.into()));

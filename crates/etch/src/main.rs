@@ -30,23 +30,23 @@ fn main() -> ExitCode {
     let mut args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     match part(&args) {
-        Part::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
-        Part::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),
-        Part::Certs(words) => return tool::run(certs::program(), words),
-        Part::Demo(words) => return tool::run(demo::program(), words),
-        Part::Ctl(name, skip) => {
+        Component::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
+        Component::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),
+        Component::Certs(words) => return tool::run(certs::program(), words),
+        Component::Demo(words) => return tool::run(demo::program(), words),
+        Component::Ctl(name, skip) => {
             return ExitCode::from(etch_ctl::run(
                 ctl::program(name),
                 std::env::args_os().skip(skip),
             ));
         }
-        Part::Proxy(name, words) => {
+        Component::Proxy(name, words) => {
             signals::reap();
             memory::give_back();
             return ExitCode::from(etch_proxy::run(name, words));
         }
-        Part::Help => args[1] = "--help".to_owned(),
-        Part::Server => {
+        Component::Help => args[1] = "--help".to_owned(),
+        Component::Server => {
             signals::reap();
             memory::give_back();
         }
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
 
 /// The component that the program name and the first argument select.
 #[derive(Debug, PartialEq, Eq)]
-enum Part<'a> {
+enum Component<'a> {
     Server,
     /// `etch help`, which is `etch --help`.
     Help,
@@ -80,7 +80,7 @@ enum Part<'a> {
     Proxy(&'static str, &'a [String]),
 }
 
-fn part(args: &[String]) -> Part<'_> {
+fn part(args: &[String]) -> Component<'_> {
     let name = args.first().map(Path::new).and_then(Path::file_name).and_then(|name| name.to_str());
     let name = name.unwrap_or_default();
     // Copies of the tools often have their version in the name.
@@ -88,19 +88,19 @@ fn part(args: &[String]) -> Part<'_> {
     let name = tools.into_iter().find(|tool| name.starts_with(*tool)).unwrap_or(name);
     let words = args.get(1..).unwrap_or_default();
     match (name, words.first().map_or("", String::as_str)) {
-        ("etcdutl", _) => Part::Utl("etcdutl", words),
-        ("etchutl", _) => Part::Utl("etchutl", words),
-        (_, "utl") => Part::Utl("etch utl", &words[1..]),
-        ("etcdctl", _) => Part::Ctl("etcdctl", 1),
-        ("etchctl", _) => Part::Ctl("etchctl", 1),
-        (_, "ctl") => Part::Ctl("etch ctl", 2),
-        (_, "archive") => Part::Archive(&words[1..]),
-        (_, "certs") => Part::Certs(&words[1..]),
-        (_, "demo") => Part::Demo(&words[1..]),
-        ("etcd", "gateway" | "grpc-proxy") => Part::Proxy("etcd", words),
-        (_, "gateway" | "grpc-proxy") => Part::Proxy("etch", words),
-        ("etch", "help") => Part::Help,
-        _ => Part::Server,
+        ("etcdutl", _) => Component::Utl("etcdutl", words),
+        ("etchutl", _) => Component::Utl("etchutl", words),
+        (_, "utl") => Component::Utl("etch utl", &words[1..]),
+        ("etcdctl", _) => Component::Ctl("etcdctl", 1),
+        ("etchctl", _) => Component::Ctl("etchctl", 1),
+        (_, "ctl") => Component::Ctl("etch ctl", 2),
+        (_, "archive") => Component::Archive(&words[1..]),
+        (_, "certs") => Component::Certs(&words[1..]),
+        (_, "demo") => Component::Demo(&words[1..]),
+        ("etcd", "gateway" | "grpc-proxy") => Component::Proxy("etcd", words),
+        (_, "gateway" | "grpc-proxy") => Component::Proxy("etch", words),
+        ("etch", "help") => Component::Help,
+        _ => Component::Server,
     }
 }
 
@@ -117,25 +117,25 @@ mod tests {
         let status = words(&["snapshot", "status"]);
         let gateway = words(&["gateway", "start"]);
         let grpc_proxy = words(&["grpc-proxy", "start"]);
-        let rows: &[(&[&str], Part<'_>)] = &[
-            (&["/usr/bin/etcdutl", "snapshot", "status"], Part::Utl("etcdutl", &status)),
-            (&["etchutl"], Part::Utl("etchutl", &[])),
-            (&["etch", "utl", "snapshot", "status"], Part::Utl("etch utl", &status)),
-            (&["/usr/bin/etcdctl", "get", "x"], Part::Ctl("etcdctl", 1)),
-            (&["/usr/local/bin/etcdctl-3.6.5", "get", "x"], Part::Ctl("etcdctl", 1)),
-            (&["etcdutl.v3", "snapshot", "status"], Part::Utl("etcdutl", &status)),
-            (&["/bin/etcd", "gateway", "start"], Part::Proxy("etcd", &gateway)),
-            (&["etch", "gateway", "start"], Part::Proxy("etch", &gateway)),
-            (&["etcd", "grpc-proxy", "start"], Part::Proxy("etcd", &grpc_proxy)),
-            (&["etch", "grpc-proxy", "start"], Part::Proxy("etch", &grpc_proxy)),
-            (&["etch", "ctl"], Part::Ctl("etch ctl", 2)),
-            (&["etch", "archive"], Part::Archive(&[])),
-            (&["bin/etch", "help"], Part::Help),
-            (&["etcd", "help"], Part::Server),
-            (&["etcd"], Part::Server),
-            (&["etch", "--name", "ctl"], Part::Server),
-            (&["/usr/bin/etcd", "--version"], Part::Server),
-            (&[], Part::Server),
+        let rows: &[(&[&str], Component<'_>)] = &[
+            (&["/usr/bin/etcdutl", "snapshot", "status"], Component::Utl("etcdutl", &status)),
+            (&["etchutl"], Component::Utl("etchutl", &[])),
+            (&["etch", "utl", "snapshot", "status"], Component::Utl("etch utl", &status)),
+            (&["/usr/bin/etcdctl", "get", "x"], Component::Ctl("etcdctl", 1)),
+            (&["/usr/local/bin/etcdctl-3.6.5", "get", "x"], Component::Ctl("etcdctl", 1)),
+            (&["etcdutl.v3", "snapshot", "status"], Component::Utl("etcdutl", &status)),
+            (&["/bin/etcd", "gateway", "start"], Component::Proxy("etcd", &gateway)),
+            (&["etch", "gateway", "start"], Component::Proxy("etch", &gateway)),
+            (&["etcd", "grpc-proxy", "start"], Component::Proxy("etcd", &grpc_proxy)),
+            (&["etch", "grpc-proxy", "start"], Component::Proxy("etch", &grpc_proxy)),
+            (&["etch", "ctl"], Component::Ctl("etch ctl", 2)),
+            (&["etch", "archive"], Component::Archive(&[])),
+            (&["bin/etch", "help"], Component::Help),
+            (&["etcd", "help"], Component::Server),
+            (&["etcd"], Component::Server),
+            (&["etch", "--name", "ctl"], Component::Server),
+            (&["/usr/bin/etcd", "--version"], Component::Server),
+            (&[], Component::Server),
         ];
         for (args, want) in rows {
             assert_eq!(part(&words(args)), *want, "{args:?}");

@@ -33,7 +33,7 @@ use crate::comparison::Comparison;
 use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
-use crate::peers::{Peers, Source};
+use crate::peers::{DatabaseStream, Peers};
 use crate::refusal::Refusal;
 use crate::stage::AtomicStage;
 
@@ -202,7 +202,7 @@ impl Member {
     pub fn read_database(&self) -> impl etch_raft_transport::SnapshotSource + use<> {
         let file = DatabaseReader::new(Arc::clone(&self.backend));
         let metrics = Arc::clone(&self.metrics);
-        Source::new(file, self.snap_dir.clone(), metrics, &self.lifecycle.threads)
+        DatabaseStream::new(file, self.snap_dir.clone(), metrics, &self.lifecycle.threads)
     }
 
     /// Raises this member's NOSPACE alarm and waits until it is applied.

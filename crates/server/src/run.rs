@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 #[cfg(feature = "archive")]
 use crate::archive::Archiver;
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
-use crate::ports::bind::{self, Served};
+use crate::ports::bind::{self, ServedPort};
 use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
@@ -121,7 +121,7 @@ pub fn serve(
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::start(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, &member.log);
-    let served = Served::of(&listeners);
+    let served = ServedPort::of(&listeners);
     let stop = watch::Sender::new(false);
     let network = Vec::new();
     let mut supervisor = Supervisor {
@@ -287,7 +287,12 @@ impl Supervisor {
         }
     }
 
-    fn run(self, served: &[Served], open_ports: Sender<()>, mut on_event: impl FnMut(Event<'_>)) {
+    fn run(
+        self,
+        served: &[ServedPort],
+        open_ports: Sender<()>,
+        mut on_event: impl FnMut(Event<'_>),
+    ) {
         let member = Arc::clone(&self.shared.member);
         let lifecycle = &member.lifecycle;
         let log = &member.log;

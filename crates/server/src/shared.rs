@@ -14,13 +14,13 @@ use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
 use etch_state::Reply;
 
-use crate::auth::Guard;
+use crate::auth::Authenticator;
 use crate::clients::Clients;
 use crate::health::Health;
 use crate::memory::Memory;
 use crate::process::join_state::{JoinState, bare_status, random};
-use crate::process::replica_state::Source;
-use crate::slow_requests::Recent;
+use crate::process::replica_state::ReplicaFeedState;
+use crate::slow_requests::RecentSlowRequests;
 use crate::usage::UsageTracker;
 use crate::vitals;
 
@@ -70,7 +70,7 @@ pub struct Snapshots {
 
 /// The last results of `judgment::monitor`. Times are by the member's clock.
 #[derive(Clone, Default)]
-pub struct Monitored {
+pub struct MonitorResults {
     /// When the last periodic linearizable read succeeded.
     pub read_ms: u64,
     /// When the last poll of the members began, if it found the cluster healthy.
@@ -90,7 +90,7 @@ pub struct Shared {
     /// The part of a response header that never changes.
     pub header: HeaderTemplate,
     /// Authenticates callers.
-    pub guard: Guard,
+    pub guard: Authenticator,
     /// Whether clients must show a certificate.
     pub needs_certificates: bool,
     /// Runs defragmentations.
@@ -102,7 +102,7 @@ pub struct Shared {
     /// Snapshot downloads.
     pub snapshots: Snapshots,
     /// The state for feeding replicas.
-    pub source: Source,
+    pub source: ReplicaFeedState,
     /// The limits of requests.
     pub limits: RequestLimits,
     /// The memory in use, and its limit.
@@ -110,10 +110,10 @@ pub struct Shared {
     /// The access log, the budgets and the traffic counts.
     pub usage: UsageTracker,
     /// The newest slow requests.
-    pub slow: Recent,
+    pub slow: RecentSlowRequests,
     /// The sources of `/etch/vitals`.
-    pub vitals: vitals::Sources,
-    monitored: Mutex<Monitored>,
+    pub vitals: vitals::VitalsInputs,
+    monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Clients,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
@@ -139,18 +139,18 @@ impl Shared {
             join,
             status: Status { instance: random(), ..bare_status(config) },
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
-            guard: Guard::new(config, log, threads)?,
+            guard: Authenticator::new(config, log, threads)?,
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
             scans: pool("scan"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
-            source: Source::new(config, member.identity.cluster),
+            source: ReplicaFeedState::new(config, member.identity.cluster),
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),
             usage: UsageTracker::new(config, &member.metrics, log, threads)?,
-            slow: Recent::default(),
-            vitals: vitals::Sources::default(),
+            slow: RecentSlowRequests::default(),
+            vitals: vitals::VitalsInputs::default(),
             monitored: Mutex::default(),
             clients: Clients::default(),
             removal_calls: Default::default(),
@@ -159,7 +159,7 @@ impl Shared {
     }
 
     /// The last results of the monitor. The caller must not keep the guard.
-    pub fn monitored(&self) -> MutexGuard<'_, Monitored> {
+    pub fn monitored(&self) -> MutexGuard<'_, MonitorResults> {
         self.monitored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

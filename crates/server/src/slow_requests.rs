@@ -21,9 +21,9 @@ pub struct SlowRequest {
 
 /// The newest slow requests.
 #[derive(Default)]
-pub struct Recent(Mutex<VecDeque<SlowRequest>>);
+pub struct RecentSlowRequests(Mutex<VecDeque<SlowRequest>>);
 
-impl Recent {
+impl RecentSlowRequests {
     /// Returns the recorded slow requests, newest first.
     pub fn list(&self) -> Vec<SlowRequest> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()

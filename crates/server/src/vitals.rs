@@ -19,7 +19,7 @@ pub const VITALS_PATH: &str = "/etch/vitals";
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The inputs of `/etch/vitals` from components that are set up after the member.
-pub struct Sources {
+pub struct VitalsInputs {
     started_ms: u64,
     /// The TLS acceptors of the ports.
     pub acceptors: OnceLock<Vec<Arc<Acceptor>>>,
@@ -27,13 +27,13 @@ pub struct Sources {
     pub archive: OnceLock<Box<dyn Fn(u64, u64) -> Archive + Send + Sync>>,
 }
 
-impl Default for Sources {
+impl Default for VitalsInputs {
     fn default() -> Self {
         Self { started_ms: unix_ms(), acceptors: OnceLock::new(), archive: OnceLock::new() }
     }
 }
 
-impl Sources {
+impl VitalsInputs {
     /// Collects the member's current vitals. `read_ms` is the time of the last linearizable read.
     pub fn read(&self, member: &Member, memory: &Memory, quota: i64, read_ms: u64) -> Vitals {
         let now_ms = member.clock.now_ms();

@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 
 use self::directory::Directory;
 use crate::connect::{Parts, span};
-use crate::download::{Broken, Part, stalled};
+use crate::download::{DownloadError, PartialFile, stalled};
 use crate::signals::Signals;
 use crate::wait::Attempt;
 use crate::{bad_args, endpoint, exit, fail, program};
@@ -93,7 +93,7 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
             () = tokio::time::sleep(timeout) => Err(not_saved(format!("timed out after {}", go::duration(timeout)))),
         }
     });
-    let Saved { path, size, endpoint, member_id } = saved?;
+    let SavedBackup { path, size, endpoint, member_id } = saved?;
     let later = |why| {
         Failure::new(
             exit::ERROR,
@@ -134,7 +134,7 @@ struct Backup<'b> {
     verify: Verify,
 }
 
-struct Saved {
+struct SavedBackup {
     path: PathBuf,
     size: u64,
     endpoint: String,
@@ -142,25 +142,25 @@ struct Saved {
 }
 
 /// A member that is up to date, and so can be copied.
-struct Source {
+struct UpToDateMember {
     client: Client,
     member_id: u64,
 }
 
 impl Backup<'_> {
     /// Tries one member after another, and notes in `failures` why they failed.
-    async fn save(&self, failures: &mut Vec<String>) -> Result<Saved, Failure> {
+    async fn save(&self, failures: &mut Vec<String>) -> Result<SavedBackup, Failure> {
         let mut endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
         loop {
-            let (at, Source { client, member_id }) =
+            let (at, UpToDateMember { client, member_id }) =
                 self.choose(&endpoints).await.map_err(|refusals| {
                     not_saved([&failures[..], &refusals[..]].concat().join("; "))
                 })?;
             let endpoint = endpoints.remove(at);
             match self.download(&client).await {
-                Ok((path, size)) => return Ok(Saved { path, size, endpoint, member_id }),
-                Err(Broken::Source(why)) => failures.push(format!("{endpoint}: {why}")),
-                Err(Broken::Disk(why)) => return Err(not_saved(why)),
+                Ok((path, size)) => return Ok(SavedBackup { path, size, endpoint, member_id }),
+                Err(DownloadError::Source(why)) => failures.push(format!("{endpoint}: {why}")),
+                Err(DownloadError::Disk(why)) => return Err(not_saved(why)),
             }
         }
     }
@@ -183,7 +183,7 @@ impl Backup<'_> {
     /// Returns the index and member of the first endpoint that proves to be up to date, or the
     /// errors of all endpoints. The endpoints are probed concurrently, so an endpoint that is down
     /// causes no delay.
-    async fn choose(&self, endpoints: &[String]) -> Result<(usize, Source), Vec<String>> {
+    async fn choose(&self, endpoints: &[String]) -> Result<(usize, UpToDateMember), Vec<String>> {
         let probe =
             async |(at, endpoint): (usize, &String)| anyhow::Ok((at, self.probe(endpoint).await?));
         let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
@@ -199,7 +199,7 @@ impl Backup<'_> {
 
     /// Checks that the endpoint is up to date and has no CORRUPT alarm. A member that answers a
     /// linearizable read has applied everything that the cluster committed before the read.
-    async fn probe(&self, endpoint: &str) -> anyhow::Result<Source> {
+    async fn probe(&self, endpoint: &str) -> anyhow::Result<UpToDateMember> {
         let failed = |error| anyhow!(fail::at(endpoint, &error));
         let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
             Error::Deadline { .. } => {
@@ -214,22 +214,23 @@ impl Backup<'_> {
             bail!("{endpoint}: the member has the alarm CORRUPT");
         }
         match asking.get("health").count_only().await {
-            Ok(_) => Ok(Source { client, member_id }),
+            Ok(_) => Ok(UpToDateMember { client, member_id }),
             Err(_) if status.leader == 0 => Err(failed(EtcdError::NoLeader.into())),
             Err(error) => Err(failed(error)),
         }
     }
 
-    async fn download(&self, client: &Client) -> Result<(PathBuf, u64), Broken> {
+    async fn download(&self, client: &Client) -> Result<(PathBuf, u64), DownloadError> {
         let path = self.directory.next_path();
-        let mut part = Part::create(&path).map_err(|why| Broken::Disk(why.to_string()))?;
+        let mut part =
+            PartialFile::create(&path).map_err(|why| DownloadError::Disk(why.to_string()))?;
         let opened = tokio::time::timeout(self.stall_timeout, client.snapshot()).await;
         let opened = opened.map_err(|_| stalled(self.stall_timeout))?;
-        let snapshot = opened.map_err(|error| Broken::Source(fail::text(&error)))?;
+        let snapshot = opened.map_err(|error| DownloadError::Source(fail::text(&error)))?;
         let size = part.fill(snapshot, self.stall_timeout).await?;
         (self.verify)(part.path())
-            .map_err(|why| Broken::Source(format!("its database is damaged: {why}")))?;
-        part.commit(&path).map_err(|why| Broken::Disk(why.to_string()))?;
+            .map_err(|why| DownloadError::Source(format!("its database is damaged: {why}")))?;
+        part.commit(&path).map_err(|why| DownloadError::Disk(why.to_string()))?;
         Ok((path, size))
     }
 }

@@ -20,7 +20,7 @@ use crate::display::print;
 use crate::fail::failed;
 use crate::line::invalid;
 use crate::{bad_feature, program};
-use report::Timed;
+use report::CallTiming;
 
 /// How long compacting and defragmenting may take.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +82,7 @@ struct Writers {
     /// The queue of keys to write. Dropping this sender stops the writers.
     keys: mpsc::Sender<Bytes>,
     /// Receives the latency or the error of each write.
-    timed: mpsc::UnboundedReceiver<Timed>,
+    timed: mpsc::UnboundedReceiver<CallTiming>,
 }
 
 impl Writers {

@@ -8,7 +8,7 @@ use etch_client::Error;
 use crate::fail;
 
 /// The latency of a successful call, or the error of a failed call.
-pub type Timed = Result<Duration, Error>;
+pub type CallTiming = Result<Duration, Error>;
 
 /// Running statistics over the results of calls.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub struct Report {
 
 impl Report {
     /// Records the result of one call.
-    pub fn add(&mut self, timed: Timed) {
+    pub fn add(&mut self, timed: CallTiming) {
         match timed {
             Ok(time) => {
                 let seconds = time.as_secs_f64();

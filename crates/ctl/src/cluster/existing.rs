@@ -20,7 +20,7 @@ const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their 
     repeat this command";
 
 /// The cluster that `cluster init` was asked to create.
-pub struct Wanted<'a> {
+pub struct RequestedCluster<'a> {
     pub query: &'a InitQuery,
     /// The data to restore, as [`InitQuery::source`] describes it.
     pub source: Option<&'a str>,
@@ -30,7 +30,12 @@ pub struct Wanted<'a> {
 }
 
 /// Fails unless the members form a single cluster that matches `wanted`.
-pub fn check(peers: &Peers, wait: Wait, cluster: u64, wanted: &Wanted<'_>) -> Result<(), Failure> {
+pub fn check(
+    peers: &Peers,
+    wait: Wait,
+    cluster: u64,
+    wanted: &RequestedCluster<'_>,
+) -> Result<(), Failure> {
     wait.at_most(SETTLE_TIMEOUT).retry(|| {
         let survey = peers.survey()?;
         let checked =
@@ -46,7 +51,7 @@ pub fn check(peers: &Peers, wait: Wait, cluster: u64, wanted: &Wanted<'_>) -> Re
 /// succeed.
 fn compare(
     survey: &Survey,
-    wanted: &Wanted<'_>,
+    wanted: &RequestedCluster<'_>,
     has_auth: impl Fn() -> Option<bool>,
 ) -> Result<(), (String, bool)> {
     let splits = View::new(survey, &Evidence::default()).splits();
@@ -74,7 +79,7 @@ pub fn restored_from(survey: &Survey) -> Option<&str> {
 /// Checks that the cluster was restored from `source`, or already has that data.
 fn check_restored(
     survey: &Survey,
-    wanted: &Wanted<'_>,
+    wanted: &RequestedCluster<'_>,
     source: &str,
 ) -> Result<(), (String, bool)> {
     let recorded = restored_from(survey);
@@ -150,7 +155,7 @@ mod tests {
         let query = &InitQuery::parse(query).expect("a query");
         let survey = survey([voter("a", 1, 7), voter("b", 1, 7), c].map(etch));
         let source = query.source(None);
-        let wanted = Wanted { query, source: source.as_deref(), may_have_founded: false };
+        let wanted = RequestedCluster { query, source: source.as_deref(), may_have_founded: false };
         compare(&survey, &wanted, || has_auth).is_ok()
     }
 

@@ -25,9 +25,9 @@ use http_body::{Body, Frame, SizeHint};
 use time::UtcDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::existing::{self, Wanted};
+use super::existing::{self, RequestedCluster};
+use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::peers::Posted;
 use super::{archive, status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
@@ -62,8 +62,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         check_record(matches.text("unless-exists"))
             .map_err(|why| not_founded(why.to_string(), false))?;
         match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
-            Ok(Posted { status: StatusCode::OK, .. }) => Ok((survey, None)),
-            Ok(Posted { why, is_temporary, .. }) => {
+            Ok(CommandResponse { status: StatusCode::OK, .. }) => Ok((survey, None)),
+            Ok(CommandResponse { why, is_temporary, .. }) => {
                 Err(not_founded(format!("{}: {why}", founder.name), is_temporary))
             }
             Err(why) => {
@@ -76,7 +76,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     // Restart `--wait-timeout`, because a restore from the archive may have used it up.
     let wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     if let Some(cluster) = existing {
-        let wanted = Wanted { query, source: source.as_deref(), may_have_founded: unanswered > 0 };
+        let wanted =
+            RequestedCluster { query, source: source.as_deref(), may_have_founded: unanswered > 0 };
         existing::check(&peers, wait, cluster, &wanted)?;
     }
     let listed = survey.list.entries();

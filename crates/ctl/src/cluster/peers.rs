@@ -52,7 +52,7 @@ pub struct Peers {
 }
 
 /// A member's answer to a command.
-pub struct Posted {
+pub struct CommandResponse {
     /// `OK`, or the kind of refusal.
     pub status: StatusCode,
     /// The cause of a refusal.
@@ -231,7 +231,7 @@ impl Peers {
         url: &str,
         path: &str,
         body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
-    ) -> anyhow::Result<Posted> {
+    ) -> anyhow::Result<CommandResponse> {
         let url = self.reachable(url);
         let request = Request::post(path).body(body)?;
         let limits = CallLimits { time: MAX_POST_TIMEOUT, ..CallLimits::default() };
@@ -247,7 +247,7 @@ impl Peers {
         let why = String::from_utf8_lossy(answer.body()).trim().to_owned();
         let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE
             || answer.headers().contains_key(http::header::RETRY_AFTER);
-        Ok(Posted { status, why, is_temporary })
+        Ok(CommandResponse { status, why, is_temporary })
     }
 
     /// Prints the progress of a member's restore. Returns an error message once there has been no

@@ -14,8 +14,8 @@ use etch_raft_transport::BoxError;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Full};
 
+use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::peers::Posted;
 use super::{archive, votes};
 use crate::display::cluster_status::wrap;
 use crate::wait::{Attempt, Wait};
@@ -175,8 +175,8 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
         }))?;
     }
     match answer {
-        Posted { status: StatusCode::OK, .. } => Ok(()),
-        Posted { why, .. } => Err(unchanged(format!("{name}: {why}"))),
+        CommandResponse { status: StatusCode::OK, .. } => Ok(()),
+        CommandResponse { why, .. } => Err(unchanged(format!("{name}: {why}"))),
     }
 }
 

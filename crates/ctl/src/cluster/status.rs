@@ -88,7 +88,9 @@ async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
 }
 
 /// Converts a `Status` response from a client port to a [`MemberStatus`] without a member table.
-fn member_status(client_port::Answer { status, .. }: &client_port::Answer) -> MemberStatus {
+fn member_status(
+    client_port::ReportedStatus { status, .. }: &client_port::ReportedStatus,
+) -> MemberStatus {
     let header = status.header.unwrap_or_default();
     MemberStatus {
         cluster: header.cluster_id,

@@ -24,7 +24,7 @@ pub struct Health {
 }
 
 /// A response, together with the endpoint that sent it.
-pub struct Answer<M> {
+pub struct EndpointResponse<M> {
     /// The endpoint.
     pub endpoint: String,
     /// The endpoint's response.
@@ -151,7 +151,7 @@ impl Display {
     }
 
     /// Prints the results of `endpoint status`.
-    pub fn status(&self, list: &[Answer<pb::StatusResponse>]) -> Result<(), Failure> {
+    pub fn status(&self, list: &[EndpointResponse<pb::StatusResponse>]) -> Result<(), Failure> {
         let rows = || list.iter().map(status_row).collect::<Vec<_>>();
         match self.format {
             Format::Simple => print(lines(&rows()).as_bytes()),
@@ -166,7 +166,7 @@ impl Display {
         }
     }
 
-    fn status_fields(&self, of: &Answer<pb::StatusResponse>, out: &mut Vec<u8>) {
+    fn status_fields(&self, of: &EndpointResponse<pb::StatusResponse>, out: &mut Vec<u8>) {
         let s = &of.answer;
         fields::header(out, s.header.as_ref(), self.hex);
         let downgrade = s.downgrade_info.clone().unwrap_or_default();
@@ -193,7 +193,7 @@ impl Display {
     }
 
     /// Prints the results of `endpoint hashkv`.
-    pub fn hashes(&self, list: &[Answer<pb::HashKvResponse>]) -> Result<(), Failure> {
+    pub fn hashes(&self, list: &[EndpointResponse<pb::HashKvResponse>]) -> Result<(), Failure> {
         let rows = || list.iter().map(hash_row).collect::<Vec<_>>();
         match self.format {
             Format::Simple => print(lines(&rows()).as_bytes()),
@@ -203,7 +203,7 @@ impl Display {
             Format::Json => print(answers("HashKV", list).as_bytes()),
             Format::Fields => {
                 let mut out = Vec::new();
-                for Answer { endpoint, answer } in list {
+                for EndpointResponse { endpoint, answer } in list {
                     fields::header(&mut out, answer.header.as_ref(), self.hex);
                     let hash = answer.hash;
                     let revision = answer.hash_revision;
@@ -281,7 +281,7 @@ const STATUS_HEADINGS: &[&str] = &[
     "downgrade enabled",
 ];
 
-fn status_row(of: &Answer<pb::StatusResponse>) -> Vec<String> {
+fn status_row(of: &EndpointResponse<pb::StatusResponse>) -> Vec<String> {
     let s = &of.answer;
     let member = s.header.map_or(0, |header| header.member_id);
     let downgrade = s.downgrade_info.clone().unwrap_or_default();
@@ -307,7 +307,7 @@ fn status_row(of: &Answer<pb::StatusResponse>) -> Vec<String> {
     ]
 }
 
-fn hash_row(of: &Answer<pb::HashKvResponse>) -> Vec<String> {
+fn hash_row(of: &EndpointResponse<pb::HashKvResponse>) -> Vec<String> {
     vec![of.endpoint.clone(), of.answer.hash.to_string(), of.answer.hash_revision.to_string()]
 }
 
@@ -317,8 +317,8 @@ fn lines(rows: &[Vec<String>]) -> String {
 
 /// Formats responses as a JSON array. Each object has the endpoint, and the response under the key
 /// `name`.
-fn answers<M: Message + Name>(name: &str, list: &[Answer<M>]) -> String {
-    let object = |of: &Answer<M>| {
+fn answers<M: Message + Name>(name: &str, list: &[EndpointResponse<M>]) -> String {
+    let object = |of: &EndpointResponse<M>| {
         let mut out = String::new();
         let mut object = Object::new(&mut out);
         object.name("Endpoint");

@@ -10,7 +10,7 @@ use super::{Display, Format, fields, json, print};
 
 /// A watch response, with the fields of the Go client's `WatchResponse`.
 #[derive(Clone, Debug, Default)]
-pub struct Watched {
+pub struct WatchOutput {
     /// The header.
     pub header: pb::ResponseHeader,
     /// The events.
@@ -23,7 +23,7 @@ pub struct Watched {
 
 impl Display {
     /// Prints a watch response.
-    pub fn watched(&self, message: &Watched) -> Result<(), Failure> {
+    pub fn watched(&self, message: &WatchOutput) -> Result<(), Failure> {
         let mut out = Vec::new();
         if let Some(view) = self.decode {
             message.events.iter().for_each(|event| self.decoded_event(event, view, &mut out));
@@ -58,7 +58,7 @@ impl Display {
         self.key_value(event.kv.as_ref().unwrap_or(&KeyValue::default()), out);
     }
 
-    fn watched_fields(&self, message: &Watched, out: &mut Vec<u8>) {
+    fn watched_fields(&self, message: &WatchOutput, out: &mut Vec<u8>) {
         fields::header(out, Some(&message.header), self.hex);
         for event in &message.events {
             let _ = writeln!(out, "\"Type\" : {}", kind(event));
@@ -77,7 +77,7 @@ pub fn kind(event: &Event) -> &'static str {
     }
 }
 
-fn watched_json(message: &Watched) -> String {
+fn watched_json(message: &WatchOutput) -> String {
     let mut out = String::new();
     let mut object = json::Object::new(&mut out);
     object.name("Header");
@@ -103,13 +103,13 @@ mod tests {
         let kv = KeyValue { key: "w".into(), mod_revision: 17, ..Default::default() };
         let event = Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv: None };
         let header = pb::ResponseHeader { revision: 17, ..Default::default() };
-        let message = Watched { header, events: vec![event], ..Default::default() };
+        let message = WatchOutput { header, events: vec![event], ..Default::default() };
         assert_eq!(
             watched_json(&message),
             "{\"Header\":{\"revision\":17},\"Events\":[{\"type\":1,\"kv\":{\"key\":\"dw==\",\"mod_revision\":17}}],\
              \"CompactRevision\":0,\"Canceled\":false,\"Created\":false,\"CancelReason\":\"\"}"
         );
-        let over = Watched { canceled: true, compact_revision: 5, ..Default::default() };
+        let over = WatchOutput { canceled: true, compact_revision: 5, ..Default::default() };
         assert_eq!(
             watched_json(&over),
             "{\"Header\":{},\"Events\":null,\"CompactRevision\":5,\"Canceled\":true,\"Created\":false,\

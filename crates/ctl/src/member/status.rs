@@ -21,16 +21,16 @@ use crate::{exit, fail};
 const REFUSAL_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// A member and its answer, or why it gave none.
-pub struct Probed {
+pub struct ProbedMember {
     /// The member's entry in the member list.
     pub member: Member,
     /// The member's status, or the error.
-    pub answer: Result<Answer, ProbeError>,
+    pub answer: Result<ReportedStatus, ProbeError>,
 }
 
 /// What a member says about itself.
 #[derive(Clone)]
-pub struct Answer {
+pub struct ReportedStatus {
     /// The response to `Status`.
     pub status: StatusResponse,
     /// `etch` or `etcd`, if that is known.
@@ -56,9 +56,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let all = parts.runtime.block_on(probe_all(&parts)).map_err(Attempt::give_up)?;
     parts.display.member_status(&rows(&all))?;
-    let problem = |Probed { member, answer }: &Probed| match answer {
-        Ok(Answer { status, .. }) if status.errors.is_empty() => None,
-        Ok(Answer { status, .. }) => {
+    let problem = |ProbedMember { member, answer }: &ProbedMember| match answer {
+        Ok(ReportedStatus { status, .. }) if status.errors.is_empty() => None,
+        Ok(ReportedStatus { status, .. }) => {
             Some(format!("{}: {}", label(member), status.errors.join(", ")))
         }
         Err(why) => Some(format!("{}: {why}", label(member))),
@@ -84,7 +84,7 @@ pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec
 
 /// Asks all members, and sorts them by name. The given endpoints come first, since advertised URLs are often not
 /// reachable from here, or say `localhost`.
-pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
+pub async fn probe_all(parts: &Parts) -> Result<Vec<ProbedMember>, Attempt> {
     let client = Attempt::login(parts.probing_client()).await?.with_timeout(parts.limit);
     let mut members = with_client_urls(Attempt::call(client.member_list_serializable()).await?)?;
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -94,13 +94,15 @@ pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
     let urls = urls.filter(|url| !probes.iter().any(|(asked, _)| is_same(asked, url)));
     let more = join_all(urls.map(|url| probe(&client, url))).await;
     probes.extend(more);
-    let probed =
-        |member: &Member| Probed { member: member.clone(), answer: answer_of(member, &probes) };
+    let probed = |member: &Member| ProbedMember {
+        member: member.clone(),
+        answer: answer_of(member, &probes),
+    };
     Ok(members.iter().map(probed).collect())
 }
 
 /// An endpoint, and its answer or error.
-pub type Probe<'u> = (&'u str, Result<Answer, ProbeError>);
+pub type Probe<'u> = (&'u str, Result<ReportedStatus, ProbeError>);
 
 /// Asks one client port for its status, and finds out which program serves it.
 pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
@@ -119,7 +121,7 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
         Ok(_) | Err(Error::Refused(_)) => Some("etch"),
         Err(_) => None,
     };
-    (url, Ok(Answer { status, server }))
+    (url, Ok(ReportedStatus { status, server }))
 }
 
 /// Completes with an error if the port refuses connections, and otherwise never completes. Requests
@@ -139,8 +141,8 @@ fn is_same(endpoint: &str, url: &str) -> bool {
     endpoint == url || etch_net::Url::unchecked(url).host == endpoint
 }
 
-fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, ProbeError> {
-    let id = |answer: &Answer| answer.status.header.map_or(0, |header| header.member_id);
+fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<ReportedStatus, ProbeError> {
+    let id = |answer: &ReportedStatus| answer.status.header.map_or(0, |header| header.member_id);
     let mut answers = probes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     if let Some(answer) = answers.find(|answer| id(answer) == member.id) {
         return Ok(answer.clone());
@@ -153,20 +155,20 @@ fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, ProbeError
     })
 }
 
-fn statuses(all: &[Probed]) -> impl Iterator<Item = &StatusResponse> {
+fn statuses(all: &[ProbedMember]) -> impl Iterator<Item = &StatusResponse> {
     all.iter().filter_map(|one| one.answer.as_ref().ok()).map(|answer| &answer.status)
 }
 
 /// Returns the leader of the highest reported term. A partitioned member may still report an
 /// earlier leader.
-pub fn leader(all: &[Probed]) -> Option<u64> {
+pub fn leader(all: &[ProbedMember]) -> Option<u64> {
     statuses(all).max_by_key(|status| (status.raft_term, status.leader)).map(|status| status.leader)
 }
 
-fn rows(all: &[Probed]) -> Vec<Row> {
+fn rows(all: &[ProbedMember]) -> Vec<Row> {
     let committed = statuses(all).map(|status| status.raft_index).max().unwrap_or(0);
     let leader = leader(all);
-    let row = |Probed { member, answer }: &Probed| {
+    let row = |ProbedMember { member, answer }: &ProbedMember| {
         let answer = answer.as_ref().ok();
         Row {
             name: member.name.clone(),
@@ -186,8 +188,8 @@ fn rows(all: &[Probed]) -> Vec<Row> {
 
 /// Returns a message that names the unreachable voters and says what to do, or `None` if all voters
 /// answer.
-pub fn voters_down(all: &[Probed]) -> Option<String> {
-    let down = |Probed { member, answer }: &Probed| {
+pub fn voters_down(all: &[ProbedMember]) -> Option<String> {
+    let down = |ProbedMember { member, answer }: &ProbedMember| {
         let why = answer.as_ref().err().filter(|_| !member.is_learner)?;
         let name = label(member);
         Some(format!(
@@ -208,7 +210,7 @@ mod tests {
         Member { id, name: format!("m{id}"), client_ur_ls: vec![url.into()], ..Member::default() }
     }
 
-    fn answer(member_id: u64, raft_term: u64, leader: u64, index: u64) -> Answer {
+    fn answer(member_id: u64, raft_term: u64, leader: u64, index: u64) -> ReportedStatus {
         let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
         let raft_index = index;
         let raft_applied_index = index;
@@ -220,7 +222,7 @@ mod tests {
             raft_applied_index,
             ..<_>::default()
         };
-        Answer { status, server: None }
+        ReportedStatus { status, server: None }
     }
 
     #[test]
@@ -230,8 +232,9 @@ mod tests {
             Ok(answer(2, 3, 2, 17)),
             Err(ProbeError::Failed("refused".into())),
         ];
-        let all = (1..).zip(answers).map(|(id, answer)| Probed { member: member(id, ""), answer });
-        let all: Vec<Probed> = all.collect();
+        let all =
+            (1..).zip(answers).map(|(id, answer)| ProbedMember { member: member(id, ""), answer });
+        let all: Vec<ProbedMember> = all.collect();
         let rows: Vec<_> = rows(&all).iter().map(|row| (row.role, row.lag)).collect();
         assert_eq!(rows, [("follower", Some(7)), ("leader", Some(0)), ("follower", None)]);
         assert!(voters_down(&all).is_some_and(|why| why.starts_with("m3 is down (refused)")));

@@ -15,7 +15,7 @@ use etch_client::etchpb::TopResponse;
 use futures_util::future::{LocalBoxFuture, join_all};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::sample::{Answers, Id, id, sum};
+use super::sample::{Id, MemberCounters, id, sum};
 use crate::connect::Parts;
 use crate::endpoint;
 use crate::fail;
@@ -46,7 +46,7 @@ enum TopError {
 }
 
 /// The result of one `Top` request: the client to reuse, and the response or error.
-type Heard = (Option<Client>, Result<TopResponse, TopError>);
+type TopOutcome = (Option<Client>, Result<TopResponse, TopError>);
 
 /// The names of members by their IDs.
 type Names = Rc<RefCell<BTreeMap<u64, String>>>;
@@ -56,7 +56,7 @@ struct Endpoint<'p> {
     name: String,
     client: Option<Client>,
     /// The request in flight. It is kept across rounds until it succeeds or fails.
-    question: Option<LocalBoxFuture<'p, Heard>>,
+    request: Option<LocalBoxFuture<'p, TopOutcome>>,
     /// The answer in this round.
     answer: Option<TopResponse>,
     /// The ID of the member that answered last, or the last error. Initially `Ok`, so that the
@@ -68,7 +68,7 @@ struct Endpoint<'p> {
 pub struct Members<'p> {
     parts: &'p Parts,
     endpoints: Vec<Endpoint<'p>>,
-    answers: Answers,
+    answers: MemberCounters,
     names: Names,
     /// When the last round began.
     asked: Instant,
@@ -81,7 +81,7 @@ impl<'p> Members<'p> {
         Ok(Self {
             parts,
             endpoints,
-            answers: Answers::default(),
+            answers: MemberCounters::default(),
             names: Names::default(),
             asked: Instant::now(),
         })
@@ -92,16 +92,16 @@ impl<'p> Members<'p> {
     pub async fn ask(&mut self, patience: Duration) {
         self.asked = Instant::now();
         self.endpoints.iter_mut().for_each(|endpoint| endpoint.ask(self.parts, &self.names));
-        hear(&mut self.endpoints, patience).await;
+        wait_for_round(&mut self.endpoints, patience).await;
         self.answers.take(self.endpoints.iter_mut().filter_map(|endpoint| endpoint.answer.take()));
     }
 
     /// Sleeps until `interval` has passed since the last round began. Requests to unresponsive
     /// endpoints keep running meanwhile.
     pub async fn pause(&mut self, interval: Duration) {
-        let again = join_all(self.endpoints.iter_mut().map(Endpoint::come_back));
+        let again = join_all(self.endpoints.iter_mut().map(Endpoint::receive_and_discard));
         let end = self.asked + interval;
-        let _ = timeout_at(end, beside(again)).await;
+        let _ = timeout_at(end, run_then_pend(again)).await;
     }
 
     /// The total counts of the members that have answered, since their start; `None` if none has.
@@ -146,26 +146,26 @@ impl<'p> Members<'p> {
 
 /// Runs `work` but never completes, so that `work` makes progress in a `select!` or timeout without
 /// ending it.
-async fn beside<T>(work: impl Future<Output = T>) {
+async fn run_then_pend<T>(work: impl Future<Output = T>) {
     work.await;
     pending().await
 }
 
 /// Waits for the answers of a round.
-async fn hear(endpoints: &mut [Endpoint<'_>], patience: Duration) {
+async fn wait_for_round(endpoints: &mut [Endpoint<'_>], patience: Duration) {
     let (awaited, silent): (Vec<_>, Vec<_>) =
         endpoints.iter_mut().partition(|endpoint| endpoint.answered.is_ok());
-    let awaited = timeout(patience, join_all(awaited.into_iter().map(Endpoint::hear)));
-    let silent = join_all(silent.into_iter().map(Endpoint::come_back));
+    let awaited = timeout(patience, join_all(awaited.into_iter().map(Endpoint::receive)));
+    let silent = join_all(silent.into_iter().map(Endpoint::receive_and_discard));
     let is_late = tokio::select! {
-        heard = awaited => heard.is_err(),
-        () = beside(silent) => false,
+        result = awaited => result.is_err(),
+        () = run_then_pend(silent) => false,
     };
     if is_late && endpoints.iter().all(|endpoint| endpoint.answer.is_none()) {
-        join_all(endpoints.iter_mut().map(Endpoint::hear)).await;
+        join_all(endpoints.iter_mut().map(Endpoint::receive)).await;
     }
     for endpoint in endpoints {
-        if endpoint.question.is_some() && endpoint.answered.is_ok() {
+        if endpoint.request.is_some() && endpoint.answered.is_ok() {
             endpoint.answered = Err(TopError::Pending(endpoint.name.clone()));
         }
     }
@@ -173,37 +173,37 @@ async fn hear(endpoints: &mut [Endpoint<'_>], patience: Duration) {
 
 impl<'p> Endpoint<'p> {
     fn new(name: String) -> Self {
-        Self { name, client: None, question: None, answer: None, answered: Ok(Id::default()) }
+        Self { name, client: None, request: None, answer: None, answered: Ok(Id::default()) }
     }
 
     /// Starts a `Top` request, unless one is already in flight.
     fn ask(&mut self, parts: &'p Parts, names: &Names) {
         let name = &self.name;
         let client = &mut self.client;
-        self.question.get_or_insert_with(|| {
+        self.request.get_or_insert_with(|| {
             Box::pin(ask(parts, name.clone(), client.take(), Rc::clone(names)))
         });
     }
 
     /// Waits for the request in flight, if any, and stores its result.
-    async fn hear(&mut self) {
-        let Some(question) = &mut self.question else { return };
-        let (client, answer) = question.await;
-        (self.question, self.client) = (None, client);
+    async fn receive(&mut self) {
+        let Some(request) = &mut self.request else { return };
+        let (client, answer) = request.await;
+        (self.request, self.client) = (None, client);
         self.answered = answer.as_ref().map(id).map_err(Clone::clone);
         self.answer = answer.ok();
     }
 
-    /// Like [`Self::hear`], for an endpoint that was unresponsive. The response only marks the
+    /// Like [`Self::receive`], for an endpoint that was unresponsive. The response only marks the
     /// endpoint as reachable again. Its counters are discarded, because the request may be from an
     /// earlier round.
-    async fn come_back(&mut self) {
-        self.hear().await;
+    async fn receive_and_discard(&mut self) {
+        self.receive().await;
         self.answer = None;
     }
 }
 
-async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) -> Heard {
+async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) -> TopOutcome {
     let client = match client {
         Some(client) => client,
         None => match connect(parts, &name, &names).await {
@@ -243,11 +243,11 @@ mod tests {
 
     use super::*;
 
-    fn endpoint(question: LocalBoxFuture<'static, Heard>) -> Endpoint<'static> {
-        Endpoint { question: Some(question), ..Endpoint::new("one".to_owned()) }
+    fn endpoint(request: LocalBoxFuture<'static, TopOutcome>) -> Endpoint<'static> {
+        Endpoint { request: Some(request), ..Endpoint::new("one".to_owned()) }
     }
 
-    fn answers(member_id: u64) -> LocalBoxFuture<'static, Heard> {
+    fn answers(member_id: u64) -> LocalBoxFuture<'static, TopOutcome> {
         let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
         let total = Some(Load::default());
         Box::pin(async move { (None, Ok(TopResponse { header, total, ..TopResponse::default() })) })
@@ -261,16 +261,16 @@ mod tests {
         let has_answered = |endpoints: &mut [Endpoint<'_>]| {
             endpoints.iter_mut().map(|e| e.answer.take().is_some()).collect::<Vec<_>>()
         };
-        runtime.block_on(hear(&mut endpoints, Duration::from_millis(1)));
+        runtime.block_on(wait_for_round(&mut endpoints, Duration::from_millis(1)));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
         assert_eq!(endpoints[1].answered, Err(TopError::Pending("one".into())));
         // There is no timeout, so this round would hang if it waited for the unresponsive endpoint.
-        endpoints[0].question = Some(answers(1));
-        runtime.block_on(hear(&mut endpoints, Duration::MAX));
+        endpoints[0].request = Some(answers(1));
+        runtime.block_on(wait_for_round(&mut endpoints, Duration::MAX));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
         // An endpoint that answers again is included from the next round on.
-        endpoints[1].question = Some(answers(2));
-        runtime.block_on(endpoints[1].come_back());
+        endpoints[1].request = Some(answers(2));
+        runtime.block_on(endpoints[1].receive_and_discard());
         assert_eq!(
             (endpoints[1].answered.clone(), has_answered(&mut endpoints)),
             (Ok((0, 2)), vec![false; 2])

@@ -28,14 +28,14 @@ pub fn id(answer: &TopResponse) -> Id {
 
 /// The members' `Top` responses. Each member counts once, even if several endpoints lead to it.
 #[derive(Default)]
-pub struct Answers {
+pub struct MemberCounters {
     /// The responses of the last round.
     pub last: BTreeMap<Id, TopResponse>,
     /// The difference between the last two rounds, for each member that answered in both.
     pub between: BTreeMap<Id, TopResponse>,
 }
 
-impl Answers {
+impl MemberCounters {
     /// Records the responses of a new polling round.
     pub fn take(&mut self, answers: impl Iterator<Item = TopResponse>) {
         let before = take(&mut self.last);
@@ -171,7 +171,7 @@ mod tests {
             let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
             TopResponse { header, ..answer(counted_ms, &[("a", reads)]) }
         };
-        let mut answers = Answers::default();
+        let mut answers = MemberCounters::default();
         let mut reads = |round: &[(u64, u64, u64)]| {
             answers.take(round.iter().map(|&(id, ms, reads)| of(id, ms, reads)));
             let reads = |of: &BTreeMap<Id, TopResponse>| {

@@ -67,7 +67,7 @@ fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Vec<u64>> {
 }
 
 /// A member that is still to be compared.
-struct Pending {
+struct PendingComparison {
     due: Instant,
     backoff: Duration,
     /// The comparisons in a row that have found a difference.
@@ -93,13 +93,14 @@ pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
             voters
         }
     };
-    let new = || Pending {
+    let new = || PendingComparison {
         due: Instant::now(),
         backoff: POLL_INTERVAL,
         differences: 0,
         has_alarm: false,
     };
-    let mut pending: BTreeMap<u64, Pending> = ids.into_iter().map(|id| (id, new())).collect();
+    let mut pending: BTreeMap<u64, PendingComparison> =
+        ids.into_iter().map(|id| (id, new())).collect();
     let mut comparer = Comparer { member: &member, start, hashed: None };
     while pending.values().any(|one| !one.has_alarm) {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -138,7 +139,7 @@ struct Comparer<'a> {
 
 impl Comparer<'_> {
     /// Compares with a member if it can be reached. True if the two are equal.
-    async fn step(&mut self, id: u64, pending: &mut Pending) -> bool {
+    async fn step(&mut self, id: u64, pending: &mut PendingComparison) -> bool {
         let member = self.member;
         let Some((urls, before)) = self.synchronize(id).await else { return false };
         let found = self.compare(&urls, before).await;

@@ -7,7 +7,7 @@ use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 
 /// Resolves host names.
-pub(super) trait Names {
+pub(super) trait NameResolver {
     /// The host's lowest address, which stays the same when DNS rotates its answers.
     async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr>;
 
@@ -16,9 +16,9 @@ pub(super) trait Names {
 }
 
 /// The system's hosts file and name servers.
-pub(super) struct SystemNames;
+pub(super) struct SystemResolver;
 
-impl Names for SystemNames {
+impl NameResolver for SystemResolver {
     async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
         Ok(etch_net::lowest_address(host, port).await?)
     }
@@ -29,16 +29,19 @@ impl Names for SystemNames {
 }
 
 /// A resolver for one check, which logs each lookup.
-pub(super) fn resolver<'a>(names: &'a impl Names, log: &'a Logger) -> UrlResolver<impl Lookup> {
-    UrlResolver::new(Logged { names, log })
+pub(super) fn resolver<'a>(
+    names: &'a impl NameResolver,
+    log: &'a Logger,
+) -> UrlResolver<impl Lookup> {
+    UrlResolver::new(LoggingLookup { names, log })
 }
 
-struct Logged<'a, N> {
+struct LoggingLookup<'a, N> {
     names: &'a N,
     log: &'a Logger,
 }
 
-impl<N: Names> Lookup for Logged<'_, N> {
+impl<N: NameResolver> Lookup for LoggingLookup<'_, N> {
     async fn address(&self, url: &Url, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
         let found = self.names.address(host, port).await;
         match &found {
@@ -82,7 +85,7 @@ pub(super) mod tests {
         pub(in crate::join) asked: Cell<u32>,
     }
 
-    impl Names for Table {
+    impl NameResolver for Table {
         async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
             self.asked.set(self.asked.get() + 1);
             let late = if self.asked.get() > 2 { &self.late[..] } else { &[] };

@@ -47,7 +47,7 @@ impl Peers for etch_raft_transport::Client {
 
 /// A cluster as one of its members describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Running {
+pub(crate) struct RunningCluster {
     /// The cluster's id.
     pub(crate) cluster: u64,
     /// All members.
@@ -61,7 +61,7 @@ pub(crate) async fn members(
     peers: &impl Peers,
     url: &str,
     timeout: Duration,
-) -> Result<Running, (&'static str, anyhow::Error)> {
+) -> Result<RunningCluster, (&'static str, anyhow::Error)> {
     let page = peers.get(url, "/members", timeout).await;
     let page = page.map_err(|why| ("failed to get cluster response", why))?;
     let members: Vec<Member> = serde_json::from_slice(&page.body)
@@ -70,7 +70,7 @@ pub(crate) async fn members(
     let cluster = u64::from_str_radix(&id, 16).map_err(|why| {
         ("failed to parse cluster ID", anyhow!("X-Etcd-Cluster-ID {id:?}: {why}"))
     })?;
-    Ok(Running { cluster, members, source_url: url.to_owned() })
+    Ok(RunningCluster { cluster, members, source_url: url.to_owned() })
 }
 
 /// The part of `/version` that is used.

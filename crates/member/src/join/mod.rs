@@ -21,7 +21,7 @@ use etch_os::logging::Logger;
 use etch_state::members::{Member, cluster_id};
 use futures_util::future::join_all;
 
-use self::addresses::{Names, SystemNames, resolver};
+use self::addresses::{NameResolver, SystemResolver, resolver};
 use self::ask::Peers;
 
 /// The timeout for asking the other initial members whether this member was bootstrapped before.
@@ -57,7 +57,7 @@ pub fn find_cluster(
     client: &etch_raft_transport::Client,
     log: &Logger,
 ) -> anyhow::Result<Origin> {
-    block_on(|| find(config, client, &SystemNames, log))
+    block_on(|| find(config, client, &SystemResolver, log))
 }
 
 /// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It
@@ -93,7 +93,7 @@ fn block_on<T: Send, F: Future<Output = anyhow::Result<T>>>(
 async fn find(
     config: &Config,
     peers: &impl Peers,
-    names: &impl Names,
+    names: &impl NameResolver,
     log: &Logger,
 ) -> anyhow::Result<Origin> {
     let discovery = &config.discovery;
@@ -188,9 +188,10 @@ async fn check_never_bootstrapped(
     let answers =
         join_all(urls.iter().map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
     // Errors are ignored: in a new cluster the others usually do not answer yet.
-    let answers: Vec<ask::Running> = answers.into_iter().flatten().collect();
-    let known =
-        |running: &&ask::Running| running.members.iter().any(|m| m.id == us.id && m.has_run());
+    let answers: Vec<ask::RunningCluster> = answers.into_iter().flatten().collect();
+    let known = |running: &&ask::RunningCluster| {
+        running.members.iter().any(|m| m.id == us.id && m.has_run())
+    };
     if let Some(running) = answers.iter().find(known) {
         bail!(
             "member {:x} has already been bootstrapped: {} has it in cluster {:x}, and its data is not in \
@@ -225,7 +226,7 @@ async fn check_never_bootstrapped(
 /// Fails if a running cluster has added this member with `MemberAdd`. An added member is matched by
 /// peer URL: its id differs from the id derived from the flags, and it has no name until it has
 /// run.
-fn check_not_added(us: &Member, running: &ask::Running) -> anyhow::Result<()> {
+fn check_not_added(us: &Member, running: &ask::RunningCluster) -> anyhow::Result<()> {
     let is_us = |m: &&Member| m.peer_urls.iter().any(|url| us.peer_urls.contains(url));
     let Some(added) = running.members.iter().filter(is_us).find(|m| !m.is_started()) else {
         return Ok(());
@@ -241,7 +242,7 @@ fn check_not_added(us: &Member, running: &ask::Running) -> anyhow::Result<()> {
 
 /// Fails if this member was removed: it was an initial member of the running cluster, and is no
 /// longer listed.
-fn check_not_removed(us: &Member, running: &ask::Running) -> anyhow::Result<()> {
+fn check_not_removed(us: &Member, running: &ask::RunningCluster) -> anyhow::Result<()> {
     // A member list is incomplete until the bootstrap entries are applied. Members publish their
     // client URLs only after those entries.
     let is_complete = running.members.iter().any(Member::has_run);

@@ -13,8 +13,8 @@ use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::Origin;
-use super::addresses::{Names, resolver};
-use super::ask::{self, Peers, Running};
+use super::addresses::{NameResolver, resolver};
+use super::ask::{self, Peers, RunningCluster};
 
 /// The timeout of a request for the member list.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ pub(super) async fn join(
     config: &Config,
     initial: &InitialCluster,
     peers: &impl Peers,
-    names: &impl Names,
+    names: &impl NameResolver,
     log: &Logger,
 ) -> anyhow::Result<Origin> {
     let resolver = resolver(names, log);
@@ -65,9 +65,9 @@ pub(super) async fn join(
 /// The remaining checks, once this member has been found in the cluster. `rest` are the lists of the other members.
 async fn accept(
     config: &Config,
-    running: Running,
+    running: RunningCluster,
     us: Member,
-    rest: impl Stream<Item = Running>,
+    rest: impl Stream<Item = RunningCluster>,
     peers: &impl Peers,
     log: &Logger,
 ) -> anyhow::Result<Origin> {
@@ -101,7 +101,7 @@ async fn accept(
 
 /// A voter that has lost its data could vote twice in a term, or for a candidate that lacks acknowledged writes. A
 /// learner, and a voter that has never run, have promised nothing.
-fn check_never_voted(config: &Config, us: u64, running: &Running) -> anyhow::Result<()> {
+fn check_never_voted(config: &Config, us: u64, running: &RunningCluster) -> anyhow::Result<()> {
     if !running.members.iter().any(|m| m.id == us && m.has_run() && !m.is_learner) {
         return Ok(());
     }
@@ -117,7 +117,7 @@ fn check_never_voted(config: &Config, us: u64, running: &Running) -> anyhow::Res
 async fn find_us(
     name: &str,
     initial: &InitialCluster,
-    running: &Running,
+    running: &RunningCluster,
     resolver: &UrlResolver<impl Lookup>,
 ) -> anyhow::Result<Member> {
     if running.members.is_empty() {
@@ -190,7 +190,7 @@ fn no_match(member: &Member, why: &dyn std::fmt::Display) -> String {
     )
 }
 
-fn unequal(initial: &InitialCluster, running: &Running) -> String {
+fn unequal(initial: &InitialCluster, running: &RunningCluster) -> String {
     let mut why = format!(
         "member count is unequal: the cluster has {}, --initial-cluster={initial} names {}",
         running.members.len(),
@@ -204,7 +204,7 @@ fn unequal(initial: &InitialCluster, running: &Running) -> String {
 }
 
 /// The cluster as etcd's messages show it.
-fn shown(running: &Running) -> String {
+fn shown(running: &RunningCluster) -> String {
     let member = |m: &Member| {
         format!(
             "&{{ID:{:x} RaftAttributes:{{PeerURLs:[{}] IsLearner:{}}} Attributes:{{Name:{} ClientURLs:[{}]}}}}",

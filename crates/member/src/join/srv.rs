@@ -8,13 +8,13 @@ use etch_net::InitialCluster;
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 
-use super::addresses::Names;
+use super::addresses::NameResolver;
 
 /// The cluster that `--discovery-srv` names. Records have no names of members: the record that
 /// resolves to an advertised peer URL gets this member's name, and the other records are numbered.
 pub(super) async fn find(
     config: &Config,
-    names: &impl Names,
+    names: &impl NameResolver,
     log: &Logger,
 ) -> anyhow::Result<InitialCluster> {
     let discovery = &config.discovery;
@@ -66,7 +66,7 @@ async fn records(
     config: &Config,
     scheme: &str,
     service: &str,
-    names: &impl Names,
+    names: &impl NameResolver,
 ) -> anyhow::Result<Vec<String>> {
     let mut ours: Vec<(SocketAddr, &Url)> = Vec::new();
     for url in &config.initial_advertise_peer_urls {
@@ -106,7 +106,7 @@ async fn records(
     }
 }
 
-async fn resolve(url: &Url, names: &impl Names) -> anyhow::Result<SocketAddr> {
+async fn resolve(url: &Url, names: &impl NameResolver) -> anyhow::Result<SocketAddr> {
     let host = url.split_host().filter(|_| !url.is_unix());
     let (host, port) = host.ok_or_else(|| anyhow!("{url} is no address that DNS could name"))?;
     let port = port.parse().map_err(|why| anyhow!("port of {url}: {why}"))?;

@@ -14,9 +14,9 @@ use super::*;
 
 /// What each peer port answers, by URL and path; all others are silent.
 #[derive(Default)]
-struct Answers(BTreeMap<String, (Option<String>, Vec<u8>)>);
+struct FakePeers(BTreeMap<String, (Option<String>, Vec<u8>)>);
 
-impl Answers {
+impl FakePeers {
     /// A member at `url` that knows these members.
     fn with(mut self, url: &str, cluster: u64, members: &[Member]) -> Self {
         let list = serde_json::to_vec(members).expect("plain data");
@@ -33,7 +33,7 @@ impl Answers {
     }
 }
 
-impl Peers for Answers {
+impl Peers for FakePeers {
     async fn get(&self, url: &str, path: &str, _: Duration) -> anyhow::Result<Page> {
         let (cluster, body) = self
             .0
@@ -70,9 +70,9 @@ fn run<T>(task: impl Future<Output = T>) -> T {
 }
 
 /// Answers that change two seconds after the first request.
-struct Changing(Answers, Answers, OnceCell<Instant>);
+struct ChangingPeers(FakePeers, FakePeers, OnceCell<Instant>);
 
-impl Peers for Changing {
+impl Peers for ChangingPeers {
     async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page> {
         let is_early = self.2.get_or_init(Instant::now).elapsed() < Duration::from_secs(2);
         (if is_early { &self.0 } else { &self.1 }).get(url, path, timeout).await
@@ -102,7 +102,7 @@ fn grown() -> Vec<Member> {
 fn founders_agree_on_all_ids() {
     let mut seen = Vec::new();
     for name in ["a", "b", "c"] {
-        let found = search(&config(name, THREE), &Answers::default()).expect("a new cluster");
+        let found = search(&config(name, THREE), &FakePeers::default()).expect("a new cluster");
         let Origin::Founded { us, mut others } = found else { panic!("{found:?}") };
         assert_eq!((us.name.as_str(), others.len()), (name, 2));
         others.push(us);
@@ -147,13 +147,13 @@ fn an_invalid_list_is_refused_with_etcds_text() {
              the given URLs",
         ),
     ] {
-        let why = search(&config, &Answers::default()).expect_err(error);
+        let why = search(&config, &FakePeers::default()).expect_err(error);
         assert!(why.starts_with(error), "{why}\nwanted {error}");
     }
     let mut more = config("a", "a=http://a:1");
     more.initial_advertise_peer_urls = urls::parse_list("http://a:1,http://a:2").expect("URLs");
     assert_eq!(
-        search(&more, &Answers::default()),
+        search(&more, &FakePeers::default()),
         Err("--initial-advertise-peer-urls has http://a:2 but missing from \
              --initial-cluster=a=http://a:1"
             .to_owned())
@@ -162,20 +162,20 @@ fn an_invalid_list_is_refused_with_etcds_text() {
 
 #[test]
 fn i13509_a_member_that_has_lost_its_data_does_not_vote_again() {
-    let found = search(&config("a", THREE), &Answers::default()).expect("a new cluster");
+    let found = search(&config("a", THREE), &FakePeers::default()).expect("a new cluster");
     let Origin::Founded { us, others } = found else { panic!("{found:?}") };
     let mut members = others;
     members.push(Member { client_urls: vec!["http://client".into()], ..us.clone() });
-    let why = search(&config("a", THREE), &Answers::default().with("http://c:1", 7, &members));
+    let why = search(&config("a", THREE), &FakePeers::default().with("http://c:1", 7, &members));
     let start = format!("member {:x} has already been bootstrapped", us.id);
     assert!(why.clone().expect_err("known").starts_with(&start), "{why:?}");
     // Listed but never started: the others have only started sooner.
     members.last_mut().expect("ours").client_urls.clear();
-    let quick = Answers::default().with("http://c:1", 7, &members);
+    let quick = FakePeers::default().with("http://c:1", 7, &members);
     assert!(search(&config("a", THREE), &quick).is_ok());
     // The member is also refused with `--initial-cluster-state=existing`, where etcd would rejoin.
     let rows = [row(1, "a", "http://a:1"), row(2, "b", "http://b:1"), row(3, "c", "http://c:1")];
-    let why = search(&existing("c", THREE), &Answers::default().with("http://a:1", 7, &rows));
+    let why = search(&existing("c", THREE), &FakePeers::default().with("http://a:1", 7, &rows));
     let why = why.expect_err("it has run");
     assert!(why.starts_with("member 3 has already been bootstrapped"), "{why}");
 }
@@ -188,7 +188,7 @@ fn a_founder_that_has_never_run_and_a_learner_may_join_without_data() {
         Member { client_urls: Vec::new(), ..has_run.clone() },
         Member { is_learner: true, ..has_run.clone() },
     ] {
-        let peers = Answers::default().with("http://a:1", 7, &with(&us));
+        let peers = FakePeers::default().with("http://a:1", 7, &with(&us));
         assert!(search(&existing("c", THREE), &peers).is_ok(), "{us:?}");
         // The first answer is stale.
         let peers = peers.with("http://b:1", 7, &with(&has_run));
@@ -199,11 +199,11 @@ fn a_founder_that_has_never_run_and_a_learner_may_join_without_data() {
 
 #[test]
 fn a_removed_founder_does_not_found_its_cluster_again() {
-    let found = search(&config("c", THREE), &Answers::default()).expect("a new cluster");
+    let found = search(&config("c", THREE), &FakePeers::default()).expect("a new cluster");
     let Origin::Founded { us, others: mut members } = found else { panic!("{found:?}") };
     let cluster = cluster_id(&[&members[..], &[us]].concat());
     let among = |members: &[Member]| {
-        search(&config("c", THREE), &Answers::default().with("http://a:1", cluster, members))
+        search(&config("c", THREE), &FakePeers::default().with("http://a:1", cluster, members))
     };
     assert!(among(&members).is_ok(), "the other has not applied all first entries yet");
     members[0].client_urls.push("http://client".into());
@@ -216,9 +216,10 @@ fn a_removed_founder_does_not_found_its_cluster_again() {
 
 #[test]
 fn a_join_waits_for_the_first_cluster_version() {
-    let decided = || Answers::default().with("http://a:1", 7, &grown());
+    let decided = || FakePeers::default().with("http://a:1", 7, &grown());
     let undecided = decided().with_version("http://a:1", "not_decided", "false");
-    let found = search(&existing("c", THREE), &Changing(undecided, decided(), OnceCell::new()));
+    let found =
+        search(&existing("c", THREE), &ChangingPeers(undecided, decided(), OnceCell::new()));
     assert!(found.is_ok(), "{found:?}");
 }
 
@@ -230,22 +231,22 @@ fn a_new_cluster_is_forced_only_if_no_other_member_has_a_leader() {
         let log = Logger::discard();
         run(force::check_no_leader(&config, peers, 7, others, &log)).is_err()
     }
-    let with_leader = |cluster| Answers::default().with("http://b:1", cluster, &grown());
+    let with_leader = |cluster| FakePeers::default().with("http://b:1", cluster, &grown());
     let without_leader = || {
         let mut peers = with_leader(7);
         peers.0.remove("http://b:1/downgrade/enabled");
         peers
     };
     assert!(is_refused(&with_leader(7)));
-    assert!(is_refused(&Changing(without_leader(), with_leader(7), OnceCell::new())));
+    assert!(is_refused(&ChangingPeers(without_leader(), with_leader(7), OnceCell::new())));
     assert!(!is_refused(&without_leader()));
     assert!(!is_refused(&with_leader(8)), "another cluster has taken the address");
-    assert!(!is_refused(&Answers::default()));
+    assert!(!is_refused(&FakePeers::default()));
 }
 
 #[test]
 fn ids_are_taken_over_from_a_running_cluster() {
-    let peers = Answers::default().with("http://b:1", 0xabc, &grown());
+    let peers = FakePeers::default().with("http://b:1", 0xabc, &grown());
     let found = search(&existing("c", THREE), &peers).expect("a cluster");
     let Origin::Joined { cluster, us, others } = found else { panic!("{found:?}") };
     assert_eq!((cluster, us.id, us.name.as_str()), (0xabc, 3, "c"));
@@ -255,14 +256,14 @@ fn ids_are_taken_over_from_a_running_cluster() {
 #[test]
 fn i16687_a_stale_member_list_does_not_fail_the_join() {
     let peers =
-        Answers::default().with("http://a:1", 7, &grown()[..2]).with("http://b:1", 7, &grown());
+        FakePeers::default().with("http://a:1", 7, &grown()[..2]).with("http://b:1", 7, &grown());
     assert!(search(&existing("c", THREE), &peers).is_ok());
 }
 
 #[test]
 fn a_cluster_that_is_not_ours_is_refused() {
     let refused = |members: &[Member], cluster: &str| {
-        let peers = Answers::default().with("http://a:1", 7, members);
+        let peers = FakePeers::default().with("http://a:1", 7, members);
         search(&existing("c", cluster), &peers).expect_err("another cluster")
     };
     let why = refused(&grown()[..2], THREE);
@@ -286,7 +287,7 @@ fn i7798_only_names_whose_texts_differ_are_resolved() {
     let names = Table { hosts: vec![("b", [10, 0, 0, 2])], ..Table::default() };
     let mut rows = grown();
     rows[1].peer_urls = vec!["http://10.0.0.2:1".into()];
-    let peers = Answers::default().with("http://a:1", 7, &rows);
+    let peers = FakePeers::default().with("http://a:1", 7, &rows);
     let found = search_among(&existing("c", THREE), &peers, &names);
     assert!(found.is_ok(), "{found:?}");
     assert_eq!(names.asked.get(), 1, "neither a nor c is asked for, which have no address");
@@ -295,7 +296,7 @@ fn i7798_only_names_whose_texts_differ_are_resolved() {
 #[test]
 fn versions_and_learners_have_limits() {
     let with = |version: &str, downgrading: &str| {
-        let peers = Answers::default().with("http://a:1", 7, &grown());
+        let peers = FakePeers::default().with("http://a:1", 7, &grown());
         search(&existing("c", THREE), &peers.with_version("http://a:1", version, downgrading))
     };
     assert!(with("3.5.0", "false").is_ok());
@@ -308,7 +309,7 @@ fn versions_and_learners_have_limits() {
     let mut rows = grown();
     rows[1].is_learner = true;
     rows[2].is_learner = true;
-    let peers = Answers::default().with("http://a:1", 7, &rows);
+    let peers = FakePeers::default().with("http://a:1", 7, &rows);
     let why = search(&existing("c", THREE), &peers).expect_err("one learner is the limit");
     assert!(why.starts_with("membership: too many learner members in cluster"), "{why}");
     let more = Config { max_learners: 2, ..existing("c", THREE) };
@@ -336,7 +337,7 @@ fn dns_names_the_members() {
     config.discovery.srv = "test".into();
     let own = |url: &str| urls::parse_list(url).expect("a URL");
     config.initial_advertise_peer_urls = own("http://10.0.0.1:1");
-    let found = search_among(&config, &Answers::default(), &names()).expect("two members");
+    let found = search_among(&config, &FakePeers::default(), &names()).expect("two members");
     let Origin::Founded { us, others } = found else { panic!("{found:?}") };
     assert_eq!((us.name.as_str(), &us.peer_urls[0][..]), ("a", "http://a.test:1"));
     assert_eq!((others.len(), &others[0].peer_urls[0][..]), (1, "http://b.test:1"));
@@ -366,7 +367,7 @@ fn dns_names_the_members() {
         config.initial_advertise_peer_urls = own(url);
         config.discovery.srv_name = name.into();
         config.discovery.srv = domain.into();
-        let why = search_among(&config, &Answers::default(), &names()).expect_err(error);
+        let why = search_among(&config, &FakePeers::default(), &names()).expect_err(error);
         assert!(why.starts_with(error), "{why}\nwanted {error}");
     }
 }

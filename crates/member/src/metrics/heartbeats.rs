@@ -14,7 +14,7 @@ pub struct Heartbeats {
 
 /// A heartbeat that was sent too late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Late {
+pub struct LateHeartbeat {
     /// The member that it was sent to.
     pub to: u64,
     /// The configured heartbeat interval.
@@ -30,7 +30,7 @@ impl Heartbeats {
     }
 
     /// Records the heartbeats among outgoing messages, and returns the late ones.
-    pub fn record_sent(&self, messages: &[Message], now: Instant) -> Vec<Late> {
+    pub fn record_sent(&self, messages: &[Message], now: Instant) -> Vec<LateHeartbeat> {
         let mut late = Vec::new();
         let heartbeats = messages.iter().filter(|m| m.r#type() == MessageType::MsgHeartbeat);
         let mut last = None;
@@ -42,7 +42,7 @@ impl Heartbeats {
             let Some((before, at)) = last.insert(to, (term, now)) else { continue };
             let exceeded = now.saturating_duration_since(at).saturating_sub(2 * self.interval);
             if before == term && !exceeded.is_zero() {
-                late.push(Late { to, interval: self.interval, exceeded });
+                late.push(LateHeartbeat { to, interval: self.interval, exceeded });
             }
         }
         late
@@ -66,7 +66,7 @@ mod tests {
         let heartbeats = Heartbeats::new(ms(100));
         assert_eq!(heartbeats.record_sent(&[beat(1, 5), beat(2, 5)], begin), []);
         assert_eq!(heartbeats.record_sent(&[beat(1, 5), Message::default()], begin + ms(200)), []);
-        let late = Late { to: 2, interval: ms(100), exceeded: ms(50) };
+        let late = LateHeartbeat { to: 2, interval: ms(100), exceeded: ms(50) };
         assert_eq!(heartbeats.record_sent(&[beat(1, 5), beat(2, 5)], begin + ms(250)), [late]);
         assert_eq!(heartbeats.record_sent(&[beat(1, 7)], begin + ms(9000)), [], "it leads anew");
     }

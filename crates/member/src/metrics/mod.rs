@@ -24,7 +24,7 @@ pub use self::ops::{Op, Ops};
 pub use self::peers::Peers;
 pub use etch_os::metrics::Grpc;
 
-type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
+type Collector = Box<dyn Fn(&Metrics) + Send + Sync>;
 
 /// All metrics, by area.
 pub struct Metrics {
@@ -56,7 +56,7 @@ pub struct Metrics {
     pub late_proposals: Counter,
     /// Metrics that are always 0.
     pub elsewhere: Elsewhere,
-    sources: Mutex<Vec<Source>>,
+    sources: Mutex<Vec<Collector>>,
 }
 
 impl Metrics {

@@ -22,8 +22,8 @@ pub use self::failures::FailedSnapshots;
 pub use self::link::Link;
 pub use self::receive::Receiver;
 pub use self::received::Received;
+pub(crate) use self::send::DatabaseStream;
 pub use self::send::SnapshotSender;
-pub(crate) use self::send::Source;
 
 /// A member's connections to the others.
 pub struct Peers {

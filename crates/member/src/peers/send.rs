@@ -45,20 +45,25 @@ impl SnapshotSender {
     pub fn send(&self, message: Message, file: DatabaseReader) {
         let source = match self.refusal.has(Cause::Difference) {
             // Data that differs from the majority's must not replace another member's correct data.
-            true => Source::failed(file.size(), OUTVOTED_TEXT),
-            false => Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads),
+            true => DatabaseStream::failed(file.size(), OUTVOTED_TEXT),
+            false => DatabaseStream::new(
+                file,
+                self.dir.clone(),
+                Arc::clone(&self.metrics),
+                &self.threads,
+            ),
         };
         self.transport.send_snapshot(message, Box::new(source));
     }
 }
 
 /// The database file as it was after one commit, read ahead by a thread of its own.
-pub(crate) struct Source {
+pub(crate) struct DatabaseStream {
     size: u64,
     pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-impl Source {
+impl DatabaseStream {
     fn failed(size: u64, why: &str) -> Self {
         let (sender, pieces) = mpsc::channel(1);
         // The queue is empty, so this succeeds.
@@ -126,7 +131,7 @@ fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<B
     }
 }
 
-impl SnapshotSource for Source {
+impl SnapshotSource for DatabaseStream {
     fn size(&self) -> u64 {
         self.size
     }
@@ -168,7 +173,8 @@ mod tests {
             rewrite();
         }
         let metrics = Arc::new(Metrics::new(&Config::default()));
-        let mut source = Source::new(file, dir.path().to_owned(), metrics, &ThreadGroup::default());
+        let mut source =
+            DatabaseStream::new(file, dir.path().to_owned(), metrics, &ThreadGroup::default());
         // The receiver reads nothing while the database is rewritten.
         let began = Instant::now();
         while bolt.held_bytes() > (20 * MIB) as u64 {

@@ -21,7 +21,7 @@ use etch_member::start;
 use etch_os::{log_error, log_info};
 use etch_raft_node::MemoryShares;
 
-use self::source::Source;
+use self::source::MemberHandle;
 use crate::shared::Shared;
 use crate::vitals::READ_INTERVAL;
 
@@ -110,7 +110,7 @@ impl Archiver {
     fn spawn(
         &mut self,
         name: &str,
-        work: fn(&Context, &Source<'_>) -> anyhow::Result<()>,
+        work: fn(&Context, &MemberHandle<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (context, (sender, running)): (_, (Sender<()>, _)) =
             (Arc::clone(&self.context), mpsc::channel());
@@ -118,7 +118,7 @@ impl Archiver {
             let _running = sender;
             // Restart after a panic: a single bad object or response may have caused it, and the
             // thread can reload all of its state.
-            let run = || Source::new(&context).and_then(|source| work(&context, &source));
+            let run = || MemberHandle::new(&context).and_then(|source| work(&context, &source));
             while !context.cancel.is_canceled()
                 && let Err(why) = catch_unwind(AssertUnwindSafe(run))
                     .unwrap_or_else(|_| Err(anyhow!("its thread has panicked")))
@@ -174,7 +174,7 @@ impl Context {
 
 /// Runs the uploader. The thread keeps normal priority: its work is proportional to the write rate,
 /// and entries that are not yet uploaded would be lost with the cluster.
-fn upload(context: &Context, source: &Source<'_>) -> anyhow::Result<()> {
+fn upload(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut uploader =
         Uploader::new(archive, context.settings.clone(), Arc::clone(&context.progress));
@@ -189,7 +189,7 @@ fn upload(context: &Context, source: &Source<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn maintain(context: &Context, source: &Source<'_>) -> anyhow::Result<()> {
+fn maintain(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
     low_priority::lower();
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut maintainer =

@@ -32,14 +32,14 @@ const TRIAL_BYTES_PER_KEY: u64 = 250;
 const TRIAL_BYTES_PER_REVISION: u64 = 40;
 
 /// An archive thread's weak handle to the member, which does not keep the member's files open.
-pub(super) struct Source<'a> {
+pub(super) struct MemberHandle<'a> {
     context: &'a Context,
     clock: Clock,
     runtime: Runtime,
     logged: [Cell<Option<Instant>>; Operation::ALL.len()],
 }
 
-impl<'a> Source<'a> {
+impl<'a> MemberHandle<'a> {
     pub fn new(context: &'a Context) -> anyhow::Result<Self> {
         let clock =
             context.server.upgrade().map_or_else(Clock::start, |server| server.member.clock);
@@ -59,7 +59,7 @@ impl<'a> Source<'a> {
     }
 }
 
-impl etch_archive::Member for Source<'_> {
+impl etch_archive::Member for MemberHandle<'_> {
     fn now_ms(&self) -> u64 {
         self.clock.now_ms()
     }

@@ -153,7 +153,7 @@ fn decode(part: &str) -> Option<Value> {
 
 /// One thread's cache of verified tokens: a call with the same token costs a hash instead of a signature check.
 #[derive(Default)]
-pub struct Verified {
+pub struct VerifiedTokens {
     /// Keyed by the token's hash, so that a lookup reveals nothing about the token.
     known: RefCell<HashMap<[u8; 32], (AuthInfo, f64)>>,
 }
@@ -161,7 +161,7 @@ pub struct Verified {
 /// The capacity of a thread's cache.
 const CACHE_CAPACITY: usize = 1024;
 
-impl Verified {
+impl VerifiedTokens {
     /// The user of a token, which is verified unless it is cached.
     pub fn user(&self, jwt: &Jwt, token: &str, now_seconds: f64) -> Result<AuthInfo, &'static str> {
         let hash: [u8; 32] = Sha256::digest(token).into();
@@ -362,7 +362,7 @@ ybEZknygoNYW8/96PQIDAQAB
     #[test]
     fn a_verified_token_is_cached_until_it_expires() {
         let signer = jwt("HS256", b"secret");
-        let verified = Verified::default();
+        let verified = VerifiedTokens::default();
         let token = signer.sign("ann", 7, 1000.0).unwrap();
         assert!(verified.user(&signer, &token, 1000.0).is_ok());
         assert_eq!(verified.known.borrow().len(), 1);

@@ -29,7 +29,7 @@ pub enum TokenKind {
 }
 
 /// The member's authentication settings and state, for tokens, passwords and certificates.
-pub struct Guard {
+pub struct Authenticator {
     /// The type of tokens.
     pub tokens: TokenKind,
     /// Hashes and compares passwords.
@@ -43,7 +43,7 @@ const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY
 /// The length of a simple token's random prefix.
 const PREFIX_LEN: usize = 16;
 
-impl Guard {
+impl Authenticator {
     /// Sets up authentication from the flags, and reads the key files.
     pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> anyhow::Result<Self> {
         let options = jwt::options(&config.auth_token)?;

@@ -9,14 +9,14 @@ use etch_api::{KeyRange, Status};
 use etch_raft_node::requests::Step;
 use etch_rpc::{Asked, CallInfo};
 
-use super::Net;
+use super::NetThreadState;
 use super::unary::{Call, request_info};
 use crate::usage::CallUsage;
 use crate::usage::budgets::{self, Admission, Delay};
 
-impl Net {
+impl NetThreadState {
     /// Checks a call against the budgets before it starts. If a delay is returned, the caller must
-    /// pass the call to [`Net::delay`].
+    /// pass the call to [`NetThreadState::delay`].
     #[inline]
     pub fn admit(
         &self,
@@ -76,7 +76,7 @@ impl Net {
         mut call: Call,
         info: CallInfo,
         delay: Box<Delay>,
-        begin: impl FnOnce(&Rc<Net>, Call, CallInfo, Bytes) + 'static,
+        begin: impl FnOnce(&Rc<NetThreadState>, Call, CallInfo, Bytes) + 'static,
     ) {
         let net = Rc::clone(self);
         tokio::task::spawn_local(async move {

@@ -11,7 +11,7 @@ use etch_raft_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::auth::{AuthInfo, SimpleTokens};
 
-use super::Net;
+use super::NetThreadState;
 use super::metadata::Metadata;
 use crate::auth::{TokenKind, fingerprint};
 
@@ -21,7 +21,7 @@ pub fn is_needed(method: Method) -> bool {
 }
 
 /// Identifies the caller by its token or, without one, by the connection's certificate.
-pub fn of(net: &Net, call: &CallInfo) -> Claim {
+pub fn of(net: &NetThreadState, call: &CallInfo) -> Claim {
     let auth = &net.member.auth;
     // Read the revision first, so that a concurrent change of permissions makes the claim stale.
     let revision = auth.revision();
@@ -30,7 +30,7 @@ pub fn of(net: &Net, call: &CallInfo) -> Claim {
 
 /// For a request that has waited: checks the token again if users or permissions have changed. When the request
 /// arrived, this member may not yet have applied the token's revocation, or the enabling of auth.
-pub fn update(net: &Net, call: &CallInfo, claim: &mut Claim) {
+pub fn update(net: &NetThreadState, call: &CallInfo, claim: &mut Claim) {
     if !claim.is_newest(&net.member.auth) {
         *claim = of(net, call);
     }
@@ -38,7 +38,7 @@ pub fn update(net: &Net, call: &CallInfo, claim: &mut Claim) {
 
 /// Gives the caller its current permissions without checking its token again: for running watchers, which outlive their
 /// token as in etcd.
-pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
+pub fn renew(net: &NetThreadState, call: &CallInfo, claim: &mut Claim) {
     let auth = &net.member.auth;
     if !claim.is_newest(auth) {
         *claim = match claim.user() {
@@ -51,7 +51,7 @@ pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
 
 /// The log index of a simple token that another member issued, if this member has not applied it yet. Always `None` on
 /// a sole voter.
-pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
+pub fn pending_token_index(net: &NetThreadState, call: &CallInfo) -> Option<u64> {
     let member = &net.member;
     let simple = matches!(net.shared.guard.tokens, TokenKind::Simple);
     if !simple || !member.auth.is_enabled() || member.view.is_sole_leader() {
@@ -66,7 +66,7 @@ const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const APPLIED_POLLS_MAX: u32 = 1000;
 
 /// Waits until a token's index is applied. The wait is bounded, since a client can send any index.
-pub async fn catch_up(net: &Net, index: u64) {
+pub async fn catch_up(net: &NetThreadState, index: u64) {
     for _ in 0..APPLIED_POLLS_MAX {
         if net.member.view.applied() >= index {
             return;
@@ -75,7 +75,7 @@ pub async fn catch_up(net: &Net, index: u64) {
     }
 }
 
-fn identify(net: &Net, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {
+fn identify(net: &NetThreadState, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {
     let Some(token) = &Metadata::of(call).token else {
         return Ok(by_certificate(net, call));
     };
@@ -89,7 +89,7 @@ fn identify(net: &Net, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {
     }
 }
 
-fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
+fn by_token(net: &NetThreadState, token: &str) -> Option<AuthInfo> {
     let auth = &net.member.auth;
     match &net.shared.guard.tokens {
         TokenKind::Simple => {
@@ -110,7 +110,7 @@ fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
 }
 
 /// The user named by the connection's client certificate, if certificate authentication is enabled.
-fn by_certificate(net: &Net, call: &CallInfo) -> Option<AuthInfo> {
+fn by_certificate(net: &NetThreadState, call: &CallInfo) -> Option<AuthInfo> {
     if !net.shared.guard.certificates {
         return None;
     }

@@ -8,7 +8,7 @@ use etch_api::{Error, Status};
 use etch_state::mvcc::IsCanceled;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Net;
+use super::NetThreadState;
 
 /// The maximum number of concurrent disk reads per network thread. This is enough to keep an SSD
 /// busy; more reads would only delay WAL syncs.
@@ -29,7 +29,7 @@ pub struct ColdRead<'n> {
     _permit: SemaphorePermit<'n>,
 }
 
-impl Net {
+impl NetThreadState {
     /// Waits for a permit to read from the disk, in the order of arrival.
     pub async fn cold_read(&self) -> ColdRead<'_> {
         self.member.metrics.server.cold_reads.add(1);

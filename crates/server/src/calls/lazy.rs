@@ -17,7 +17,7 @@ use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
 use super::cold::run_blocking;
-use super::{Net, internal};
+use super::{NetThreadState, internal};
 use crate::memory::Reservation;
 use crate::usage::budgets::Permit;
 
@@ -95,7 +95,7 @@ impl Body {
 }
 
 /// The state of one response that is being sent.
-struct Sending {
+struct SendState {
     /// Encoded bytes that come before the rest of the body: at first the header, or the whole message.
     ready: Bytes,
     total: usize,
@@ -122,7 +122,7 @@ struct Sending {
     idle_ticks: u32,
 }
 
-impl Sending {
+impl SendState {
     fn new(
         header: Bytes,
         body: Option<Body>,
@@ -262,7 +262,7 @@ impl Sending {
     }
 }
 
-impl Drop for Sending {
+impl Drop for SendState {
     fn drop(&mut self) {
         self.end(Code::Canceled);
     }
@@ -270,27 +270,30 @@ impl Drop for Sending {
 
 /// A large response: its header, then the keys and values. It holds its permits while it is being sent.
 pub struct LazyAnswer {
-    sending: Rc<RefCell<Sending>>,
+    sending: Rc<RefCell<SendState>>,
     /// The network thread's state, used to start disk reads after a page cache miss.
-    net: Weak<Net>,
+    net: Weak<NetThreadState>,
 }
 
 impl LazyAnswer {
     /// A range response, registered with its network thread.
     pub fn new(
-        net: &Net,
+        net: &NetThreadState,
         range: RangeReply,
         permits: Vec<Permit>,
         reservation: Option<Rc<Reservation>>,
     ) -> Self {
         let mut header = BytesMut::new();
         net.shared.header.encode(range.revision, net.member.view.term(), &mut header, 1);
-        Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), permits, reservation))
+        Self::of(
+            net,
+            SendState::new(header.freeze(), Some(Body::Range(range)), permits, reservation),
+        )
     }
 
     /// A watch response: `head` is the encoded part before the events.
-    pub fn events(net: &Net, head: Bytes, events: EventReader) -> Self {
-        Self::of(net, Sending::new(head, Some(Body::Events(events)), Vec::new(), None))
+    pub fn events(net: &NetThreadState, head: Bytes, events: EventReader) -> Self {
+        Self::of(net, SendState::new(head, Some(Body::Events(events)), Vec::new(), None))
     }
 
     /// Calls `on_end` once: when the last byte is sent, the response fails, or its client has gone.
@@ -298,19 +301,19 @@ impl LazyAnswer {
         self.sending.borrow_mut().on_end = Some(Box::new(on_end));
     }
 
-    fn of(net: &Net, sending: Sending) -> Self {
+    fn of(net: &NetThreadState, sending: SendState) -> Self {
         net.large_answers.memory_limit.set(net.shared.memory.limit());
         Self { net: Weak::clone(&net.me), ..net.large_answers.add(sending) }
     }
 
     /// A response that is already encoded, wrapped to hold its permits and reservation while it is sent.
     pub fn whole(
-        net: &Net,
+        net: &NetThreadState,
         message: Payload,
         permits: Vec<Permit>,
         reservation: Option<Rc<Reservation>>,
     ) -> Result<Self, Status> {
-        Ok(net.large_answers.add(Sending::new(message.into_bytes()?, None, permits, reservation)))
+        Ok(net.large_answers.add(SendState::new(message.into_bytes()?, None, permits, reservation)))
     }
 }
 
@@ -342,7 +345,7 @@ impl PayloadSource for LazyAnswer {
 }
 
 /// Reads the next piece of a response from the disk, unless its call has ended.
-async fn read_cold(net: Rc<Net>, mut body: Body, sending: Weak<RefCell<Sending>>) {
+async fn read_cold(net: Rc<NetThreadState>, mut body: Body, sending: Weak<RefCell<SendState>>) {
     let cold = net.cold_read().await;
     if sending.strong_count() == 0 {
         return;
@@ -362,7 +365,7 @@ async fn read_cold(net: Rc<Net>, mut body: Body, sending: Weak<RefCell<Sending>>
 }
 
 /// Copies the rest of a response to memory, which may wait for the disk.
-async fn copy_rest(mut body: Body, sending: Weak<RefCell<Sending>>) {
+async fn copy_rest(mut body: Body, sending: Weak<RefCell<SendState>>) {
     let copied = run_blocking(move |_| body.detach().map(|()| body)).await;
     let Some(sending) = sending.upgrade() else { return };
     let mut sending = sending.borrow_mut();
@@ -377,13 +380,13 @@ async fn copy_rest(mut body: Body, sending: Weak<RefCell<Sending>>) {
 /// The large responses that a network thread is sending.
 #[derive(Default)]
 pub struct LargeAnswers {
-    answers: RefCell<Vec<Weak<RefCell<Sending>>>>,
+    answers: RefCell<Vec<Weak<RefCell<SendState>>>>,
     /// The memory limit when the latest response began; 0 means no limit.
     memory_limit: Cell<u64>,
 }
 
 impl LargeAnswers {
-    fn add(&self, sending: Sending) -> LazyAnswer {
+    fn add(&self, sending: SendState) -> LazyAnswer {
         let sending = Rc::new(RefCell::new(sending));
         self.answers.borrow_mut().push(Rc::downgrade(&sending));
         LazyAnswer { sending, net: Weak::new() }
@@ -423,7 +426,7 @@ mod tests {
     fn a_stalled_response_releases_its_permits() {
         let answers = LargeAnswers::default();
         let mut answer =
-            answers.add(Sending::new("abc".into(), None, vec![Permit::detached()], None));
+            answers.add(SendState::new("abc".into(), None, vec![Permit::detached()], None));
         let seconds =
             |count| (0..count).for_each(|_| answer.sending.borrow_mut().release_if_idle());
         seconds(10);
@@ -437,7 +440,7 @@ mod tests {
 
     #[test]
     fn a_root_is_kept_until_the_client_stalls_or_the_file_has_grown() {
-        let mut sending = Sending::new(vec![0; 100].into(), None, Vec::new(), None);
+        let mut sending = SendState::new(vec![0; 100].into(), None, Vec::new(), None);
         for _ in 0..50 {
             sending.release_if_idle();
             sending.next(1);
@@ -455,7 +458,7 @@ mod tests {
     fn a_response_keeps_its_reservation_while_it_is_polled() {
         let answers = LargeAnswers::default();
         let reservation = crate::memory::Memory::new(u64::MAX).try_reserve(1).map(Rc::new);
-        let mut answer = answers.add(Sending::new("a".into(), None, Vec::new(), reservation));
+        let mut answer = answers.add(SendState::new("a".into(), None, Vec::new(), reservation));
         assert_eq!(answer.next(1), Some(Ok("a".into())));
         for _ in 0..5 {
             answer.sending.borrow_mut().release_if_idle();

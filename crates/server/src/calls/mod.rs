@@ -40,11 +40,11 @@ use tokio::sync::{Notify, Semaphore};
 use self::catch_up::CatchUps;
 use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
-use self::reads::Searching;
+use self::reads::RangeScan;
 use self::renewals::RenewalBatcher;
 use self::searches::Searches;
-use self::unary::{Call, Waiting};
-use crate::auth::jwt::Verified;
+use self::unary::{Call, Waiter};
+use crate::auth::jwt::VerifiedTokens;
 use crate::shared::Shared;
 use crate::usage::budgets;
 
@@ -55,18 +55,18 @@ pub fn internal(error: &io::Error) -> Status {
 
 /// Whether a call is unary or streaming, as a label of metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flow {
+pub enum CallKind {
     /// One message each way.
     Unary,
     /// A stream in either direction.
     Stream,
 }
 
-impl Flow {
+impl CallKind {
     fn name(self) -> &'static str {
         match self {
-            Flow::Unary => "unary",
-            Flow::Stream => "stream",
+            CallKind::Unary => "unary",
+            CallKind::Stream => "stream",
         }
     }
 }
@@ -80,9 +80,9 @@ pub enum Encoded {
 }
 
 /// The state of one network thread, shared by its tasks through `Rc`.
-pub struct Net {
+pub struct NetThreadState {
     /// A weak reference to this value, for spawning tasks that continue a call.
-    me: Weak<Net>,
+    me: Weak<NetThreadState>,
     /// The member.
     pub member: Arc<Member>,
     /// The state that all network threads share.
@@ -93,7 +93,7 @@ pub struct Net {
     outbox: RefCell<Vec<Command>>,
     /// Linearizable reads, batched until the next flush, which requests one read index for all.
     reads: RefCell<Vec<(Call, CallInfo, Read)>>,
-    waiting: RefCell<Vec<Option<Waiting>>>,
+    waiting: RefCell<Vec<Option<Waiter>>>,
     free: RefCell<Vec<usize>>,
     buffer: RefCell<MessageBuf>,
     doorbell: Arc<Doorbell>,
@@ -108,13 +108,13 @@ pub struct Net {
     /// Cached permissions, refreshed when they change.
     permissions: RefCell<CachedView>,
     /// Cached budgets, refreshed when they change.
-    pub budgets: RefCell<budgets::Cached>,
+    pub budgets: RefCell<budgets::CachedBudgets>,
     /// Cache of verified JWTs.
-    pub verified: Verified,
+    pub verified: VerifiedTokens,
     /// Call counts by client API version that are not in the metrics yet.
-    versions: RefCell<Vec<(Vec<u8>, Flow, u64)>>,
+    versions: RefCell<Vec<(Vec<u8>, CallKind, u64)>>,
     /// Ranges whose index scan is in progress.
-    pub searches: Searches<Searching>,
+    pub searches: Searches<RangeScan>,
     /// Watch streams that wait to read history.
     pub catch_ups: CatchUps,
     /// Lease renewals on their way to the leader.
@@ -143,13 +143,13 @@ const LEADER_WAIT_ELECTIONS: u32 = 2;
 /// How often a new stream that waits for a leader checks for one.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of permits in [`Net::extra_renewals`].
+/// The number of permits in [`NetThreadState::extra_renewals`].
 const EXTRA_RENEWALS_MAX: usize = 16 << 10;
 
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
 
-impl Net {
+impl NetThreadState {
     /// The state for thread `number`.
     pub fn new(
         shared: Arc<Shared>,
@@ -175,7 +175,7 @@ impl Net {
             rpc,
             permissions: RefCell::default(),
             budgets: RefCell::default(),
-            verified: Verified::default(),
+            verified: VerifiedTokens::default(),
             versions: RefCell::default(),
             searches: Searches::default(),
             catch_ups: CatchUps::default(),
@@ -191,7 +191,7 @@ impl Net {
     }
 
     /// A strong reference for a task; `None` once the thread is shutting down.
-    pub fn upgrade(&self) -> Option<Rc<Net>> {
+    pub fn upgrade(&self) -> Option<Rc<NetThreadState>> {
         self.me.upgrade()
     }
 
@@ -226,7 +226,7 @@ impl Net {
         }
     }
 
-    /// The task that wakes this thread's callers of [`Net::refusing`], so that the streams of
+    /// The task that wakes this thread's callers of [`NetThreadState::refusing`], so that the streams of
     /// different threads share no lock.
     pub async fn refusal_task(&self) {
         loop {
@@ -282,8 +282,8 @@ impl Net {
         }
     }
 
-    /// Counts a call by its client's API version. [`Net::flush_version_counts`] moves the counts to the metrics.
-    pub fn count_version(&self, version: &[u8], flow: Flow) {
+    /// Counts a call by its client's API version. [`NetThreadState::flush_version_counts`] moves the counts to the metrics.
+    pub fn count_version(&self, version: &[u8], flow: CallKind) {
         let mut versions = self.versions.borrow_mut();
         match versions.iter_mut().find(|(v, f, _)| v == version && *f == flow) {
             Some((.., count)) => *count += 1,
@@ -375,7 +375,7 @@ impl Net {
     }
 
     /// Drops the pending calls when the thread ends. Each call references its connection, which
-    /// references this `Net`. Without this step, the cycle would leak the member's memory and
+    /// references this `NetThreadState`. Without this step, the cycle would leak the member's memory and
     /// files.
     pub fn drop_calls(&self) {
         drop((self.reads.take(), self.waiting.take()));
@@ -389,7 +389,7 @@ impl Net {
         }
     }
 
-    /// Whether [`Net::announce_stop`] has been called.
+    /// Whether [`NetThreadState::announce_stop`] has been called.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.get()
     }

@@ -17,8 +17,8 @@ use etch_state::{Reply, txn};
 use super::cold::run_blocking;
 use super::lazy::LazyAnswer;
 use super::reserve::{self, LARGE_RESPONSE_BYTES};
-use super::unary::{Answer, Call};
-use super::{Encoded, Net, internal, slow, text};
+use super::unary::{Call, CallResponse};
+use super::{Encoded, NetThreadState, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
 const EAGER_BYTES_MAX: usize = 64 << 10;
@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 64;
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A range whose index scan is in progress.
-pub struct Searching {
+pub struct RangeScan {
     call: Call,
     request: RangeRequest,
     times: Times,
@@ -65,7 +65,7 @@ impl Summary {
 
 /// Answers a read: at once, except for long ranges, which take several steps. `asked` is when its read index was
 /// requested, if it needed one.
-pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
+pub fn answer(net: &NetThreadState, call: Call, read: &Read, asked: Option<Instant>) {
     let answer = match read {
         Read::Range(request) if reserve::range_needs_estimate(net, &call, request) => {
             return reserve_range(net, call, request, asked);
@@ -89,21 +89,21 @@ pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
         }
         Read::Leases => {
             let leases = net.frontend().leases(&call.claim, net.member.clock.now_ms());
-            leases.map(Answer::Reply).map_err(Status::from)
+            leases.map(CallResponse::Reply).map_err(Status::from)
         }
     };
     net.end(call, answer);
 }
 
 /// Ends a read, and counts it as `op` in the metrics.
-fn end_read(net: &Net, mut call: Call, op: Op, answer: Result<Answer, Status>) {
+fn end_read(net: &NetThreadState, mut call: Call, op: Op, answer: Result<CallResponse, Status>) {
     call.counts_as = Some((op, answer.is_ok()));
     net.end(call, answer);
 }
 
 /// Answers a linearizable read whose read index, requested at `asked`, is confirmed or has failed.
 pub fn answer_confirmed(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     read: &Read,
     asked: Instant,
@@ -120,19 +120,19 @@ pub fn answer_confirmed(
 }
 
 #[inline(never)]
-fn reserve_range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+fn reserve_range(net: &NetThreadState, call: Call, request: &RangeRequest, asked: Option<Instant>) {
     let need = reserve::of_range(net, &call, request);
     let request = request.clone();
     reserve::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
 }
 
-fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+fn range(net: &NetThreadState, call: Call, request: &RangeRequest, asked: Option<Instant>) {
     let began = Instant::now();
     let times = Times { asked: asked.unwrap_or(began), began };
     let found = match net.frontend().search(&call.claim, request) {
         Ok(Searched::More(search)) => {
             let request = request.clone();
-            return net.searches.add(Searching { call, request, times, search });
+            return net.searches.add(RangeScan { call, request, times, search });
         }
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),
@@ -141,19 +141,22 @@ fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) 
 }
 
 /// Runs the next step of a range's scan. Returns the range if more steps remain.
-pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
+pub fn resume_range(net: &NetThreadState, searching: RangeScan) -> Option<RangeScan> {
     if searching.search.is_cold() {
         tokio::task::spawn_local(resume_cold(net.upgrade()?, searching));
         return None;
     }
-    let Searching { call, request, times, search } = searching;
+    let RangeScan { call, request, times, search } = searching;
     let call = unless_lost(net, call)?;
     let searched = net.frontend().resume(&call.claim, search);
     after_step(net, call, request, times, searched)
 }
 
 /// Runs a step of a range scan on a blocking thread, because the step reads from the disk.
-async fn resume_cold(net: Rc<Net>, Searching { call, request, times, search }: Searching) {
+async fn resume_cold(
+    net: Rc<NetThreadState>,
+    RangeScan { call, request, times, search }: RangeScan,
+) {
     let cold = net.cold_read().await;
     let Some(call) = unless_lost(&net, call) else { return };
     let store = Arc::clone(&net.member.store);
@@ -167,7 +170,7 @@ async fn resume_cold(net: Rc<Net>, Searching { call, request, times, search }: S
 }
 
 /// Returns a range's call, or ends it if its client has given up.
-fn unless_lost(net: &Net, mut call: Call) -> Option<Call> {
+fn unless_lost(net: &NetThreadState, mut call: Call) -> Option<Call> {
     if call.reply.lost().is_none() {
         return Some(call);
     }
@@ -178,14 +181,14 @@ fn unless_lost(net: &Net, mut call: Call) -> Option<Call> {
 
 /// Answers a range, or returns it if more steps remain.
 fn after_step(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     request: RangeRequest,
     times: Times,
     searched: Result<Searched, Status>,
-) -> Option<Searching> {
+) -> Option<RangeScan> {
     let found = match searched {
-        Ok(Searched::More(search)) => return Some(Searching { call, request, times, search }),
+        Ok(Searched::More(search)) => return Some(RangeScan { call, request, times, search }),
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),
     };
@@ -194,7 +197,7 @@ fn after_step(
 }
 
 fn answer_range(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     request: &RangeRequest,
     times: Times,
@@ -209,7 +212,7 @@ fn answer_range(
         lazy_answer(net, &call, found)
     } else {
         match net.encode_range(&mut found) {
-            Ok(Encoded::Whole(payload)) => Ok(Answer::Range(payload, summary.count)),
+            Ok(Encoded::Whole(payload)) => Ok(CallResponse::Range(payload, summary.count)),
             Ok(Encoded::Part(begun)) => {
                 return finish_cold(net, call, request.clone(), times, found, begun);
             }
@@ -219,17 +222,24 @@ fn answer_range(
     end_range(net, call, request, times, answer.map(|answer| (answer, summary)));
 }
 
-fn lazy_answer(net: &Net, call: &Call, found: RangeReply) -> Result<Answer, Status> {
+fn lazy_answer(
+    net: &NetThreadState,
+    call: &Call,
+    found: RangeReply,
+) -> Result<CallResponse, Status> {
     let is_large = found.encoded_len() as u64 > LARGE_RESPONSE_BYTES;
     let permits = if is_large { net.large_range_permits(call)? } else { Vec::new() };
     let matches = found.count;
-    Ok(Answer::LargeRange(LazyAnswer::new(net, found, permits, call.json_reservation()), matches))
+    Ok(CallResponse::LargeRange(
+        LazyAnswer::new(net, found, permits, call.json_reservation()),
+        matches,
+    ))
 }
 
 /// Reads the rest of a small response from the disk.
 #[inline(never)]
 fn finish_cold(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     request: RangeRequest,
     times: Times,
@@ -243,18 +253,18 @@ fn finish_cold(
         let summary = Summary::of(&found);
         let read = cold.run(move || found.fill(&mut message, usize::MAX).map(|_| message)).await;
         let message = read.and_then(|read| read.map_err(|error| internal(&error)));
-        let answer =
-            message.map(|message| (Answer::Range(message.freeze().into(), summary.count), summary));
+        let answer = message
+            .map(|message| (CallResponse::Range(message.freeze().into(), summary.count), summary));
         end_range(&net, call, &request, times, answer);
     });
 }
 
 fn end_range(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     request: &RangeRequest,
     times: Times,
-    answer: Result<(Answer, Summary), Status>,
+    answer: Result<(CallResponse, Summary), Status>,
 ) {
     net.member.metrics.ops.ranged(answer.is_ok(), times.began.elapsed());
     log_slow_range(net, times.asked, request, answer.as_ref().map(|(_, summary)| *summary));
@@ -263,7 +273,7 @@ fn end_range(
 
 /// Logs a range that exceeded `--warning-apply-duration`.
 fn log_slow_range(
-    net: &Net,
+    net: &NetThreadState,
     began: Instant,
     request: &RangeRequest,
     answer: Result<Summary, &Status>,
@@ -280,7 +290,7 @@ fn log_slow_range(
 
 /// Runs a large or cold read-only transaction on a blocking thread, so that it delays no other call.
 #[inline(never)]
-fn read_txn_blocking(net: &Net, mut call: Call, request: TxnRequest, is_cold: bool) {
+fn read_txn_blocking(net: &NetThreadState, mut call: Call, request: TxnRequest, is_cold: bool) {
     let Some(net) = net.upgrade() else { return };
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
@@ -290,7 +300,7 @@ fn read_txn_blocking(net: &Net, mut call: Call, request: TxnRequest, is_cold: bo
             status = lost(&mut call.reply) => Err(status),
         };
         let answer = match txn_answer(&net, &call, &request, began, answer) {
-            Ok(Answer::Reply(reply)) => encode_blocking(&net, reply).await,
+            Ok(CallResponse::Reply(reply)) => encode_blocking(&net, reply).await,
             other => other,
         };
         end_read(&net, call, Op::ReadonlyTxn, answer);
@@ -307,7 +317,7 @@ async fn lost(reply: &mut Responder) -> Status {
     }
 }
 
-async fn encode_blocking(net: &Net, reply: Reply) -> Result<Answer, Status> {
+async fn encode_blocking(net: &NetThreadState, reply: Reply) -> Result<CallResponse, Status> {
     let shared = Arc::clone(&net.shared);
     let encode = move || {
         let mut message = BytesMut::with_capacity(HEADER_BYTES + reply.body.len());
@@ -315,11 +325,11 @@ async fn encode_blocking(net: &Net, reply: Reply) -> Result<Answer, Status> {
         message.freeze()
     };
     let message = tokio::task::spawn_blocking(encode).await;
-    Ok(Answer::Whole(message.map_err(|_| Error::Stopped)?))
+    Ok(CallResponse::Whole(message.map_err(|_| Error::Stopped)?))
 }
 
 async fn read_blocking(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     request: &Arc<TxnRequest>,
     is_cold: bool,
@@ -334,12 +344,12 @@ async fn read_blocking(
 }
 
 fn txn_answer(
-    net: &Net,
+    net: &NetThreadState,
     call: &Call,
     request: &TxnRequest,
     began: Instant,
     answer: Result<Reply, Status>,
-) -> Result<Answer, Status> {
+) -> Result<CallResponse, Status> {
     let took = began.elapsed();
     if took > net.shared.limits.slow_apply {
         let answer = answer.as_ref().map(slow::ranges);
@@ -349,5 +359,5 @@ fn txn_answer(
     if answer.body.len() as u64 > LARGE_RESPONSE_BYTES {
         net.hold_permits(call)?;
     }
-    Ok(Answer::Reply(answer))
+    Ok(CallResponse::Reply(answer))
 }

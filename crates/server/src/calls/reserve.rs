@@ -13,7 +13,7 @@ use etch_api::pb::etcdserverpb::{
 use etch_state::auth::{AuthInfo, View, Who};
 use etch_state::txn::{self, Estimate};
 
-use super::Net;
+use super::NetThreadState;
 use super::unary::Call;
 use crate::memory::Need;
 
@@ -64,7 +64,7 @@ impl Form {
     }
 
     /// Whether a rough estimate is sufficient: it is small, or a small part of the free memory.
-    fn is_enough(self, net: &Net, estimate: &Estimate) -> bool {
+    fn is_enough(self, net: &NetThreadState, estimate: &Estimate) -> bool {
         is_small(estimate) || self.bytes(estimate) <= net.shared.memory.free() / 16
     }
 }
@@ -82,7 +82,7 @@ fn has_large_response(estimate: &Estimate) -> bool {
 /// Whether a range's memory must be estimated. Far from the memory limit, one page of a paginated
 /// list over gRPC is exempt.
 #[inline]
-pub fn range_needs_estimate(net: &Net, call: &Call, request: &RangeRequest) -> bool {
+pub fn range_needs_estimate(net: &NetThreadState, call: &Call, request: &RangeRequest) -> bool {
     let memory = &net.shared.memory;
     let is_page = || txn::stops_at_limit(request) && request.limit as u64 <= LARGE_RANGE_KEYS;
     !request.range_end.is_empty()
@@ -91,7 +91,7 @@ pub fn range_needs_estimate(net: &Net, call: &Call, request: &RangeRequest) -> b
 }
 
 /// The memory that a range needs; none if the caller lacks permission, since it is about to be refused.
-pub fn of_range(net: &Net, call: &Call, request: &RangeRequest) -> Need {
+pub fn of_range(net: &NetThreadState, call: &Call, request: &RangeRequest) -> Need {
     if net.frontend().require(&call.claim, |view, who| view.check_range(who, request)).is_err() {
         return Need::Nothing;
     }
@@ -100,13 +100,13 @@ pub fn of_range(net: &Net, call: &Call, request: &RangeRequest) -> Need {
 }
 
 /// Whether a range has many keys or a large response. Check permissions first.
-pub fn is_large_range(net: &Net, request: &RangeRequest) -> bool {
+pub fn is_large_range(net: &NetThreadState, request: &RangeRequest) -> bool {
     !request.range_end.is_empty()
         && !is_small(&Estimate::of_range(&net.member.store, request, is_small))
 }
 
 /// The memory that a transaction needs, and whether its response is large; neither if the caller lacks permission.
-pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
+pub fn of_txn(net: &NetThreadState, call: &Call, request: &TxnRequest) -> (Need, bool) {
     if net.frontend().check_txn(&call.claim, request).is_err() {
         return (Need::Nothing, false);
     }
@@ -116,7 +116,7 @@ pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
 
 /// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
 #[inline]
-pub fn write_needs_estimate(net: &Net, kind: RequestKind) -> bool {
+pub fn write_needs_estimate(net: &NetThreadState, kind: RequestKind) -> bool {
     net.shared.memory.limit() > 0
         && match kind {
             RequestKind::DeleteRange | RequestKind::LeaseRevoke => true,
@@ -129,7 +129,13 @@ pub fn write_needs_estimate(net: &Net, kind: RequestKind) -> bool {
 
 /// Reserves memory for a write that [`write_needs_estimate`] selects, then proposes it.
 #[inline(never)]
-pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
+pub fn propose(
+    net: &NetThreadState,
+    call: Call,
+    user: Option<AuthInfo>,
+    kind: RequestKind,
+    body: Bytes,
+) {
     let overfills = match kind {
         RequestKind::Put => decode(&body).is_ok_and(|put| put_overfills(net, &call, &put)),
         RequestKind::Txn => decode_txn(&body).is_ok_and(|txn| txn_overfills(net, &call, &txn)),
@@ -149,13 +155,13 @@ pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind,
 
 /// The memory needed to revoke or expire a lease. The bytes of its keys do not count, since the lease's own copies are
 /// freed.
-fn end_of_lease(net: &Net, lease: i64) -> Need {
+fn end_of_lease(net: &NetThreadState, lease: i64) -> Need {
     let keys = net.member.lessor.key_count(lease) as u64;
     Form::Whole.need(&Estimate { keys, deleted: keys, ..Estimate::default() })
 }
 
 /// The memory that a revocation needs; none if the caller lacks permission.
-fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
+fn of_revoke(net: &NetThreadState, call: &Call, request: &LeaseRevokeRequest) -> Need {
     let check =
         |view: &View, who: Who<'_>| view.check_lease_writes(who, &net.member.lessor, request.id);
     let frontend = net.frontend();
@@ -167,22 +173,22 @@ fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
 
 /// Whether deleting a lease's keys would need more than the free memory. An expiry cannot be refused, so such a lease
 /// must not grow.
-fn is_full(net: &Net, lease: i64) -> bool {
+fn is_full(net: &NetThreadState, lease: i64) -> bool {
     lease != 0
         && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.shared.memory.free())
 }
 
 /// Whether a put is permitted and attaches a key to a lease that is too large to revoke with the
 /// free memory.
-fn put_overfills(net: &Net, call: &Call, put: &PutRequest) -> bool {
+fn put_overfills(net: &NetThreadState, call: &Call, put: &PutRequest) -> bool {
     let check = |view: &View, who: Who<'_>| view.check_put(who, &net.member.lessor, put);
     is_full(net, put.lease) && net.frontend().require(&call.claim, check).is_ok()
 }
 
 /// Whether a transaction is permitted and may attach a key to a lease that is too large to revoke
 /// with the free memory.
-fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
-    fn attaches(net: &Net, request: &TxnRequest) -> bool {
+fn txn_overfills(net: &NetThreadState, call: &Call, request: &TxnRequest) -> bool {
+    fn attaches(net: &NetThreadState, request: &TxnRequest) -> bool {
         request.success.iter().chain(&request.failure).any(|op| match &op.request {
             Some(Request::RequestPut(put)) => is_full(net, put.lease),
             Some(Request::RequestTxn(txn)) => attaches(net, txn),
@@ -193,7 +199,7 @@ fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
 }
 
 /// The memory that a delete needs; none if the caller lacks permission, since apply will refuse it.
-fn of_delete(net: &Net, call: &Call, request: &DeleteRangeRequest) -> Need {
+fn of_delete(net: &NetThreadState, call: &Call, request: &DeleteRangeRequest) -> Need {
     let check = |view: &View, who: Who<'_>| view.check_delete(who, request);
     if request.range_end.is_empty() || net.frontend().require(&call.claim, check).is_err() {
         return Need::Nothing;
@@ -205,7 +211,7 @@ fn of_delete(net: &Net, call: &Call, request: &DeleteRangeRequest) -> Need {
 /// Proposes a transaction that reads several keys, when its client's limits and the memory allow it.
 #[inline(never)]
 pub fn propose_txn(
-    net: &Net,
+    net: &NetThreadState,
     call: Call,
     user: Option<AuthInfo>,
     request: &TxnRequest,
@@ -224,7 +230,12 @@ pub fn propose_txn(
 }
 
 /// Continues a call once its memory is reserved, or refuses it.
-pub fn reserve(net: &Net, mut call: Call, need: Need, resume: impl FnOnce(&Net, Call) + 'static) {
+pub fn reserve(
+    net: &NetThreadState,
+    mut call: Call,
+    need: Need,
+    resume: impl FnOnce(&NetThreadState, Call) + 'static,
+) {
     if need == Need::Nothing || net.shared.memory.limit() == 0 {
         return resume(net, call);
     }

@@ -16,7 +16,7 @@ use etch_rpc::{Asked, Payload, Status};
 use etch_state::Reply;
 use prost::Message;
 
-use super::{Net, text};
+use super::{NetThreadState, text};
 use crate::shared::Shared;
 use crate::slow_requests::SlowRequest;
 
@@ -25,7 +25,7 @@ const MAX_CONTENT: usize = 200;
 
 /// The parts of a response that the log line needs.
 #[derive(Clone, Copy)]
-pub enum Answer<'a> {
+pub enum ResponseSummary<'a> {
     /// The encoded response message.
     Message(&'a Payload),
     /// A range, which may be encoded lazily: the number of matching keys, and its length.
@@ -34,17 +34,17 @@ pub enum Answer<'a> {
     None,
 }
 
-impl Answer<'_> {
+impl ResponseSummary<'_> {
     fn len(self) -> usize {
         match self {
-            Answer::Message(payload) => payload.message_len(),
-            Answer::Range(_, len) => len,
-            Answer::None => 0,
+            ResponseSummary::Message(payload) => payload.message_len(),
+            ResponseSummary::Range(_, len) => len,
+            ResponseSummary::None => 0,
         }
     }
 
     fn decoded<M: Message + Default>(self) -> M {
-        let Answer::Message(payload) = self else { return M::default() };
+        let ResponseSummary::Message(payload) = self else { return M::default() };
         payload.message().and_then(|message| M::decode(message).ok()).unwrap_or_default()
     }
 }
@@ -60,7 +60,13 @@ struct Stats {
 
 /// Logs `request stats`: for a call that exceeded `--warning-unary-request-duration`, and for every call at debug
 /// level.
-pub fn request(shared: &Shared, method: Method, asked: &Asked, took: Duration, answer: Answer<'_>) {
+pub fn request(
+    shared: &Shared,
+    method: Method,
+    asked: &Asked,
+    took: Duration,
+    answer: ResponseSummary<'_>,
+) {
     let member = &shared.member;
     let level = if member.log.enabled(Level::Debug) { Level::Debug } else { Level::Warn };
     let remote = asked.peer.remote.map_or("@".to_owned(), |remote| remote.to_string());
@@ -94,7 +100,7 @@ fn size(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }
 
-fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
+fn stats(method: Method, message: Bytes, answer: ResponseSummary<'_>) -> Stats {
     let request_size = size(message.len());
     let answer_size = size(answer.len());
     let of = |requests, answers, content| Stats {
@@ -107,7 +113,7 @@ fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
     match method {
         Method::Range => {
             let answers = match answer {
-                Answer::Range(count, _) => count,
+                ResponseSummary::Range(count, _) => count,
                 other => other.decoded::<RangeResponse>().count,
             };
             of(0, answers, text::range(&RangeRequest::decode(message).unwrap_or_default()))
@@ -126,8 +132,8 @@ fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
 }
 
 /// Counts only the operations of the branch that ran.
-fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
-    if matches!(answer, Answer::None) {
+fn txn(request: &TxnRequest, answer: ResponseSummary<'_>) -> Stats {
+    if matches!(answer, ResponseSummary::None) {
         let content = String::new();
         return Stats { requests: 0, request_size: 0, answers: 0, answer_size: 0, content };
     }
@@ -144,7 +150,7 @@ fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
 
 /// Logs `apply request took too long` for a read that exceeded `--warning-apply-duration`, with its result.
 pub fn read(
-    net: &Net,
+    net: &NetThreadState,
     prefix: &str,
     took: Duration,
     request: &str,
@@ -189,7 +195,8 @@ mod tests {
 
     fn line(method: Method, request: &impl Message, answer: &impl Message) -> (i64, i64, i64, i64) {
         let payload = Payload::from(answer.encode_to_vec());
-        let stats = stats(method, request.encode_to_vec().into(), Answer::Message(&payload));
+        let stats =
+            stats(method, request.encode_to_vec().into(), ResponseSummary::Message(&payload));
         (stats.requests, stats.request_size, stats.answers, stats.answer_size)
     }
 

@@ -12,16 +12,16 @@ use etch_api::{Code, KeyRange, Method, Status};
 use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
-use super::{Net, claim};
+use super::{NetThreadState, claim};
 use crate::usage::budgets::{Admission, Paid, Permit, PermitKind};
-use crate::usage::{Ended, RequestInfo, Who};
+use crate::usage::{ClientIdentity, EndedRequest, RequestInfo};
 
 /// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
 pub struct StreamCall {
     /// The call's metadata, peer and deadline.
     pub info: CallInfo,
     method: Method,
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     end: Status,
     /// `None` unless the access log, the budgets or the traffic counts are enabled.
     usage: Option<RefCell<StreamUsage>>,
@@ -40,7 +40,7 @@ struct StreamUsage {
 
 impl StreamCall {
     /// Starts a call, and counts it as started.
-    pub fn new(net: &Rc<Net>, method: Method, info: CallInfo) -> Self {
+    pub fn new(net: &Rc<NetThreadState>, method: Method, info: CallInfo) -> Self {
         net.member.metrics.started(method);
         let tracker = &net.shared.usage;
         let usage = || {
@@ -91,7 +91,7 @@ impl StreamCall {
         let sample_weight = traffic.next_events(now, count, bytes);
         if sample_weight > 0 {
             let usage = usage.borrow();
-            let who = Who::new(&usage.claim, self.info.peer());
+            let who = ClientIdentity::new(&usage.claim, self.info.peer());
             traffic.count_events(who, sample_weight, events);
         }
     }
@@ -165,7 +165,7 @@ impl StreamCall {
         subject: &'a Subject,
         received: usize,
     ) -> RequestInfo<'a> {
-        let who = Who::new(claim, self.info.peer());
+        let who = ClientIdentity::new(claim, self.info.peer());
         let at = Instant::now();
         RequestInfo { method: self.method, who, subject, is_permitted: true, received, at }
     }
@@ -185,10 +185,10 @@ impl StreamCall {
         if sample_weight == 0 && !tracker.records_all() {
             return;
         }
-        let ended = Ended {
+        let ended = EndedRequest {
             method: self.method,
             is_whole: false,
-            who: Who::new(claim, self.info.peer()),
+            who: ClientIdentity::new(claim, self.info.peer()),
             subject,
             received,
             sent: result.unwrap_or(0),
@@ -216,10 +216,10 @@ impl Drop for StreamCall {
         let Some(usage) = &self.usage else { return };
         let usage = usage.borrow();
         let tracker = &self.net.shared.usage;
-        let ended = Ended {
+        let ended = EndedRequest {
             method: self.method,
             is_whole: true,
-            who: Who::new(&usage.claim, self.info.peer()),
+            who: ClientIdentity::new(&usage.claim, self.info.peer()),
             subject: &usage.subject,
             received: usage.received,
             sent: usage.sent,

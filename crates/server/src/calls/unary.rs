@@ -1,5 +1,5 @@
 //! The running unary calls of a network thread. Each is a [`Call`] from its request to
-//! [`Net::end`], which handles the result of every call.
+//! [`NetThreadState::end`], which handles the result of every call.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -21,11 +21,11 @@ use etch_state::auth::AuthInfo;
 use prost::Message as _;
 
 use super::lazy::LazyAnswer;
-use super::{Net, claim, reads, slow};
+use super::{NetThreadState, claim, reads, slow};
 use crate::memory::Reservation;
 use crate::usage::budgets::{Permit, PermitKind};
 use crate::usage::traffic::LARGE;
-use crate::usage::{CallUsage, Ended, RequestInfo, Who};
+use crate::usage::{CallUsage, ClientIdentity, EndedRequest, RequestInfo};
 
 /// Only calls that took at least this long are checked for cancellation, because the check takes a
 /// lock.
@@ -74,7 +74,7 @@ impl Call {
 }
 
 /// A waiter for a result from the node.
-pub enum Waiting {
+pub enum Waiter {
     /// A call that waits for the result of its proposal.
     Call(Call),
     /// A batch of linearizable reads, and when their read index was requested.
@@ -82,7 +82,7 @@ pub enum Waiting {
 }
 
 /// The response to a call.
-pub enum Answer {
+pub enum CallResponse {
     /// A body that still needs its response header.
     Reply(Reply),
     /// The whole message.
@@ -94,19 +94,19 @@ pub enum Answer {
     LargeRange(LazyAnswer, i64),
 }
 
-impl From<Reply> for Answer {
+impl From<Reply> for CallResponse {
     fn from(reply: Reply) -> Self {
-        Answer::Reply(reply)
+        CallResponse::Reply(reply)
     }
 }
 
-impl From<Bytes> for Answer {
+impl From<Bytes> for CallResponse {
     fn from(message: Bytes) -> Self {
-        Answer::Whole(message)
+        CallResponse::Whole(message)
     }
 }
 
-impl Net {
+impl NetThreadState {
     /// Proposes a call's request. The result ends the call.
     pub fn propose(&self, mut call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
         call.counts_as = Op::of(kind).map(|op| (op, true));
@@ -133,7 +133,7 @@ impl Net {
     pub(super) fn request_read_index(&self) {
         let reads = self.reads.take();
         if !reads.is_empty() {
-            let caller = self.wait(Waiting::Reads(Instant::now(), reads), None);
+            let caller = self.wait(Waiter::Reads(Instant::now(), reads), None);
             self.command(Command::Read(caller));
         }
     }
@@ -141,11 +141,11 @@ impl Net {
     /// Parks a call until its entry is applied. The node can see whether the call has ended.
     fn wait_for_entry(&self, mut call: Call) -> Caller {
         let ended = call.watch_end();
-        self.wait(Waiting::Call(call), Some(ended))
+        self.wait(Waiter::Call(call), Some(ended))
     }
 
     /// Parks a waiter in a slot until its result arrives.
-    fn wait(&self, waiting: Waiting, ended: Option<Arc<CallEnded>>) -> Caller {
+    fn wait(&self, waiting: Waiter, ended: Option<Arc<CallEnded>>) -> Caller {
         let mut slots = self.waiting.borrow_mut();
         let slot = match self.free.borrow_mut().pop() {
             Some(slot) => {
@@ -166,16 +166,18 @@ impl Net {
             let Some(waiting) = self.waiting.borrow_mut()[slot].take() else { continue };
             self.free.borrow_mut().push(slot);
             match waiting {
-                Waiting::Call(mut call) => {
+                Waiter::Call(mut call) => {
                     if let Err(error) = outcome {
                         call.counts_as = call.counts_as.and_then(|(op, _)| op.ended(Some(error)));
                     }
                     match outcome {
                         Err(Error::Canceled) => self.abandon(call),
-                        outcome => self.end(call, outcome.map(Answer::Reply).map_err(Status::from)),
+                        outcome => {
+                            self.end(call, outcome.map(CallResponse::Reply).map_err(Status::from))
+                        }
                     }
                 }
-                Waiting::Reads(asked, reads) => {
+                Waiter::Reads(asked, reads) => {
                     let confirmed = outcome.map(drop);
                     for (mut call, info, read) in reads {
                         claim::update(self, &info, &mut call.claim);
@@ -187,29 +189,29 @@ impl Net {
     }
 
     /// Ends a call: counts it, logs it if it was slow, and sends the answer.
-    pub fn end(&self, mut call: Call, answer: Result<Answer, Status>) {
+    pub fn end(&self, mut call: Call, answer: Result<CallResponse, Status>) {
         let now = Instant::now();
         let mut counted = None;
         let (payload, matches) = match answer {
-            Ok(Answer::Reply(reply)) => (self.encode(call.method, &reply), None),
-            Ok(Answer::Whole(message)) => (message.into(), None),
-            Ok(Answer::Range(payload, matches)) => (payload, Some(matches)),
-            Ok(Answer::LargeRange(answer, matches)) => {
+            Ok(CallResponse::Reply(reply)) => (self.encode(call.method, &reply), None),
+            Ok(CallResponse::Whole(message)) => (message.into(), None),
+            Ok(CallResponse::Range(payload, matches)) => (payload, Some(matches)),
+            Ok(CallResponse::LargeRange(answer, matches)) => {
                 counted = Some(self.count_when_sent(&mut call, &answer, now));
                 (Payload::lazy(Box::new(answer)), Some(matches))
             }
             Err(status) => {
                 let status = self.settle(status);
                 let took_ms = self.count(&mut call, status.code, now);
-                self.log_if_slow(&call, took_ms, || slow::Answer::None);
+                self.log_if_slow(&call, took_ms, || slow::ResponseSummary::None);
                 self.usage(&mut call, Err(&status), None, now);
                 return call.reply.err(status);
             }
         };
         let took_ms = counted.unwrap_or_else(|| self.count(&mut call, Code::Ok, now));
         self.log_if_slow(&call, took_ms, || match matches {
-            Some(matches) => slow::Answer::Range(matches, payload.message_len()),
-            None => slow::Answer::Message(&payload),
+            Some(matches) => slow::ResponseSummary::Range(matches, payload.message_len()),
+            None => slow::ResponseSummary::Message(&payload),
         });
         self.usage(&mut call, Ok(payload.message_len()), matches, now);
         let reservation = call.json_reservation().filter(|_| matches.is_none());
@@ -287,10 +289,10 @@ impl Net {
         now: Instant,
     ) {
         let sent = answer.unwrap_or(0);
-        let ended = Ended {
+        let ended = EndedRequest {
             method: call.method,
             is_whole: true,
-            who: Who::new(&call.claim, &asked.peer),
+            who: ClientIdentity::new(&call.claim, &asked.peer),
             subject,
             received: asked.message.len(),
             sent,
@@ -383,7 +385,7 @@ impl Net {
         &self,
         call: &Call,
         took_ms: u64,
-        answer: impl FnOnce() -> slow::Answer<'a>,
+        answer: impl FnOnce() -> slow::ResponseSummary<'a>,
     ) {
         let limit = self.shared.limits.slow_call;
         let logs_all = self.member.log.enabled(Level::Debug);
@@ -402,7 +404,7 @@ impl Net {
 pub fn request_info<'a>(call: &'a Call, usage: &'a CallUsage, asked: &'a Asked) -> RequestInfo<'a> {
     RequestInfo {
         method: call.method,
-        who: Who::new(&call.claim, &asked.peer),
+        who: ClientIdentity::new(&call.claim, &asked.peer),
         subject: &usage.subject,
         is_permitted: usage.is_permitted.get(),
         received: asked.message.len(),

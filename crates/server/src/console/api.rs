@@ -25,14 +25,14 @@ use super::cluster::{Line, Round};
 use super::events::Event;
 use super::history::{Columns, History};
 use super::{Console, browse, summary, top};
-use crate::calls::{Net, claim, internal};
+use crate::calls::{NetThreadState, claim, internal};
 use crate::http::pairs;
 use crate::slow_requests::SlowRequest;
 
 /// The JSON response for the request's path; `None` if there is no such route.
 pub async fn answer(
     console: &Console,
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     peer: &Peer,
     head: &Parts,
     body: PlainBody,
@@ -78,7 +78,7 @@ fn json(answer: &impl Serialize) -> Result<String, Status> {
 }
 
 /// The user of a request's token. As in the JSON API, a client certificate does not authenticate.
-async fn caller(net: &Rc<Net>, peer: &Peer, head: &Parts) -> Claim {
+async fn caller(net: &Rc<NetThreadState>, peer: &Peer, head: &Parts) -> Claim {
     let token = head.headers.get(AUTHORIZATION).map(|token| (AUTHORIZATION, token.clone()));
     let headers: HeaderMap = token.into_iter().collect();
     let peer = Peer { remote: peer.remote, local: peer.local, ..Peer::default() };
@@ -110,7 +110,7 @@ struct Session {
     unreached: Vec<String>,
 }
 
-fn session(net: &Net, claim: &Claim) -> Session {
+fn session(net: &NetThreadState, claim: &Claim) -> Session {
     let member = &net.member;
     let row = member.members().get(member.identity.member).map(|row| row.name.clone());
     let user = claim.user().ok().flatten().map(|user| user.username.to_string());
@@ -154,7 +154,7 @@ struct Cluster {
     slow: Option<Vec<SlowRequest>>,
 }
 
-async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
+async fn cluster(console: &Console, net: &NetThreadState, claim: &Claim) -> Cluster {
     let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_members(&members);
     if let Some(join) = &net.shared.join
@@ -237,7 +237,7 @@ struct Alarm {
     member: String,
 }
 
-fn overview(history: &History, net: &Net, samples: usize) -> Overview {
+fn overview(history: &History, net: &NetThreadState, samples: usize) -> Overview {
     let member = &net.member;
     let us = member.identity.member;
     let leader = member.view.leader();

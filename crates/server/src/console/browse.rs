@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::previews::previews;
-use crate::calls::{Net, internal};
+use crate::calls::{NetThreadState, internal};
 
 /// The paths of the routes for browsing keys.
 pub const PATHS: [&str; 5] =
@@ -70,7 +70,7 @@ struct Request {
 
 /// Answers a request for one of [`PATHS`].
 pub async fn answer(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     path: &str,
     body: PlainBody,

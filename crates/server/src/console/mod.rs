@@ -32,8 +32,8 @@ use self::access::{Access, Hosts};
 use self::cluster::Cluster;
 use self::events::Events;
 use self::history::History;
-use crate::calls::Net;
-use crate::http::{Secured, error, finish, not_found, page, whole, wrong_method};
+use crate::calls::NetThreadState;
+use crate::http::{TlsInfo, error, finish, not_found, page, whole, wrong_method};
 use crate::shared::Shared;
 
 /// The state that the console's connections share.
@@ -71,7 +71,7 @@ impl Console {
 /// Answers a request on a port of the console.
 pub async fn respond(
     console: &Console,
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     peer: &Peer,
     json: &JsonHandler<impl Handler>,
     mut head: Parts,
@@ -108,7 +108,7 @@ pub fn waiting_page(why: &str) -> Response<Bytes> {
 
 /// The refusal of a request that may come from another site's page; `None` if it is accepted.
 fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
-    let is_tls = head.extensions.get::<Secured>().is_some();
+    let is_tls = head.extensions.get::<TlsInfo>().is_some();
     let (status, why) = match access::check_origin(head, is_tls, &console.hosts) {
         Access::Granted => return None,
         Access::WrongHost(why) => (StatusCode::MISDIRECTED_REQUEST, why),
@@ -122,7 +122,7 @@ fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
 /// The page's files, and the routes that only the console has.
 async fn own(
     console: &Console,
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     peer: &Peer,
     head: &Parts,
     body: PlainBody,

@@ -10,7 +10,7 @@ use etch_api::pb::etchpb as pb;
 use etch_raft_node::requests::Claim;
 use serde::Serialize;
 
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::services::usage::{self, ms_since};
 use crate::usage::traffic::{Load, Names, address_text};
 
@@ -31,7 +31,7 @@ pub struct Largest {
 }
 
 /// The largest prefixes. The caller needs permission to read all keys.
-pub async fn largest(net: &Rc<Net>, claim: &Claim) -> Result<Vec<Largest>, Status> {
+pub async fn largest(net: &Rc<NetThreadState>, claim: &Claim) -> Result<Vec<Largest>, Status> {
     let levels = usage::own_levels(&net.shared.usage.traffic);
     let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
     let response = usage::measure(net, claim, request, levels).await?;
@@ -74,7 +74,7 @@ struct Row {
 }
 
 /// The busiest prefixes, users and clients of this member.
-pub fn busiest(net: &Net) -> Busiest {
+pub fn busiest(net: &NetThreadState) -> Busiest {
     let top = net.shared.usage.traffic.top();
     Busiest {
         counted_ms: ms_since(top.began),

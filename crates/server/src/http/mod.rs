@@ -9,7 +9,7 @@ mod source;
 
 pub use health::unhealthy;
 pub use pages::{
-    Pages, Secured, Settings, Site, authority, error, finish, member_list, metrics_page, not_found,
+    Pages, Settings, Site, TlsInfo, authority, error, finish, member_list, metrics_page, not_found,
     page, redirect, text, wrong_method,
 };
 pub use query::{cleaned, host_name, pairs};

@@ -145,12 +145,12 @@ pub struct Settings {
 
 /// A request extension that describes its TLS connection. It is absent without TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Secured {
+pub struct TlsInfo {
     /// The client has presented a certificate with a common name.
     pub named: bool,
 }
 
-impl Secured {
+impl TlsInfo {
     /// Wraps this value in HTTP request extensions.
     pub fn into_extensions(self) -> http::Extensions {
         let mut extensions = http::Extensions::new();
@@ -261,7 +261,7 @@ impl<M: Member> Site<M> {
     fn refuse_named(&self, request: &Parts) -> Option<Response<Bytes>> {
         const TEXT: &str = "CommonName of client sending a request against gateway will be ignored and \
              not used as expected";
-        let named = request.extensions.get::<Secured>().is_some_and(|secured| secured.named);
+        let named = request.extensions.get::<TlsInfo>().is_some_and(|secured| secured.named);
         let refused = named
             && self.settings.refuses_common_names
             && request.uri.path().starts_with("/v3/")
@@ -288,7 +288,7 @@ impl<M: Member> Site<M> {
     /// The refusal of a request on a client port; `None` if it is accepted.
     pub fn refuse(&self, request: &Parts) -> Option<Response<Bytes>> {
         // DNS rebinding does not work over TLS, where the browser checks the name against the certificate.
-        if request.extensions.get::<Secured>().is_some() {
+        if request.extensions.get::<TlsInfo>().is_some() {
             return self.refuse_named(request);
         }
         self.settings.refuse_host(request, &self.log)

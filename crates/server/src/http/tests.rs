@@ -412,7 +412,7 @@ async fn other_hosts_and_origins_are_not_allowed() {
 async fn tls_skips_the_host_check_and_json_refuses_named_certificates() {
     let hosts = BTreeSet::from(["example.org".to_owned()]);
     let own = site(&HEALTHY, Settings { host_whitelist: hosts, ..settings() });
-    let over = |path: &str, secured: Secured| {
+    let over = |path: &str, secured: TlsInfo| {
         let mut head = Request::new(()).into_parts().0;
         head.uri = path.parse().expect("a path");
         head.extensions.insert(secured);
@@ -424,7 +424,7 @@ async fn tls_skips_the_host_check_and_json_refuses_named_certificates() {
         ("/v3/x", true, 400),
         ("/v3/x", false, 404),
     ] {
-        let answer = own.respond(Pages::Client, &over(path, Secured { named })).await;
+        let answer = own.respond(Pages::Client, &over(path, TlsInfo { named })).await;
         assert_eq!(answer.status(), status, "{path} {named}");
     }
 }

@@ -16,25 +16,25 @@ const INHERITED: &str = "hierarchical_memory_limit ";
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cgroup {
     dir: PathBuf,
-    names: &'static Names,
+    names: &'static CgroupFiles,
 }
 
 /// The file names of one cgroup version, and the entries of `memory.stat` that count reclaimable memory.
 #[derive(Debug, PartialEq, Eq)]
-struct Names {
+struct CgroupFiles {
     /// Files with a limit; the lowest counts.
     limits: &'static [&'static str],
     usage: &'static str,
     free: &'static [&'static str],
 }
 
-static V2: Names = Names {
+static V2: CgroupFiles = CgroupFiles {
     // Above `memory.high` the kernel throttles a process until it hardly runs.
     limits: &["memory.max", "memory.high"],
     usage: "memory.current",
     free: &["active_file", "inactive_file", "slab_reclaimable"],
 };
-static V1: Names = Names {
+static V1: CgroupFiles = CgroupFiles {
     limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
     free: &["total_active_file", "total_inactive_file"],
@@ -66,7 +66,7 @@ impl Cgroup {
 
     /// The cgroups with a limit, from the process's own up to the root. In a container the path may be the host's, of
     /// which only the root is visible.
-    fn levels(names: &'static Names, top: &Path, path: &str) -> Vec<(u64, Self)> {
+    fn levels(names: &'static CgroupFiles, top: &Path, path: &str) -> Vec<(u64, Self)> {
         let inner = Path::new(path.trim_start_matches('/'));
         let dirs = inner.ancestors().map(|inner| top.join(inner));
         dirs.filter_map(|dir| {

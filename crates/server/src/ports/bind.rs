@@ -14,7 +14,7 @@ use etch_tls::Acceptor;
 
 use super::accept::Listener;
 use super::port::{Port, PortKind};
-use super::secure::Secure;
+use super::secure::TlsAcceptors;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
 pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartError> {
@@ -23,7 +23,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartEr
     if reuse_port || reuse_address {
         log_info!(log, "configuring socket options", "reuse-address" => reuse_address, "reuse-port" => reuse_port);
     }
-    let secure = Secure::new(config, log)?;
+    let secure = TlsAcceptors::new(config, log)?;
     let mut ports = Vec::new();
     warn_of_plain("peer-url", &config.listen_peer_urls, &config.peer_tls, log);
     for url in &config.listen_peer_urls {
@@ -58,7 +58,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartEr
 
 fn clients(
     config: &Config,
-    secure: &Secure,
+    secure: &TlsAcceptors,
     ports: &mut Vec<Binding>,
     log: &Logger,
 ) -> anyhow::Result<()> {
@@ -194,8 +194,8 @@ pub fn log_open(config: &Config, member: u64, log: &Logger) {
 }
 
 /// Logs for each client port whether it serves plaintext, TLS or both.
-pub fn log_serving(listeners: &[Served], log: &Logger) {
-    for Served { address, traffic, plain, tls } in listeners {
+pub fn log_serving(listeners: &[ServedPort], log: &Logger) {
+    for ServedPort { address, traffic, plain, tls } in listeners {
         if *plain {
             log_info!(log, "serving client traffic insecurely; this is strongly discouraged!", "traffic" => traffic, "address" => address);
         }
@@ -206,19 +206,19 @@ pub fn log_serving(listeners: &[Served], log: &Logger) {
 }
 
 /// A client port, for the log.
-pub struct Served {
+pub struct ServedPort {
     address: String,
     traffic: &'static str,
     plain: bool,
     tls: bool,
 }
 
-impl Served {
+impl ServedPort {
     /// The client ports among these.
-    pub fn of(listeners: &[Arc<Listener>]) -> Vec<Served> {
+    pub fn of(listeners: &[Arc<Listener>]) -> Vec<ServedPort> {
         let others = [PortKind::Metrics, PortKind::Console, PortKind::Peer];
         let clients = listeners.iter().filter(|listener| !others.contains(&listener.port.kind));
-        let served = clients.map(|listener| Served {
+        let served = clients.map(|listener| ServedPort {
             address: listener.address(),
             traffic: listener.port.kind.traffic(),
             plain: listener.port.plain,

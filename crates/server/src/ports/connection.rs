@@ -22,8 +22,8 @@ use super::port::{Port, PortKind, Socket};
 use super::refusals::Refusals;
 use super::router::{HttpApis, HttpRouter, NetHandler};
 use super::stream::Stream;
-use crate::calls::Net;
-use crate::http::{Secured, serve_port};
+use crate::calls::NetThreadState;
+use crate::http::{TlsInfo, serve_port};
 
 /// How long a client may take to send the first bytes, which identify its protocol.
 const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ const REMOVED_DRAIN_TIME: Duration = Duration::from_millis(250);
 
 /// The state that the connections of one network thread share.
 pub struct Connections {
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     apis: Arc<HttpApis>,
     limits: Rc<Limits>,
     opener: Opener,
@@ -42,7 +42,7 @@ pub struct Connections {
 
 impl Connections {
     /// The state for the thread of `net`.
-    pub fn new(net: Rc<Net>, apis: Arc<HttpApis>, limits: Limits) -> Self {
+    pub fn new(net: Rc<NetThreadState>, apis: Arc<HttpApis>, limits: Limits) -> Self {
         let opener = Opener::new(&net.member.log);
         Self { net, apis, limits: Rc::new(limits), opener }
     }
@@ -142,7 +142,7 @@ pub(super) struct Established {
     pub(super) io: etch_rpc::Rewind<Stream>,
     pub(super) protocol: Protocol,
     pub(super) peer: Peer,
-    pub(super) secured: Option<Secured>,
+    pub(super) secured: Option<TlsInfo>,
 }
 
 impl Established {
@@ -195,7 +195,7 @@ async fn handshake(
     // The first bytes also show what ALPN negotiated. Go, too, serves clients without ALPN by their first bytes.
     let stream = Stream::Tls(Box::new(secured.io));
     let (protocol, io) = sniff(stream, SNIFF_TIMEOUT).await.map_err(|error| hung_up(&error))?;
-    Ok(Established { io, protocol, peer, secured: Some(Secured { named }) })
+    Ok(Established { io, protocol, peer, secured: Some(TlsInfo { named }) })
 }
 
 fn hung_up(error: &io::Error) -> Refused {

@@ -24,7 +24,7 @@ use etch_state::auth::ROOT;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use tokio::time::timeout;
 
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::http::{error, whole};
 use crate::process::join_state::JoinState;
 use crate::services::auth::check_password;
@@ -100,7 +100,7 @@ fn check_data(member: &Member) -> Result<(), End> {
 }
 
 /// How a replica was authorized. A replica can read all data and write as any user.
-enum Trust {
+enum ReplicaAuthorization {
     /// The replica has a verified peer certificate that cannot be a user's.
     Certificate,
     /// The replica has the rights of a root client: it knows the root password with this hash, or
@@ -124,9 +124,13 @@ fn root_hash(member: &Member) -> Option<Vec<u8>> {
     view.is_enabled().then(hash)
 }
 
-impl Trust {
+impl ReplicaAuthorization {
     /// Authenticates a replica. On failure, returns the frame to send to the replica.
-    async fn of(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Self, Frame> {
+    async fn of(
+        net: &Rc<NetThreadState>,
+        peer: &Peer,
+        password: Option<String>,
+    ) -> Result<Self, Frame> {
         const CERTIFICATE: &str =
             "a certificate that the source verifies (--peer-client-cert-auth)";
         let refuse = |why: &str| Err(Frame::Untrusted(format!("{why} {CERTIFICATE}")));
@@ -181,7 +185,11 @@ fn end(why: End) -> Frame {
 }
 
 /// Answers a replica's `POST`, and spawns the task that serves the replication link.
-pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<PlainBody> {
+pub(super) fn open(
+    net: &Rc<NetThreadState>,
+    peer: &Rc<Peer>,
+    body: PlainBody,
+) -> Response<PlainBody> {
     if net.shared.source.is_off {
         return error(StatusCode::SERVICE_UNAVAILABLE, FEED_IS_OFF).map(whole);
     }
@@ -214,13 +222,22 @@ pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<
     Response::new(Box::pin(response))
 }
 
-async fn admit(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Trust, Frame> {
+async fn admit(
+    net: &Rc<NetThreadState>,
+    peer: &Peer,
+    password: Option<String>,
+) -> Result<ReplicaAuthorization, Frame> {
     net.member.linearize().await.map_err(|why| end(why.message().into()))?;
-    let trust = Trust::of(net, peer, password).await?;
+    let trust = ReplicaAuthorization::of(net, peer, password).await?;
     obstacle(&net.shared).map_or(Ok(trust), |why| Err(end(End::Failed(why))))
 }
 
-async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End {
+async fn serve(
+    net: &NetThreadState,
+    trust: &ReplicaAuthorization,
+    from: &mut Receiver,
+    to: Sender,
+) -> End {
     let member = &net.member;
     let shared = &net.shared;
     let (link, outbox) = member.peers.links.open(&member.inbox, None);
@@ -248,7 +265,7 @@ async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End
 
 async fn receive(
     member: &Member,
-    trust: &Trust,
+    trust: &ReplicaAuthorization,
     link: &OpenLink,
     from: &mut Receiver,
 ) -> Result<Infallible, End> {
@@ -279,7 +296,7 @@ async fn receive(
 }
 
 /// The settings that a replica passes on from its own source: the quota, and whether clients need certificates.
-fn inherited(net: &Net) -> (i64, bool) {
+fn inherited(net: &NetThreadState) -> (i64, bool) {
     let shared = &net.shared;
     let of_source = shared
         .join
@@ -289,8 +306,8 @@ fn inherited(net: &Net) -> (i64, bool) {
 }
 
 async fn send(
-    net: &Net,
-    trust: &Trust,
+    net: &NetThreadState,
+    trust: &ReplicaAuthorization,
     mut outbox: Outbox,
     to: &Sender,
 ) -> Result<Infallible, End> {
@@ -325,7 +342,11 @@ async fn send(
     }
 }
 
-async fn send_database(net: &Net, trust: &Trust, to: &Sender) -> Result<(), End> {
+async fn send_database(
+    net: &NetThreadState,
+    trust: &ReplicaAuthorization,
+    to: &Sender,
+) -> Result<(), End> {
     let member = &net.member;
     let _permit = net
         .shared

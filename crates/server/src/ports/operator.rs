@@ -21,10 +21,10 @@ use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
 use super::peer;
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::http::{error, not_found, page};
 use crate::judgment;
-use crate::process::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
+use crate::process::join_state::{Init, InitialData, JoinState, NEEDS_PASSWORD, Request, Upload};
 use crate::services::auth::check_password;
 use crate::vitals::VITALS_PATH;
 
@@ -38,7 +38,7 @@ type Refusal = (StatusCode, CommandError);
 #[derive(Clone, Copy)]
 pub(super) enum Process<'a> {
     /// The process has a running member.
-    Running(&'a Rc<Net>),
+    Running(&'a Rc<NetThreadState>),
     /// The process has no running member.
     Waiting(&'a JoinState),
 }
@@ -156,16 +156,19 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     }
     let data = match moment {
         #[cfg(feature = "archive")]
-        Some(moment) => Data::Archive(moment, query.timeline, upload),
+        Some(moment) => InitialData::Archive(moment, query.timeline, upload),
         _ => {
             let snapshot = receive(upload, body).await;
             let snapshot =
                 snapshot.map_err(|why| bad(format!("cannot receive the snapshot: {why}")))?;
-            snapshot.map_or(Data::Empty { is_confirmed: query.is_empty }, Data::Snapshot)
+            snapshot
+                .map_or(InitialData::Empty { is_confirmed: query.is_empty }, InitialData::Snapshot)
         }
     };
     let source = query.source(match &data {
-        Data::Snapshot(Upload(path)) => File::open(&**path).ok().as_ref().and_then(snapshot_digest),
+        InitialData::Snapshot(Upload(path)) => {
+            File::open(&**path).ok().as_ref().and_then(snapshot_digest)
+        }
         _ => None,
     });
     let founded = join.ask(Request::Init(Init { data, source, root_password })).await;
@@ -202,7 +205,7 @@ fn create(Upload(path): &Upload) -> io::Result<File> {
 }
 
 async fn recover(
-    net: Option<&Rc<Net>>,
+    net: Option<&Rc<NetThreadState>>,
     join: &JoinState,
     peer: &Peer,
     body: PlainBody,

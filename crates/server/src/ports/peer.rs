@@ -27,7 +27,7 @@ use prost::Message as _;
 use super::feed;
 use super::operator::{self, Process};
 use crate::calls::cold::run_blocking;
-use crate::calls::{Net, claim};
+use crate::calls::{NetThreadState, claim};
 use crate::http::{error, member_list, whole};
 use crate::services::{cluster, lease};
 
@@ -37,7 +37,7 @@ const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
 
 /// Answers the request, or gives it back if it is for another page.
 pub async fn respond(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     peer: &Rc<Peer>,
     head: Parts,
     body: PlainBody,
@@ -110,7 +110,12 @@ pub(super) async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
     }
 }
 
-async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Response<Bytes> {
+async fn answer(
+    net: &Rc<NetThreadState>,
+    peer: &Rc<Peer>,
+    head: &Parts,
+    body: Bytes,
+) -> Response<Bytes> {
     let is_for_leader = [LEASES, LEASE_BATCH, PROMOTE, CAUGHT_UP]
         .iter()
         .any(|path| head.uri.path().starts_with(path));
@@ -147,7 +152,7 @@ fn unknown_lease() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "lease not found")
 }
 
-async fn renew(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
+async fn renew(net: &Rc<NetThreadState>, body: Bytes) -> Response<Bytes> {
     let Ok(request) = pb::LeaseKeepAliveRequest::decode(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
@@ -158,7 +163,7 @@ async fn renew(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
     }
 }
 
-async fn renew_batch(net: &Net, body: &[u8]) -> Response<Bytes> {
+async fn renew_batch(net: &NetThreadState, body: &[u8]) -> Response<Bytes> {
     let Some(ids) = decode_integers(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
@@ -168,7 +173,7 @@ async fn renew_batch(net: &Net, body: &[u8]) -> Response<Bytes> {
     }
 }
 
-async fn time_to_live(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
+async fn time_to_live(net: &Rc<NetThreadState>, body: Bytes) -> Response<Bytes> {
     let request = leasepb::LeaseInternalRequest::decode(body).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
@@ -238,7 +243,7 @@ fn mvcc_text(why: Error) -> String {
     why.message().replacen("etcdserver: ", "", 1)
 }
 
-async fn downgrade(net: &Rc<Net>) -> Response<Bytes> {
+async fn downgrade(net: &Rc<NetThreadState>) -> Response<Bytes> {
     match net.member.linearize().await {
         Ok(()) => {
             let mut response =
@@ -252,7 +257,12 @@ async fn downgrade(net: &Rc<Net>) -> Response<Bytes> {
 }
 
 /// Promotes a learner, or only checks whether that is possible.
-async fn promote(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, path: &str) -> Response<Bytes> {
+async fn promote(
+    net: &Rc<NetThreadState>,
+    peer: &Rc<Peer>,
+    head: &Parts,
+    path: &str,
+) -> Response<Bytes> {
     let only_checks = path.starts_with(CAUGHT_UP);
     let id = &path[if only_checks { CAUGHT_UP } else { PROMOTE }.len()..];
     let Ok(id) = id.parse::<u64>() else {

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 use super::failover::{Dismissal, Failover};
 use super::peer;
 use super::port::PortKind;
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::console::{self, Console};
-use crate::http::{Pages, Secured, Settings, Site, redirect, whole};
+use crate::http::{Pages, Settings, Site, TlsInfo, redirect, whole};
 use crate::services;
 use crate::shared::Shared;
 
@@ -68,13 +68,13 @@ impl HttpApis {
 #[derive(Clone)]
 pub struct NetHandler {
     /// The state of the network thread.
-    pub net: Rc<Net>,
+    pub net: Rc<NetThreadState>,
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
     /// The services of the port.
     pub kind: PortKind,
     /// The result of the TLS handshake, if there was one.
-    pub secured: Option<Secured>,
+    pub secured: Option<TlsInfo>,
     /// Turns true when the server stops.
     pub stop: watch::Receiver<bool>,
     /// Signals that the client should move to another member. `None` on ports without the client
@@ -187,7 +187,7 @@ impl HttpRouter {
             return Ok(refused);
         }
         let NetHandler { net, apis, kind, secured, .. } = &self.handler;
-        head.extensions.extend(secured.map(Secured::into_extensions).unwrap_or_default());
+        head.extensions.extend(secured.map(TlsInfo::into_extensions).unwrap_or_default());
         if *kind == PortKind::Peer {
             return peer::respond(net, &self.peer, head, body).await;
         }

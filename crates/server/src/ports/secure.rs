@@ -12,16 +12,16 @@ use etch_tls::{Acceptor, Options, self_signed};
 
 /// The TLS acceptors for clients and for peers, where configured.
 #[derive(Debug)]
-pub struct Secure {
+pub struct TlsAcceptors {
     /// For clients.
     pub client: Option<Arc<Acceptor>>,
     /// For other members.
     pub peer: Option<Arc<Acceptor>>,
 }
 
-impl Secure {
+impl TlsAcceptors {
     /// Loads the certificate files, or generates them for auto TLS.
-    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<Secure> {
+    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<TlsAcceptors> {
         etch_tls::check_ciphers(&config.cipher_suites)?;
         warn_of_checks(config, log);
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
@@ -37,7 +37,7 @@ impl Secure {
         let is_used = config.client_side_urls().any(Url::is_tls);
         let of_peers = Options { prefers_http1: true, ..peer_options(config)? };
         let of_clients = options(&config.client_tls, config)?;
-        Ok(Secure {
+        Ok(TlsAcceptors {
             peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
         })

@@ -21,7 +21,7 @@ use super::accept::Accepted;
 use super::connection::{self, Connections};
 use super::port::PortKind;
 use super::router::HttpApis;
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::shared::Shared;
 
 /// How often the number of open files is checked.
@@ -67,7 +67,7 @@ impl NetThread {
             let doorbell = Doorbell::new(Arc::new(MailboxWaker(Arc::clone(&self.mailbox))));
             let shared = Arc::clone(&self.shared);
             let stats = Arc::clone(&self.stats);
-            let net = Net::new(shared, self.number, doorbell, stats);
+            let net = NetThreadState::new(shared, self.number, doorbell, stats);
             tokio::select! {
                 biased;
                 () = net.member.lifecycle.halted() => {}
@@ -78,7 +78,7 @@ impl NetThread {
         runtime
     }
 
-    async fn serve(mut self, net: Rc<Net>) {
+    async fn serve(mut self, net: Rc<NetThreadState>) {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
         let own = Rc::clone(&net);
@@ -160,7 +160,7 @@ impl Drop for ConnectionGuard {
 }
 
 /// Warns when 80% of the file descriptors are in use. Checks as often as etcd.
-async fn open_files_task(net: Rc<Net>) {
+async fn open_files_task(net: Rc<NetThreadState>) {
     loop {
         let (used, limit) = open_files();
         if used >= limit / 5 * 4 {
@@ -170,7 +170,7 @@ async fn open_files_task(net: Rc<Net>) {
     }
 }
 
-async fn mailbox_task(net: Rc<Net>, mailbox: Arc<Mailbox>) {
+async fn mailbox_task(net: Rc<NetThreadState>, mailbox: Arc<Mailbox>) {
     let mut outcomes = Vec::new();
     let mut tokens = Vec::new();
     loop {

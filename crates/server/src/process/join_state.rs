@@ -54,7 +54,7 @@ pub const NEEDS_PASSWORD: &str = "authentication is on: give root's password wit
 /// The options of `cluster init`.
 pub struct Init {
     /// The data that the cluster starts with.
-    pub data: Data,
+    pub data: InitialData,
     /// The description of `data` that a restored cluster records. See `InitQuery::source`.
     pub source: Option<String>,
     /// Root's password, if authentication is to be on.
@@ -62,7 +62,7 @@ pub struct Init {
 }
 
 /// The data of a new cluster.
-pub enum Data {
+pub enum InitialData {
     /// Start without data. Unless `is_confirmed` is set, the archive must be empty too.
     Empty {
         /// Whether the operator passed `--empty`.
@@ -111,7 +111,7 @@ pub struct JoinState {
     pub archive_reader: Arc<tokio::sync::Mutex<()>>,
     requests: mpsc::Sender<(Request, Reply)>,
     list: Mutex<ListCache>,
-    current: Mutex<Current>,
+    current: Mutex<ProcessState>,
     /// How often the state has become `Damaged`.
     repairs: Arc<Counter>,
     /// How many times this replica has begun to copy the database of a source.
@@ -127,7 +127,7 @@ pub struct JoinState {
 /// The mutable part of [`JoinState`], which the auto-join or replica thread and the request
 /// handlers update.
 #[derive(Default)]
-pub struct Current {
+pub struct ProcessState {
     /// A random ID for this incarnation of the process. See [`Status::instance`].
     pub instance: u64,
     /// The member, from its recovery until it is stopped.
@@ -141,7 +141,7 @@ pub struct Current {
     /// The point in time that was restored from the archive. See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
     /// The result of the last dry run of self-repair.
-    pub tested: Option<Tested>,
+    pub tested: Option<RepairCheckResult>,
     /// The IDs of this replica and of its upstream sources, used to detect replication cycles.
     pub upstream: Vec<u64>,
     /// The name of a replica's source.
@@ -164,7 +164,7 @@ pub struct Current {
 }
 
 /// The result of a dry run of self-repair (`auto_join::repair_check`).
-pub struct Tested {
+pub struct RepairCheckResult {
     /// When the result was last confirmed.
     pub at: Instant,
     /// The administrators at the time of the test. The result is stale once they change.
@@ -190,7 +190,7 @@ impl Admins {
     }
 }
 
-impl Current {
+impl ProcessState {
     fn checks(&self, list_error: Option<String>) -> Checks {
         let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let admins = self.member.as_deref().map(Admins::of);
@@ -241,17 +241,17 @@ impl JoinState {
             source_quota: AtomicI64::new(0),
             source_needs_certificates: AtomicBool::new(false),
             list: Mutex::new(list),
-            current: Mutex::new(Current {
+            current: Mutex::new(ProcessState {
                 instance: random(),
                 repaired_at: repair_log::read(&config.data_dir),
-                ..Current::default()
+                ..ProcessState::default()
             }),
         };
         Ok((Arc::new(state), queue))
     }
 
     /// Locks the mutable state. The caller must release the guard promptly.
-    pub fn current(&self) -> MutexGuard<'_, Current> {
+    pub fn current(&self) -> MutexGuard<'_, ProcessState> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 const COPIES_MAX: usize = 2;
 
 /// The state that a server needs to feed replicas.
-pub struct Source {
+pub struct ReplicaFeedState {
     /// The template of the `Welcome` frame for new replicas. The fields that can change are filled
     /// in when the frame is sent.
     pub welcome: Welcome,
@@ -34,7 +34,7 @@ pub struct Source {
     client_urls: Vec<Url>,
 }
 
-impl Source {
+impl ReplicaFeedState {
     /// Creates the replication source state for a server in the cluster with ID `cluster`.
     pub fn new(config: &Config, cluster: u64) -> Self {
         let welcome = Welcome {

@@ -24,7 +24,7 @@ use prost::{Message, Name};
 use crate::auth::jwt::BAD_OPTIONS;
 use crate::auth::password::{PasswordError, Passwords};
 use crate::auth::{TokenKind, token_prefix};
-use crate::calls::{Net, claim};
+use crate::calls::{NetThreadState, claim};
 
 /// etcd's error for a password given for a user without one. It is not in etcd's table of errors.
 const NO_PASSWORD_USER: &str =
@@ -39,7 +39,7 @@ fn refused(error: &PasswordError) -> Status {
 
 /// Serves every method of the service except `Authenticate`.
 pub async fn call(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     method: Method,
     claim: &Claim,
     info: &CallInfo,
@@ -68,7 +68,7 @@ pub async fn call(
 
 /// Proposes the entries that give a role a permission in place of its old one on that range.
 async fn grant(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<Reply, Error> {
@@ -110,7 +110,7 @@ async fn grant(
 type Entry = (RequestKind, Bytes, Option<String>);
 
 async fn prepare(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     method: Method,
     claim: &Claim,
     message: &Bytes,
@@ -215,7 +215,7 @@ fn checked<M: Message + Default + Name>(
 
 /// Checks for an administrator before a password is hashed, which costs as much as a login. Apply checks again. A
 /// lagging member may not know the caller's permissions yet, so it catches up before it refuses.
-async fn require_admin(net: &Net, claim: &Claim) -> Result<(), Error> {
+async fn require_admin(net: &NetThreadState, claim: &Claim) -> Result<(), Error> {
     claim.user()?;
     if net.frontend().require_admin(claim).is_err() {
         net.member.linearize().await?;
@@ -224,7 +224,7 @@ async fn require_admin(net: &Net, claim: &Claim) -> Result<(), Error> {
 }
 
 async fn add_user(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     mut request: pb::AuthUserAddRequest,
 ) -> Result<(Bytes, String), Status> {
@@ -243,7 +243,7 @@ async fn add_user(
 }
 
 async fn change_password(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<(Bytes, String), Status> {
@@ -259,7 +259,7 @@ async fn change_password(
 
 /// `Authenticate`. Retries if the auth revision changes between the password check and applying the entry.
 pub async fn authenticate(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     info: &CallInfo,
     message: &Bytes,
 ) -> Result<Reply, Status> {
@@ -308,7 +308,7 @@ pub async fn authenticate(
 /// Go's client logs in for each new stream, and ends its watches for good if that login fails.
 /// Repeating is safe: at worst it leaves an unused token, which expires.
 async fn across_elections<T>(
-    net: &Net,
+    net: &NetThreadState,
     step: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Status> {
     const ATTEMPTS_MAX: usize = 4;
@@ -337,7 +337,12 @@ async fn across_elections<T>(
 }
 
 /// Adds a JWT to the login response, if JWTs are configured. Signing is slow, so it runs on a blocking thread.
-async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Reply, Status> {
+async fn signed(
+    net: &NetThreadState,
+    user: &str,
+    revision: u64,
+    done: Reply,
+) -> Result<Reply, Status> {
     if !matches!(net.shared.guard.tokens, TokenKind::Jwt(_)) {
         return Ok(done);
     }
@@ -357,7 +362,7 @@ async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Rep
 
 /// Verifies the password, and returns the auth revision at which it was valid.
 pub async fn check_password(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     from: Option<IpAddr>,
     request: &pb::AuthenticateRequest,
 ) -> Result<u64, Status> {
@@ -398,7 +403,7 @@ pub async fn check_password(
 
 /// Logs an attempted change of users or roles: method, subject, caller, remote address and result.
 fn audit(
-    net: &Net,
+    net: &NetThreadState,
     info: &CallInfo,
     claim: &Claim,
     method: Method,

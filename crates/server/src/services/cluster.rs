@@ -21,7 +21,7 @@ use etch_state::members::{Admission, Member, Members};
 use prost::Message;
 
 use crate::calls::metadata::Metadata;
-use crate::calls::{Net, claim};
+use crate::calls::{NetThreadState, claim};
 
 /// Converts a member to its protobuf message.
 fn to_proto(member: &Member) -> pb::Member {
@@ -36,7 +36,7 @@ fn to_proto(member: &Member) -> pb::Member {
 
 /// Returns the member list. Many clients take their endpoints from it, so a replica substitutes its
 /// own client URLs to keep its clients off the voters.
-fn members(net: &Net) -> Vec<pb::Member> {
+fn members(net: &NetThreadState) -> Vec<pb::Member> {
     let mut members: Vec<_> = net.member.members().iter().map(to_proto).collect();
     if let Some(join) = net.shared.join.as_ref().filter(|_| !net.member.mode.is_member()) {
         for member in members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()) {
@@ -47,7 +47,7 @@ fn members(net: &Net) -> Vec<pb::Member> {
 }
 
 /// The header of this service's responses has no revision, as in etcd.
-fn header(net: &Net) -> Option<pb::ResponseHeader> {
+fn header(net: &NetThreadState) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         cluster_id: net.member.identity.cluster,
         member_id: net.member.identity.member,
@@ -62,7 +62,7 @@ fn encoded(response: &impl Message) -> Bytes {
 
 /// Handles the `MemberList` RPC.
 pub async fn list(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     info: &CallInfo,
     message: &Bytes,
@@ -78,7 +78,11 @@ pub async fn list(
 }
 
 /// Handles the `MemberAdd` RPC.
-pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
+pub async fn add(
+    net: &Rc<NetThreadState>,
+    claim: &Claim,
+    message: &Bytes,
+) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = decode(message)?;
     let parsed = parse_urls(&net.member.members(), &request.peer_ur_ls);
     let peer_urls = match parsed {
@@ -106,7 +110,7 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
 
 /// Checks a membership change against this member's member table and peer connections. A replica
 /// uses the connections of the member that feeds it.
-fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
+fn admit<T>(net: &NetThreadState, check: impl FnOnce(&Admission<'_>) -> T) -> T {
     let member = &net.member;
     let root = member.view.source_heartbeat();
     check(&Admission {
@@ -126,7 +130,11 @@ fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
 }
 
 /// Handles the `MemberRemove` RPC.
-pub async fn remove(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
+pub async fn remove(
+    net: &Rc<NetThreadState>,
+    claim: &Claim,
+    message: &Bytes,
+) -> Result<Bytes, Status> {
     let request: pb::MemberRemoveRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
     admit(net, |admission| admission.check_remove(request.id))
@@ -136,7 +144,7 @@ pub async fn remove(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
 }
 
 /// Logs a refusal as etcd does, and converts it to a status.
-fn refused(net: &Net, what: &str, member: u64, error: Error) -> Status {
+fn refused(net: &NetThreadState, what: &str, member: u64, error: Error) -> Status {
     log_warn!(
         net.member.log,
         "rejecting member change request",
@@ -148,7 +156,11 @@ fn refused(net: &Net, what: &str, member: u64, error: Error) -> Status {
 }
 
 /// Handles the `MemberUpdate` RPC.
-pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
+pub async fn update(
+    net: &Rc<NetThreadState>,
+    claim: &Claim,
+    message: &Bytes,
+) -> Result<Bytes, Status> {
     let request: pb::MemberUpdateRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
     check_update(net, &request).map_err(|error| refused(net, "update", request.id, error))?;
@@ -160,7 +172,7 @@ pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
 
 /// Validates the new peer URLs if other members will dial them. etcd accepts invalid peer URLs, and
 /// its members then panic when they use one.
-fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Error> {
+fn check_update(net: &NetThreadState, request: &pb::MemberUpdateRequest) -> Result<(), Error> {
     let table = net.member.members();
     let talked_to = table.len() > 1 && table.get(request.id).is_some();
     if talked_to {
@@ -177,7 +189,7 @@ fn parse_urls(table: &Members, given: &[String]) -> Result<Vec<String>, Error> {
 /// Whether `given` is a URL from the `--auto-join` list and all members report that they run etch.
 /// Such a URL is accepted even if etcd could not parse it, so that a member that has removed its
 /// old ID can rejoin.
-async fn is_listed_among_etchs(net: &Net, given: &[String]) -> bool {
+async fn is_listed_among_etchs(net: &NetThreadState, given: &[String]) -> bool {
     let (Some(join), [url]) = (&net.shared.join, given) else { return false };
     if !join.list().has_url(url) {
         return false;
@@ -192,7 +204,7 @@ const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who i
 
 /// `MemberPromote`. Only the leader knows a learner's progress.
 pub async fn promote(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     info: &CallInfo,
     message: &Bytes,
@@ -227,13 +239,13 @@ pub async fn promote(
 }
 
 /// On the leader: fails unless `id` is a learner that has caught up.
-pub async fn check_learner(net: &Net, id: u64) -> Result<(), Error> {
+pub async fn check_learner(net: &NetThreadState, id: u64) -> Result<(), Error> {
     net.member.ask(|caller| Command::CheckLearner(id, caller)).await?;
     if objects_to_promotion(&net.member, id).await { Err(Error::LearnerNotReady) } else { Ok(()) }
 }
 
 /// On the leader: promotes a learner that has caught up.
-pub async fn promote_as_leader(net: &Net, id: u64) -> Result<(), Error> {
+pub async fn promote_as_leader(net: &NetThreadState, id: u64) -> Result<(), Error> {
     let promoted = match check_learner(net, id).await {
         Ok(()) => propose_promotion(net, id).await,
         Err(error) => Err(error),
@@ -241,7 +253,7 @@ pub async fn promote_as_leader(net: &Net, id: u64) -> Result<(), Error> {
     count_promotion(net, promoted)
 }
 
-fn count_promotion(net: &Net, promoted: Result<(), Error>) -> Result<(), Error> {
+fn count_promotion(net: &NetThreadState, promoted: Result<(), Error>) -> Result<(), Error> {
     let metrics = &net.member.metrics.server;
     match promoted {
         Ok(()) => metrics.learner_promotions.add(1),
@@ -250,14 +262,14 @@ fn count_promotion(net: &Net, promoted: Result<(), Error>) -> Result<(), Error> 
     promoted
 }
 
-async fn propose_promotion(net: &Net, id: u64) -> Result<(), Error> {
+async fn propose_promotion(net: &NetThreadState, id: u64) -> Result<(), Error> {
     let context = admit(net, |admission| admission.check_promote(id))?;
     let kind = ConfChangeType::ConfChangeAddNode;
     net.member.ask(|caller| Command::ProposeChange(kind, id, context, caller)).await.map(drop)
 }
 
 async fn change(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     kind: ConfChangeType,
     member: u64,
     context: Bytes,

@@ -16,7 +16,7 @@ use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
 use super::lock_queue::{Caller, Failure, LocalWatch, QueuedKey, plain, revision};
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::calls::stream::StreamCall;
 use crate::usage::budgets::PermitKind;
 
@@ -87,7 +87,7 @@ fn encoded(header: Option<ResponseHeader>, kv: KeyValue) -> Bytes {
 
 /// `Observe`: streams the current leader and each later one, with their proclaimed values.
 pub async fn observe(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     call: &StreamCall,
     mut messages: MessageStream,
     sender: StreamSender,
@@ -103,7 +103,7 @@ pub async fn observe(
 
 /// Streams leaders until an error occurs. `len` is the size of the request.
 async fn follow(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     request: &pb::LeaderRequest,
     len: usize,

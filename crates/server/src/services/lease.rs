@@ -23,14 +23,14 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
-use crate::calls::Net;
+use crate::calls::NetThreadState;
 use crate::calls::stream::StreamCall;
-use crate::calls::unary::Answer;
+use crate::calls::unary::CallResponse;
 
 /// How often to poll until a new leader has applied the first entry of its term.
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The concurrent renewals that each stream may have. A stream borrows more from [`Net::extra_renewals`].
+/// The concurrent renewals that each stream may have. A stream borrows more from [`NetThreadState::extra_renewals`].
 const RENEWALS_PER_STREAM: usize = 256;
 /// The most renewals of a stream that are forwarded outside a batch, each on a connection of its own.
 const FORWARDED_MAX: usize = 8;
@@ -40,10 +40,10 @@ const UNKNOWN_LEASE_WAIT: Duration = Duration::from_millis(250);
 
 /// `LeaseTimeToLive` without waiting, on a sole leader; `None` otherwise.
 pub fn time_to_live_local(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
-) -> Option<Result<Answer, Status>> {
+) -> Option<Result<CallResponse, Status>> {
     let now_ms = net.member.clock.now_ms();
     let LeaseStep::Answer(life) = net.frontend().time_to_live(request, false, now_ms) else {
         return None;
@@ -53,10 +53,10 @@ pub fn time_to_live_local(
 
 /// `LeaseTimeToLive` when the node must confirm its leadership, or the request must go to the leader.
 pub async fn time_to_live(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
-) -> Result<Answer, Status> {
+) -> Result<CallResponse, Status> {
     let unknown = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let life = local_or_forward(
         async || time_to_live_as_leader(net, request).await,
@@ -69,11 +69,11 @@ pub async fn time_to_live(
 }
 
 fn ttl_answer(
-    net: &Net,
+    net: &NetThreadState,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
     life: pb::LeaseTimeToLiveResponse,
-) -> Result<Answer, Status> {
+) -> Result<CallResponse, Status> {
     Ok(net.frontend().time_to_live_reply(claim, request, life)?.into())
 }
 
@@ -82,7 +82,7 @@ fn ttl_answer(
 /// # Errors
 /// This member is not the leader, or no longer.
 pub async fn time_to_live_as_leader(
-    net: &Net,
+    net: &NetThreadState,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
     as_leader(net, request.id, |frontend, is_confirmed, now_ms| {
@@ -95,7 +95,7 @@ pub async fn time_to_live_as_leader(
 ///
 /// # Errors
 /// This member is not the leader, or no longer.
-pub async fn renew_as_leader(net: &Net, id: i64) -> Result<i64, Error> {
+pub async fn renew_as_leader(net: &NetThreadState, id: i64) -> Result<i64, Error> {
     as_leader(net, id, |frontend, is_confirmed, now_ms| frontend.renew(id, is_confirmed, now_ms))
         .await
 }
@@ -105,7 +105,7 @@ pub async fn renew_as_leader(net: &Net, id: i64) -> Result<i64, Error> {
 ///
 /// # Errors
 /// This member is not the leader, or has not applied the first entry of its term.
-pub async fn renew_batch_as_leader(net: &Net, ids: &[i64]) -> Result<Vec<i64>, Error> {
+pub async fn renew_batch_as_leader(net: &NetThreadState, ids: &[i64]) -> Result<Vec<i64>, Error> {
     let renew = async |&id: &i64| {
         let mut is_confirmed = false;
         loop {
@@ -152,7 +152,7 @@ async fn local_or_forward<T>(
 
 /// Runs the steps of a request about lease `id` until it is answered.
 async fn as_leader<T>(
-    net: &Net,
+    net: &NetThreadState,
     id: i64,
     ask: impl Fn(&Frontend<'_>, bool, u64) -> LeaseStep<T>,
 ) -> Result<T, Error> {
@@ -197,7 +197,7 @@ impl Wake for Revoked {
 
 /// `LeaseKeepAlive`: one response for each request, with TTL 0 for a lease that does not exist.
 pub async fn keep_alive(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     call: &StreamCall,
     mut messages: MessageStream,
     sender: StreamSender,
@@ -209,7 +209,7 @@ pub async fn keep_alive(
 }
 
 async fn keep_alives(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     messages: &mut MessageStream,
     sender: &StreamSender,
@@ -269,7 +269,7 @@ fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
 
 /// Answers one renewal request.
 async fn answer(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     forwards: &Semaphore,
     message: Bytes,
@@ -289,7 +289,7 @@ async fn answer(
 }
 
 async fn renew(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     id: i64,
     forwards: &Semaphore,

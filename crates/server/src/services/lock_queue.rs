@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
-use crate::calls::{Net, claim, internal};
+use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{self, PermitKind};
 use crate::usage::{self, RequestInfo};
 
@@ -71,7 +71,7 @@ impl From<Failure> for Status {
 /// Runs requests on the store with a client's identity.
 #[derive(Clone)]
 pub struct Caller {
-    pub(super) net: Rc<Net>,
+    pub(super) net: Rc<NetThreadState>,
     info: CallInfo,
     /// The identity when the call arrived.
     first: Claim,
@@ -79,7 +79,7 @@ pub struct Caller {
 
 impl Caller {
     /// Captures the identity and metadata of a call's client.
-    pub fn new(net: &Rc<Net>, claim: &Claim, info: &CallInfo) -> Self {
+    pub fn new(net: &Rc<NetThreadState>, claim: &Claim, info: &CallInfo) -> Self {
         Self { net: Rc::clone(net), info: info.clone(), first: claim.clone() }
     }
 
@@ -312,7 +312,7 @@ impl QueuedKey {
         let keys = Some(KeyRange::prefix(prefix.clone()));
         let request = RequestInfo {
             method: Method::Watch,
-            who: usage::Who::new(&claim, info.peer()),
+            who: usage::ClientIdentity::new(&claim, info.peer()),
             subject: &Subject { keys, ..Subject::default() },
             // The caller has written its key under this prefix.
             is_permitted: true,
@@ -373,7 +373,7 @@ pub struct LocalWatch {
 
 impl LocalWatch {
     /// A stream without watchers.
-    pub fn new(net: &Rc<Net>) -> Self {
+    pub fn new(net: &Rc<NetThreadState>) -> Self {
         let registration = Registration::new(Rc::clone(net));
         let config = stream_config(net, registration.token);
         let now = net.member.clock.now_ms();
@@ -437,7 +437,7 @@ impl LocalWatch {
 }
 
 /// Converts a message to the response that a client would receive.
-fn whole(net: &Net, message: &OutMessage) -> Result<pb::WatchResponse, Status> {
+fn whole(net: &NetThreadState, message: &OutMessage) -> Result<pb::WatchResponse, Status> {
     let mut out = BytesMut::new();
     net.shared.header.encode(message.revision, net.member.view.term(), &mut out, 1);
     message.encode_fields(&mut out);

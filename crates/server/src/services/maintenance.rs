@@ -23,14 +23,18 @@ use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
 use crate::calls::cold::run_blocking;
-use crate::calls::{Net, internal};
+use crate::calls::{NetThreadState, internal};
 
-fn reply(net: &Net, body: &impl prost::Message) -> Reply {
+fn reply(net: &NetThreadState, body: &impl prost::Message) -> Reply {
     Reply { revision: net.member.store.revision(), body: body.encode_to_vec().into() }
 }
 
 /// `Alarm`. As in etcd, even listing the alarms goes through the log, except on an observer.
-pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
+pub async fn alarm(
+    net: &Rc<NetThreadState>,
+    claim: &Claim,
+    message: &Bytes,
+) -> Result<Reply, Status> {
     let request: pb::AlarmRequest = decode(message)?;
     match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Get) => net.frontend().require_user(claim)?,
@@ -47,7 +51,7 @@ pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Repl
 }
 
 /// etcd 3.5 panics when it applies the activation of an alarm that it does not know. Later releases store it.
-fn check_alarm_type(net: &Net, request: &pb::AlarmRequest) -> Result<(), Status> {
+fn check_alarm_type(net: &NetThreadState, request: &pb::AlarmRequest) -> Result<(), Status> {
     const TOLERANT: Version = Version { major: 3, minor: 6, patch: 0 };
     if request.action() == AlarmAction::Activate
         && pb::AlarmType::try_from(request.alarm).is_err()
@@ -60,7 +64,7 @@ fn check_alarm_type(net: &Net, request: &pb::AlarmRequest) -> Result<(), Status>
 }
 
 /// Handles the `Status` RPC.
-pub fn member_status(net: &Net) -> Reply {
+pub fn member_status(net: &NetThreadState) -> Reply {
     let member = &net.member;
     let damage = member.integrity().damage.as_ref().map(|why| format!("{DAMAGED}: {why}"));
     let (size, in_use) = member.sizes();
@@ -112,7 +116,7 @@ const TRANSFER_TOO_LONG: &str = "etcdserver: request timed out, leader transfer 
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `Defragment`. The file shrinks online anyway; this only speeds that up, and waits for the end.
-pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
+pub async fn defragment(net: &Rc<NetThreadState>) -> Result<Bytes, Status> {
     log_info!(net.member.log, "starting defragment");
     let _not_serving = net.shared.health.defragment();
     // Commit pending deletes first, so that their pages are free.
@@ -139,7 +143,7 @@ pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
 }
 
 /// `Hash`: of the whole database, after committing everything that is applied.
-pub async fn hash(net: &Rc<Net>) -> Result<Reply, Status> {
+pub async fn hash(net: &Rc<NetThreadState>) -> Result<Reply, Status> {
     net.member.commit_everything().await?;
     let store = Arc::clone(&net.member.store);
     let began = Instant::now();
@@ -152,7 +156,7 @@ pub async fn hash(net: &Rc<Net>) -> Result<Reply, Status> {
 }
 
 /// Handles the `HashKV` RPC.
-pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
+pub async fn hash_kv(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::HashKvRequest = decode(message)?;
     let store = Arc::clone(&net.member.store);
     let began = Instant::now();
@@ -163,7 +167,7 @@ pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
 }
 
 /// `MoveLeader`. The target must be a voter, and this member the leader.
-pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status> {
+pub async fn move_leader(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = decode(message)?;
     let (sender, receiver) = answer_channel();
     net.member.inbox.push(Command::TransferLeader(request.target_id, sender));
@@ -184,7 +188,7 @@ pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status
 }
 
 /// Handles the `Downgrade` RPC.
-pub async fn downgrade(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
+pub async fn downgrade(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::DowngradeRequest = decode(message)?;
     let action = DowngradeAction::try_from(request.action)
         .map_err(|_| Status::new(Code::Unknown, "etcdserver: unknown method"))?;
@@ -208,7 +212,7 @@ pub async fn downgrade(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> 
     Ok(reply(net, &pb::DowngradeResponse { header: None, version }))
 }
 
-async fn validate_downgrade(net: &Rc<Net>, version: &str) -> Result<(), Error> {
+async fn validate_downgrade(net: &Rc<NetThreadState>, version: &str) -> Result<(), Error> {
     let target = cluster_version(version)?;
     net.member.linearize().await?;
     let members = net.member.members();
@@ -222,7 +226,7 @@ async fn validate_downgrade(net: &Rc<Net>, version: &str) -> Result<(), Error> {
     Ok(())
 }
 
-async fn set_downgrade(net: &Rc<Net>, enabled: bool, ver: String) -> Result<(), Error> {
+async fn set_downgrade(net: &Rc<NetThreadState>, enabled: bool, ver: String) -> Result<(), Error> {
     let body = DowngradeInfoSetRequest { enabled, ver }.encode_to_vec().into();
     net.member.propose(RequestKind::DowngradeInfoSet, body).await.map(drop)
 }

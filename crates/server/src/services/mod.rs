@@ -33,12 +33,17 @@ use etch_state::txn;
 use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
-use crate::calls::unary::{Answer, Call};
-use crate::calls::{Flow, Net, claim, reads, reserve};
+use crate::calls::unary::{Call, CallResponse};
+use crate::calls::{CallKind, NetThreadState, claim, reads, reserve};
 
 /// The checks before every method: the member's serving state must allow the method, a learner serves only local
 /// requests, the client's API version must be UTF-8, and a call that requires a leader fails without one.
-fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
+fn admit(
+    net: &NetThreadState,
+    method: Method,
+    info: &CallInfo,
+    message: &Bytes,
+) -> Result<(), Status> {
     match net.member.serving() {
         Serving::Ready | Serving::Leaderless | Serving::Stopping | Serving::Joining => {}
         Serving::Starting if is_local(method, info, message) => {}
@@ -71,7 +76,7 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
 
 /// Whether a damaged or outvoted member still serves `method`. These methods concern this
 /// specific member, so no other member could answer them.
-fn outlasts_damage(net: &Net, method: Method) -> bool {
+fn outlasts_damage(net: &NetThreadState, method: Method) -> bool {
     match method {
         Method::Status | Method::Top | Method::MoveLeader => true,
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
@@ -109,7 +114,7 @@ fn is_local(method: Method, info: &CallInfo, message: &Bytes) -> bool {
 /// The entry point of a unary call: checks it, then answers it or passes it on. It calls `dismiss` if the client should
 /// go to another member.
 pub fn unary(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     method: Method,
     info: CallInfo,
     message: Bytes,
@@ -120,7 +125,7 @@ pub fn unary(
     let began_ms = net.member.clock.ms_at(began);
     reply.remember(Asked { began, peer: Rc::clone(info.peer()), message: message.clone() });
     net.member.metrics.started(method);
-    net.count_version(&Metadata::of(&info).version, Flow::Unary);
+    net.count_version(&Metadata::of(&info).version, CallKind::Unary);
     let tracker = &net.shared.usage;
     let sample_weight = tracker.traffic.next(began);
     let usage = (sample_weight > 0 || tracker.records_all()).then(Box::default);
@@ -147,7 +152,7 @@ pub fn unary(
 }
 
 /// Runs the first step of a call.
-fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
+fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Bytes) {
     if claim::is_needed(call.method) {
         call.claim = claim::of(net, &info);
     }
@@ -199,7 +204,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
 
 /// Whether this member would deny a transaction that other members may carry out. Some releases of
 /// etcd 3.5 and 3.6 check fewer permissions, so such a transaction must not enter the log.
-fn is_denied_beside_old_etcd(net: &Net, claim: &Claim, body: &Bytes) -> bool {
+fn is_denied_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> bool {
     let member = &net.member;
     if !member.auth.is_enabled() || member.members().version() >= Some(SAME_TXNS_FROM) {
         return false;
@@ -213,7 +218,7 @@ fn is_denied_beside_old_etcd(net: &Net, claim: &Claim, body: &Bytes) -> bool {
 
 /// Repeats [`is_denied_beside_old_etcd`] after catching up, since the permission may be new.
 #[cold]
-fn deny_or_propose(net: &Rc<Net>, call: Call, user: Option<AuthInfo>, body: Bytes) {
+fn deny_or_propose(net: &Rc<NetThreadState>, call: Call, user: Option<AuthInfo>, body: Bytes) {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
         if let Err(error) = net.member.linearize().await {
@@ -229,9 +234,9 @@ fn deny_or_propose(net: &Rc<Net>, call: Call, user: Option<AuthInfo>, body: Byte
 
 /// Ends a call with the result of an async function, run as a task.
 #[inline(never)]
-fn end_with<F>(net: &Rc<Net>, call: Call, answer: F)
+fn end_with<F>(net: &Rc<NetThreadState>, call: Call, answer: F)
 where
-    F: AsyncFnOnce(&Rc<Net>, &Call) -> Result<Answer, Status> + 'static,
+    F: AsyncFnOnce(&Rc<NetThreadState>, &Call) -> Result<CallResponse, Status> + 'static,
 {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
@@ -242,7 +247,7 @@ where
 
 /// A method that is not on a hot path: it runs as a task, and may wait for something.
 #[inline(never)]
-fn serve_in_task(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
+fn serve_in_task(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Bytes) {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
         let ended = call.watch_end();
@@ -273,12 +278,12 @@ async fn cancellation(method: Method, info: &CallInfo, reply: &mut Responder) {
 }
 
 async fn answer(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     method: Method,
     claim: &Claim,
     info: &CallInfo,
     message: Bytes,
-) -> Result<Answer, Status> {
+) -> Result<CallResponse, Status> {
     let message = &message;
     let caller = || Caller::new(net, claim, info);
     Ok(match method {
@@ -333,14 +338,14 @@ async fn answer(
 
 /// Serves a streaming call, and returns its final status.
 pub async fn stream(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     method: Method,
     info: CallInfo,
     messages: MessageStream,
     sender: StreamSender,
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
-    net.count_version(&Metadata::of(&call.info).version, Flow::Stream);
+    net.count_version(&Metadata::of(&call.info).version, CallKind::Stream);
     // This runs after the connection has ended its batch, and the next batch may not come for a long time.
     net.flush_version_counts();
     if Metadata::of(&call.info).requires_leader {
@@ -360,7 +365,7 @@ pub async fn stream(
 }
 
 async fn serve(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     method: Method,
     call: &StreamCall,
     messages: MessageStream,

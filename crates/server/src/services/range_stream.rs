@@ -14,7 +14,7 @@ use etch_state::txn;
 
 use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
-use crate::calls::{Net, internal, reserve};
+use crate::calls::{NetThreadState, internal, reserve};
 use crate::usage::budgets::{Permit, PermitKind};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
@@ -25,7 +25,7 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// `RangeStream`: a range response in chunks, all at one revision.
 pub async fn range_stream(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     call: &StreamCall,
     mut messages: MessageStream,
     sender: StreamSender,
@@ -37,7 +37,7 @@ pub async fn range_stream(
 }
 
 async fn stream_chunks(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     messages: &mut MessageStream,
     sender: &StreamSender,
@@ -109,7 +109,7 @@ async fn send(
 
 /// Reads the next chunk, which the metrics count as a range.
 async fn next_chunk(
-    net: &Net,
+    net: &NetThreadState,
     mut chunks: RangeChunks,
 ) -> Result<(RangeChunks, Option<Chunk>), Status> {
     let began = Instant::now();
@@ -130,7 +130,7 @@ async fn next_chunk(
 }
 
 /// One `RangeStreamResponse`: field 1 is a `RangeResponse`, whose header only the last one has.
-fn framed(net: &Net, chunk: Chunk) -> std::io::Result<Payload> {
+fn framed(net: &NetThreadState, chunk: Chunk) -> std::io::Result<Payload> {
     let mut header = BytesMut::new();
     if let Some(revision) = chunk.header_revision {
         net.shared.header.encode(revision, net.member.view.term(), &mut header, 1);

@@ -24,7 +24,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
-use crate::calls::{Net, internal};
+use crate::calls::{NetThreadState, internal};
 use crate::process::join_state::random;
 
 /// The number of snapshot bytes in one response message.
@@ -40,7 +40,7 @@ const COPIES_MAX: usize = 2;
 
 /// Handles the `Snapshot` RPC.
 pub async fn snapshot(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     call: &StreamCall,
     mut messages: MessageStream,
     sender: StreamSender,
@@ -84,7 +84,7 @@ impl Reader {
 }
 
 async fn send(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     messages: &mut MessageStream,
     sender: &StreamSender,
@@ -142,7 +142,7 @@ async fn send(
 }
 
 /// Copies the intact keys to an unnamed temporary database.
-async fn salvaged(net: &Net) -> Result<(DatabaseReader, Losses), Status> {
+async fn salvaged(net: &NetThreadState) -> Result<(DatabaseReader, Losses), Status> {
     let member = Arc::clone(&net.member);
     let copy = move || {
         if !has_room(&member.snap_dir, member.sizes().1) {
@@ -182,7 +182,7 @@ impl Drop for CopyPermit {
 }
 
 /// Copies the unsent rest to an unnamed temporary file, so that the database's pages can be reused.
-async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
+async fn copy_ahead(net: &NetThreadState, mut reader: Reader) -> Result<Reader, Status> {
     let Some(permit) = CopyPermit::take(&net.shared.snapshots.copies) else {
         let why = "too many slow snapshot downloads; try again later";
         return Err(Status::new(Code::ResourceExhausted, why));

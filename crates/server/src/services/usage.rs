@@ -15,14 +15,18 @@ use etch_state::Reply;
 use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;
 
-use crate::calls::{Net, internal};
+use crate::calls::{NetThreadState, internal};
 use crate::usage::traffic::{Load, Names, Traffic, address_text};
 
 /// The maximum number of groups in a response.
 const GROUPS_MAX: u32 = 1000;
 
 /// Handles the `Usage` RPC, which reports the space that keys take by prefix.
-pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
+pub async fn usage(
+    net: &Rc<NetThreadState>,
+    claim: &Claim,
+    message: &Bytes,
+) -> Result<Reply, Status> {
     let request: pb::UsageRequest = decode(message)?;
     let levels = levels(&request, &own_levels(&net.shared.usage.traffic));
     let response = measure(net, claim, request, levels).await?;
@@ -31,7 +35,7 @@ pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Repl
 
 /// Measures the space that keys take, if the caller may read them. Dropping the future cancels the scan.
 pub async fn measure(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     claim: &Claim,
     request: pb::UsageRequest,
     levels: Levels,
@@ -103,7 +107,7 @@ fn group(group: Group) -> pb::KeyGroup {
 }
 
 /// `Top`. If counting is disabled the total is omitted: zeros would suggest that there is no traffic.
-pub fn top(net: &Net) -> Reply {
+pub fn top(net: &NetThreadState) -> Reply {
     let traffic = &net.shared.usage.traffic;
     let top = traffic.top();
     let response = pb::TopResponse {

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
-use crate::calls::{Net, claim, internal};
+use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{Permit, PermitKind};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
@@ -39,13 +39,13 @@ const NO_EVENTS: [i32; 2] = [FilterType::Noput as i32, FilterType::Nodelete as i
 
 /// A watch stream's registration with its network thread, removed on drop.
 pub(super) struct Registration {
-    pub(super) net: Rc<Net>,
+    pub(super) net: Rc<NetThreadState>,
     pub(super) token: u64,
     pub(super) notify: Rc<Notify>,
 }
 
 impl Registration {
-    pub(super) fn new(net: Rc<Net>) -> Self {
+    pub(super) fn new(net: Rc<NetThreadState>) -> Self {
         let (token, notify) = net.add_stream();
         Self { net, token, notify }
     }
@@ -58,7 +58,7 @@ impl Drop for Registration {
 }
 
 /// The settings of the stream with this token.
-pub(super) fn stream_config(net: &Net, token: u64) -> StreamConfig {
+pub(super) fn stream_config(net: &NetThreadState, token: u64) -> StreamConfig {
     StreamConfig {
         fragment_limit: net.shared.limits.max_request_bytes + (512 << 10),
         header_len: net.shared.header.encoded_len(i64::MAX, net.member.view.term(), 1),
@@ -69,7 +69,7 @@ pub(super) fn stream_config(net: &Net, token: u64) -> StreamConfig {
 
 /// Handles a `Watch` stream.
 pub async fn watch(
-    net: Rc<Net>,
+    net: Rc<NetThreadState>,
     call: &StreamCall,
     mut messages: MessageStream,
     sender: StreamSender,
@@ -97,7 +97,7 @@ pub async fn watch(
 }
 
 async fn run(
-    net: &Rc<Net>,
+    net: &Rc<NetThreadState>,
     call: &StreamCall,
     registration: &Registration,
     mut state: Box<StreamState>,
@@ -164,7 +164,7 @@ async fn run(
 
 /// Polls on a blocking thread, which may wait for the disk. Returns the state, the messages and the poll's result.
 async fn poll_cold(
-    net: &Net,
+    net: &NetThreadState,
     mut state: Box<StreamState>,
 ) -> Result<(Box<StreamState>, Vec<OutMessage>, io::Result<bool>), Status> {
     let store = Arc::clone(&net.member.store);
@@ -178,13 +178,13 @@ async fn poll_cold(
 
 /// Sends and counts the messages of one poll.
 async fn send(
-    net: &Net,
+    net: &NetThreadState,
     call: &StreamCall,
     state: &StreamState,
     out: &mut Vec<OutMessage>,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    let sent = Sent::of(out);
+    let sent = BatchCounts::of(out);
     let began = Instant::now();
     if sent.events > 0 {
         let bytes = out.iter().map(|message| message.encoded_len()).sum();
@@ -205,14 +205,14 @@ async fn send(
 }
 
 /// The message and event counts of a batch, for the metrics.
-struct Sent {
+struct BatchCounts {
     events: u32,
     with_events: u32,
     controls: u32,
     notices: u32,
 }
 
-impl Sent {
+impl BatchCounts {
     fn of(messages: &[OutMessage]) -> Self {
         let mut sent = Self { events: 0, with_events: 0, controls: 0, notices: 0 };
         for message in messages {
@@ -255,7 +255,7 @@ pub(super) async fn sleep(timeout_ms: Option<u64>) {
 
 /// Handles one request. Returns false once the client has half-closed the stream.
 fn handle(
-    net: &Net,
+    net: &NetThreadState,
     call: &StreamCall,
     authorization: &mut Authorization,
     state: &mut StreamState,
@@ -334,7 +334,7 @@ impl Authorization {
     /// created. No event read after the change is sent, because `out` is collected before the auth generation is read.
     fn recheck(
         &mut self,
-        net: &Net,
+        net: &NetThreadState,
         call: &CallInfo,
         state: &mut StreamState,
         out: &mut Vec<OutMessage>,
@@ -358,7 +358,7 @@ impl Authorization {
 
     fn cancel_forbidden(
         &mut self,
-        net: &Net,
+        net: &NetThreadState,
         call: &CallInfo,
         state: &mut StreamState,
         out: &mut Vec<OutMessage>,
@@ -373,7 +373,7 @@ impl Authorization {
 }
 
 /// Encodes the header and the message's own fields, followed by the events, whose bytes all watchers share.
-fn payload(net: &Net, message: &OutMessage) -> Payload {
+fn payload(net: &NetThreadState, message: &OutMessage) -> Payload {
     let events: usize = message.pieces().iter().map(Bytes::len).sum();
     let mut head = BytesMut::with_capacity(96 + if events <= COPY_BYTES_MAX { events } else { 0 });
     net.shared.header.encode(message.revision, net.member.view.term(), &mut head, 1);

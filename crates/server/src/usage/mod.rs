@@ -1,6 +1,6 @@
 //! Usage tracking: the access log, the budgets of clients, and the counts of requests. Every
 //! request is reported here when it ends, with its client, its keys and its result: unary calls by
-//! `Net::end`, streams and the requests within them by `StreamCall` (both in `calls`).
+//! `NetThreadState::end`, streams and the requests within them by `StreamCall` (both in `calls`).
 
 mod access_log;
 pub mod budgets;
@@ -24,12 +24,12 @@ use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
-use self::budgets::{Budgets, Cached, Paid, Permit, SpaceReservation};
+use self::budgets::{Budgets, CachedBudgets, Paid, Permit, SpaceReservation};
 use self::traffic::Traffic;
 
 /// The identity of a client, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Who<'a> {
+pub struct ClientIdentity<'a> {
     /// The user, while auth is on.
     pub user: Option<&'a str>,
     /// The common name of the connection's certificate.
@@ -38,7 +38,7 @@ pub struct Who<'a> {
     pub address: Option<SocketAddr>,
 }
 
-impl<'a> Who<'a> {
+impl<'a> ClientIdentity<'a> {
     /// The identity from a call's credentials and its connection.
     pub fn new(claim: &'a Claim, peer: &'a Peer) -> Self {
         let user = claim.user().ok().flatten().map(|user| &*user.username);
@@ -59,7 +59,7 @@ pub struct RequestInfo<'a> {
     /// The method.
     pub method: Method,
     /// The client.
-    pub who: Who<'a>,
+    pub who: ClientIdentity<'a>,
     /// The keys, lease or names in the request.
     pub subject: &'a Subject,
     /// Whether the client has permission for the request.
@@ -87,13 +87,13 @@ pub struct CallUsage {
 
 /// A request that has ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Ended<'a> {
+pub struct EndedRequest<'a> {
     /// The method.
     pub method: Method,
     /// False for a request within a streaming call, whose own end is reported separately.
     pub is_whole: bool,
     /// The client.
-    pub who: Who<'a>,
+    pub who: ClientIdentity<'a>,
     /// The keys, lease or names in the request.
     pub subject: &'a Subject,
     /// The size of the request in bytes. For a stream, the total of all received messages.
@@ -113,13 +113,13 @@ pub struct Ended<'a> {
 }
 
 #[cfg(test)]
-impl<'a> Ended<'a> {
+impl<'a> EndedRequest<'a> {
     /// A range that has succeeded.
     pub fn range(subject: &'a Subject) -> Self {
-        Ended {
+        EndedRequest {
             method: Method::Range,
             is_whole: true,
-            who: Who::default(),
+            who: ClientIdentity::default(),
             subject,
             received: 7,
             sent: 1045,
@@ -183,7 +183,7 @@ impl UsageTracker {
     }
 
     /// Charges a request that has ended to its budgets, and logs it.
-    pub fn report(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
+    pub fn report(&self, cached: &RefCell<CachedBudgets>, ended: &EndedRequest<'_>) {
         self.budgets.charge(cached, ended);
         if let Some(access_log) = &self.access_log {
             access_log.record(ended);

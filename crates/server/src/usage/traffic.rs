@@ -14,7 +14,7 @@ use etch_api::{KeyRange, Method};
 
 use super::busiest::Busiest;
 use super::sums::Sums;
-use super::{Ended, Who, sampler};
+use super::{ClientIdentity, EndedRequest, sampler};
 
 /// The thresholds, in events and in bytes, from which a batch or an answer is always counted instead of sampled.
 pub const LARGE: (usize, usize) = (100, 64 << 10);
@@ -55,7 +55,7 @@ impl AddAssign for Load {
 
 impl Load {
     /// The load of one request.
-    fn of(ended: &Ended<'_>) -> Self {
+    fn of(ended: &EndedRequest<'_>) -> Self {
         let mut load =
             Self { received: ended.received as u64, sent: ended.sent as u64, ..Self::default() };
         *match ended.method {
@@ -97,7 +97,7 @@ struct ThreadCounts {
 }
 
 impl ThreadCounts {
-    fn add_who(&mut self, who: Who<'_>, load: &Load) {
+    fn add_who(&mut self, who: ClientIdentity<'_>, load: &Load) {
         self.total += *load;
         if let Some(name) = who.user.or(who.certificate) {
             self.users.add(name.as_bytes(), load);
@@ -202,7 +202,7 @@ impl Traffic {
     }
 
     /// Counts a request with the sample weight `times`.
-    pub fn count(&self, ended: &Ended<'_>, times: u32) {
+    pub fn count(&self, ended: &EndedRequest<'_>, times: u32) {
         if times == 0 || !self.is_on() {
             return;
         }
@@ -218,7 +218,7 @@ impl Traffic {
     /// number of its events and their bytes.
     pub fn count_events<'k>(
         &self,
-        who: Who<'_>,
+        who: ClientIdentity<'_>,
         times: u32,
         sent: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
     ) {
@@ -274,10 +274,10 @@ mod tests {
     fn one(traffic: &Traffic, method: Method, key: &'static str, user: Option<&str>, sent: usize) {
         let address = "[::ffff:10.0.0.1]:1234".parse().ok();
         let subject = Subject { keys: Some(KeyRange::Single(key.into())), ..Subject::default() };
-        let ended = Ended {
+        let ended = EndedRequest {
             method,
             is_whole: true,
-            who: Who { user, certificate: Some("machine"), address },
+            who: ClientIdentity { user, certificate: Some("machine"), address },
             subject: &subject,
             received: 10,
             sent,
@@ -302,7 +302,7 @@ mod tests {
             }
         });
         let watched = KeyRange::prefix("/registry/leases/".into());
-        let who = Who { user: Some("ann"), ..Who::default() };
+        let who = ClientIdentity { user: Some("ann"), ..ClientIdentity::default() };
         traffic.count_events(who, 1, [(Some(&watched), 2, 100), (None, 1, 50)].into_iter());
         let top = traffic.top();
         let requests = Load { reads: 6, writes: 6, received: 120, sent: 72, ..<_>::default() };

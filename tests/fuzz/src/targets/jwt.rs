@@ -3,7 +3,7 @@
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use etch_server::internal::jwt::{self, Jwt, Verified};
+use etch_server::internal::jwt::{self, Jwt, VerifiedTokens};
 
 use crate::Target;
 
@@ -32,7 +32,7 @@ fn run(input: &[u8]) {
             let Ok(token) = std::str::from_utf8(rest) else { return };
             let _ = jwt::options(token);
             let good = signer().sign("ann", 7, NOW).expect("it has its secret");
-            let verdict = Verified::default().user(&signer(), token, NOW);
+            let verdict = VerifiedTokens::default().user(&signer(), token, NOW);
             assert!(verdict.is_err() || token == good, "a token that nobody signed is taken");
         }
         1 => {
@@ -41,7 +41,7 @@ fn run(input: &[u8]) {
                 None => (&br#"{"alg":"HS256"}"#[..], rest),
             };
             let token = sign(&format!("{}.{}", BASE64.encode(header), BASE64.encode(claims)));
-            let verified = Verified::default();
+            let verified = VerifiedTokens::default();
             let first = verified.user(&signer(), &token, NOW);
             assert_eq!(verified.user(&signer(), &token, NOW), first, "asked twice");
         }
@@ -53,7 +53,7 @@ fn run(input: &[u8]) {
                 if let Ok(keys) = Jwt::new(method, private, public, 60.0)
                     && let Ok(token) = keys.sign("ann", 7, NOW)
                 {
-                    let user = Verified::default().user(&keys, &token, NOW);
+                    let user = VerifiedTokens::default().user(&keys, &token, NOW);
                     assert_eq!(user.map(|user| user.revision), Ok(7), "{method}: its own token");
                 }
             }

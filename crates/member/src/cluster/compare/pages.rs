@@ -24,7 +24,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request. The ids keep a new member at the URL of an old one from answering for it.
 #[derive(Serialize, Deserialize)]
-struct Addressed<T> {
+struct AddressedRequest<T> {
     cluster: u64,
     from: u64,
     to: u64,
@@ -51,7 +51,8 @@ async fn ask<A: DeserializeOwned>(
 ) -> Result<A, Unanswered> {
     let cluster = member.identity.cluster;
     let from = member.identity.member;
-    let body = serde_json::to_vec(&Addressed { cluster, from, to, question }).unwrap_or_default();
+    let body =
+        serde_json::to_vec(&AddressedRequest { cluster, from, to, question }).unwrap_or_default();
     let mut request = Request::new(Bytes::from(body));
     *request.uri_mut() = Uri::from_static(path);
     let limits = CallLimits { time, ..CallLimits::default() };
@@ -125,7 +126,7 @@ type Refused = (StatusCode, &'static str);
 const DAMAGED: Refused = (StatusCode::SERVICE_UNAVAILABLE, "the database is damaged");
 
 fn open<T: DeserializeOwned>(member: &Member, body: &[u8]) -> Result<T, Refused> {
-    let Addressed { cluster, from, to, question } = serde_json::from_slice(body)
+    let AddressedRequest { cluster, from, to, question } = serde_json::from_slice(body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request"))?;
     // After a recovery, a removed member may have other entries at the same indexes.
     if (cluster, to) != (member.identity.cluster, member.identity.member)

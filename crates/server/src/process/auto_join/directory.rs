@@ -17,7 +17,7 @@ use etch_raft_node::{Recovery, SnapshotFile};
 
 use crate::auth::password::Passwords;
 use crate::process::host::blocking;
-use crate::process::join_state::{Data, Init, NEEDS_PASSWORD, random};
+use crate::process::join_state::{Init, InitialData, NEEDS_PASSWORD, random};
 use crate::run::memory_shares;
 
 /// The files of the member.
@@ -119,16 +119,16 @@ impl Directory {
     /// Describes the file that has the `data` of a new cluster. An empty cluster has no file.
     fn snapshot_file(
         &self,
-        data: &Data,
+        data: &InitialData,
         source: Option<String>,
         highest_archived: i64,
     ) -> Option<SnapshotFile> {
         let (upload, archive_url) = match data {
-            Data::Empty { .. } => return None,
-            Data::Snapshot(upload) => (upload, self.archive_url.clone()),
+            InitialData::Empty { .. } => return None,
+            InitialData::Snapshot(upload) => (upload, self.archive_url.clone()),
             // This file names the timeline that the new cluster follows.
             #[cfg(feature = "archive")]
-            Data::Archive(.., upload) => (upload, None),
+            InitialData::Archive(.., upload) => (upload, None),
         };
         Some(SnapshotFile {
             path: upload.0.to_path_buf(),

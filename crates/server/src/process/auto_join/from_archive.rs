@@ -15,21 +15,24 @@ use etch_os::{log_info, log_warn};
 
 use crate::ports::archive_end::{CancelOnDrop, archived_moment, look_up};
 use crate::process::host::blocking;
-use crate::process::join_state::{Data, JoinState, Upload};
+use crate::process::join_state::{InitialData, JoinState, Upload};
 
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prepares the initial data of a new cluster, restoring the snapshot file from the archive if
 /// requested. Refuses an unconfirmed empty start if the archive contains data.
-pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, CommandError> {
+pub(super) async fn prepare(
+    join: &Arc<JoinState>,
+    data: InitialData,
+) -> Result<InitialData, CommandError> {
     join.current().restored = None;
     let join = Arc::clone(join);
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {
         match &data {
-            Data::Archive(moment, timeline, file) => {
+            InitialData::Archive(moment, timeline, file) => {
                 let reporter = Arc::clone(&join);
                 let access = Access::new(&join.config.archive.store)?;
                 let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
@@ -37,14 +40,14 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
                 join.set_report(Report::default());
                 restored.map_err(refusal)?;
             }
-            Data::Empty { is_confirmed: false } if join.config.archive.is_on() => {
+            InitialData::Empty { is_confirmed: false } if join.config.archive.is_on() => {
                 if has_timeline(&join, &cancel)? {
                     return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
                                 start without it"
                         .into());
                 }
             }
-            Data::Empty { .. } | Data::Snapshot(_) => {}
+            InitialData::Empty { .. } | InitialData::Snapshot(_) => {}
         }
         Ok(data)
     })
@@ -53,7 +56,7 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, C
 
 /// Selects the archive's latest state as the initial data. Returns `None` if no archive is
 /// configured or the archive is empty.
-pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, CommandError> {
+pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<InitialData>, CommandError> {
     let reader = Arc::clone(join);
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
@@ -61,13 +64,13 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, Comman
         return Ok(None);
     }
     let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
-    Ok(Some(Data::Archive(Moment::Latest, None, file)))
+    Ok(Some(InitialData::Archive(Moment::Latest, None, file)))
 }
 
 /// Returns the archive's highest revision before the restore of a snapshot file, and 0 for other
 /// data. An archive that cannot be read does not prevent the restore, which then relies on the clock.
-pub(super) async fn highest_revision(join: &JoinState, data: &Data) -> i64 {
-    if !matches!(data, Data::Snapshot(_)) || !join.config.archive.has_url() {
+pub(super) async fn highest_revision(join: &JoinState, data: &InitialData) -> i64 {
+    if !matches!(data, InitialData::Snapshot(_)) || !join.config.archive.has_url() {
         return 0;
     }
     look_up(join, Archive::highest_revision).await.unwrap_or_else(|why| {

@@ -12,7 +12,7 @@ use etch_member::auto_join::{Calls, probe};
 use etch_os::{log_info, log_warn};
 
 use crate::process::host::blocking;
-use crate::process::join_state::{Admins, JoinState, Tested};
+use crate::process::join_state::{Admins, JoinState, RepairCheckResult};
 use crate::process::room;
 
 /// How often to check whether the credentials or the voters have changed since the last dry run.
@@ -124,7 +124,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
             log_info!(join.log, "this member can repair itself again");
         }
         logged.clone_from(&obstacles);
-        join.current().tested = Some(Tested { at: Instant::now(), admins, obstacles });
+        join.current().tested = Some(RepairCheckResult { at: Instant::now(), admins, obstacles });
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use etch_auto_join::{CommandError, InitQuery, State};
 use etch_os::log_warn;
 
-use crate::process::join_state::{Data, Init, JoinState, Request};
+use crate::process::join_state::{Init, InitialData, JoinState, Request};
 
 /// The pause between two attempts. It doubles while they fail, since each may read the archive.
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -33,10 +33,10 @@ pub(super) async fn run(join: &Arc<JoinState>) {
 
 async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
     let root_password = join.config.join_password()?;
-    let data = Data::Empty { is_confirmed: false };
+    let data = InitialData::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]
     let data = super::from_archive::latest(join).await?.unwrap_or(data);
-    let moment = (!matches!(data, Data::Empty { .. })).then(|| "latest".to_owned());
+    let moment = (!matches!(data, InitialData::Empty { .. })).then(|| "latest".to_owned());
     let source = InitQuery { moment, ..InitQuery::default() }.source(None);
     join.ask(Request::Init(Init { data, source, root_password })).await
 }

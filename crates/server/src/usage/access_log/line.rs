@@ -11,7 +11,7 @@ use etch_api::{Code, KeyRange};
 use etch_os::logging::push_json_string;
 use etch_raft_node::requests::Names;
 
-use crate::usage::Ended;
+use crate::usage::EndedRequest;
 
 /// Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 1024;
@@ -19,7 +19,7 @@ const MAX_KEY_BYTES: usize = 1024;
 const MAX_LISTED_KEYS: usize = 16;
 
 /// Appends the line of a request, with `time` as its timestamp.
-pub fn push(out: &mut String, time: &str, ended: &Ended<'_>) {
+pub fn push(out: &mut String, time: &str, ended: &EndedRequest<'_>) {
     out.push_str("{\"ts\":\"");
     out.push_str(time);
     out.push_str("\",\"method\":\"");
@@ -61,7 +61,7 @@ pub fn push(out: &mut String, time: &str, ended: &Ended<'_>) {
     out.push_str("}\n");
 }
 
-fn push_subject(out: &mut String, ended: &Ended<'_>) {
+fn push_subject(out: &mut String, ended: &EndedRequest<'_>) {
     let subject = ended.subject;
     if let Some(keys) = &subject.keys {
         out.push(',');
@@ -183,10 +183,10 @@ mod tests {
     use etch_api::Method;
     use etch_raft_node::requests::Subject;
 
-    use super::super::super::Who;
+    use super::super::super::ClientIdentity;
     use super::*;
 
-    fn line(ended: &Ended<'_>) -> String {
+    fn line(ended: &EndedRequest<'_>) -> String {
         let mut out = String::new();
         push(&mut out, "2026-01-02T03:04:05.678901Z", ended);
         let parsed: serde_json::Value = serde_json::from_str(&out).expect("a line is JSON");
@@ -202,16 +202,20 @@ mod tests {
     fn a_line_has_client_keys_sizes_and_status() {
         let subject = Subject { keys: Some(keys(b"/a\"b", b"/a0")), ..Subject::default() };
         let address = "127.0.0.1:3456".parse().ok();
-        let who = Who { user: Some("ann"), certificate: Some("web"), address };
+        let who = ClientIdentity { user: Some("ann"), certificate: Some("web"), address };
         assert_eq!(
-            line(&Ended { who, matches: Some(12), ..Ended::range(&subject) }),
+            line(&EndedRequest { who, matches: Some(12), ..EndedRequest::range(&subject) }),
             "{\"ts\":\"2026-01-02T03:04:05.678901Z\",\"method\":\"/etcdserverpb.KV/Range\",\
              \"user\":\"ann\",\"certificate\":\"web\",\"address\":\"127.0.0.1:3456\",\
              \"key\":\"/a\\\"b\",\"range_end\":\"/a0\",\"request_bytes\":7,\"response_bytes\":1045,\
              \"count\":12,\"duration_us\":123,\"code\":\"OK\"}\n"
         );
         let why = "etcdserver: permission denied";
-        let refused = Ended { code: Code::PermissionDenied, error: why, ..Ended::range(&subject) };
+        let refused = EndedRequest {
+            code: Code::PermissionDenied,
+            error: why,
+            ..EndedRequest::range(&subject)
+        };
         assert!(line(&refused).ends_with(
             ",\"code\":\"PermissionDenied\",\"error\":\"etcdserver: permission denied\"}\n"
         ));
@@ -221,7 +225,7 @@ mod tests {
     fn no_two_keys_look_the_same() {
         let of = |keys| {
             let subject = Subject { keys: Some(keys), ..Subject::default() };
-            let line = line(&Ended::range(&subject));
+            let line = line(&EndedRequest::range(&subject));
             let from = line.find("\"key").expect("a key");
             line[from..line.find(",\"request_bytes").expect("sizes")].to_owned()
         };
@@ -238,8 +242,11 @@ mod tests {
         let others = (0..20u8).map(|n| KeyRange::Single(vec![b'a' + n].into())).collect();
         let subject =
             Subject { keys: Some(keys(b"k", b"")), others, lease: 7, ..Subject::default() };
-        let line =
-            line(&Ended { method: Method::Watch, is_whole: false, ..Ended::range(&subject) });
+        let line = line(&EndedRequest {
+            method: Method::Watch,
+            is_whole: false,
+            ..EndedRequest::range(&subject)
+        });
         assert!(line.contains("\"others\":[{\"key\":\"a\"},{\"key\":\"b\"}"), "{line}");
         let end = "{\"key\":\"p\"}],\"others_left_out\":4,\"lease\":\"0000000000000007\"";
         assert!(line.contains(end), "{line}");
@@ -251,7 +258,7 @@ mod tests {
         let of = |user: &str, role: &str| {
             let names = Some(Box::new(Names { user: user.into(), role: role.into() }));
             let subject = Subject { names, ..Subject::default() };
-            line(&Ended { method: Method::UserGrantRole, ..Ended::range(&subject) })
+            line(&EndedRequest { method: Method::UserGrantRole, ..EndedRequest::range(&subject) })
         };
         let both = of("ann", "sh\"op");
         assert!(

@@ -17,7 +17,7 @@ use etch_member::thread_group::ThreadGroup;
 use etch_os::log_warn;
 use etch_os::logging::{LineFile, Logger, Timestamps};
 
-use super::{Ended, traffic};
+use super::{EndedRequest, traffic};
 
 /// Lines are dropped while a thread's buffer has this size.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
@@ -47,7 +47,7 @@ struct Buffer {
 
 impl Buffer {
     /// Adds the line of a request, if it is sampled. Returns whether to wake the writer.
-    fn add(&mut self, ended: &Ended<'_>, sample: u64) -> bool {
+    fn add(&mut self, ended: &EndedRequest<'_>, sample: u64) -> bool {
         self.skipped += 1;
         if self.skipped < sample {
             return false;
@@ -118,7 +118,7 @@ impl AccessLog {
     }
 
     /// Logs a request that has ended, if it is sampled.
-    pub fn record(&self, ended: &Ended<'_>) {
+    pub fn record(&self, ended: &EndedRequest<'_>) {
         if self.shared.buffer(traffic::thread()).add(ended, self.sample) {
             self.writer.unpark();
         }
@@ -217,14 +217,14 @@ mod tests {
     use etch_raft_node::requests::Subject;
 
     use super::*;
-    use crate::usage::Who;
+    use crate::usage::ClientIdentity;
     use etch_config::Config;
 
-    fn with_request(received: usize, to: impl FnOnce(&Ended<'_>)) {
-        to(&Ended {
+    fn with_request(received: usize, to: impl FnOnce(&EndedRequest<'_>)) {
+        to(&EndedRequest {
             method: Method::Put,
             is_whole: true,
-            who: Who::default(),
+            who: ClientIdentity::default(),
             subject: &Subject::default(),
             received,
             sent: 0,

@@ -14,7 +14,7 @@ use etch_raft_node::requests::Adds;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::bucket::SECOND;
-use super::{Budget, Budgets, Cached, Table, now};
+use super::{Budget, Budgets, CachedBudgets, Table, now};
 use crate::usage::RequestInfo;
 
 /// The longest wait of a request, in nanoseconds.
@@ -98,7 +98,7 @@ impl Delay {
     /// Prepares the wait for the budgets of the last lookup, or refuses the request if it is known to take too long.
     pub(super) fn new(
         budgets: &Budgets,
-        cached: &Cached,
+        cached: &CachedBudgets,
         request: &RequestInfo<'_>,
         deadline: Option<Instant>,
         now: u64,

@@ -74,7 +74,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::usage::Who;
+    use crate::usage::ClientIdentity;
 
     const LOCK: &str = "jobs/694d7a1b2c3d4e05";
 
@@ -83,7 +83,7 @@ mod tests {
     }
 
     fn request_info(method: Method, subject: &Subject) -> RequestInfo<'_> {
-        let who = Who::default();
+        let who = ClientIdentity::default();
         let at = Instant::now();
         RequestInfo { method, who, subject, is_permitted: true, received: 0, at }
     }

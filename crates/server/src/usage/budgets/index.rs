@@ -9,7 +9,7 @@ use etch_config::Network;
 use etch_config::limits::Rule;
 use etch_raft_node::requests::Subject;
 
-use crate::usage::Who;
+use crate::usage::ClientIdentity;
 
 /// A lookup index over the rules of the limits file.
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl Index {
     }
 
     /// Sets `found` to the positions of the rules for a request of this client about these keys, in ascending order.
-    pub fn find(&self, who: &Who<'_>, subject: &Subject, found: &mut Vec<usize>) {
+    pub fn find(&self, who: &ClientIdentity<'_>, subject: &Subject, found: &mut Vec<usize>) {
         found.clear();
         let networks =
             self.prefix_lens.iter().filter_map(|len| Network::containing(who.address?.ip(), *len));
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     /// The manual's definition: a range matches a prefix if both can contain the same key.
-    fn applies(rule: &Rule, who: &Who<'_>, subject: &Subject) -> bool {
+    fn applies(rule: &Rule, who: &ClientIdentity<'_>, subject: &Subject) -> bool {
         let is = |wanted: &Option<String>, name| wanted.is_none() || wanted.as_deref() == name;
         let meets = |prefix: &String| {
             let prefix = prefix.as_bytes();
@@ -164,7 +164,7 @@ mod tests {
         let index = Index::new(&rules);
         let mut found = Vec::new();
         for (user, certificate) in clients.into_iter().chain([(Some("web"), Some("ann"))]) {
-            let who = Who { user, certificate, address: None };
+            let who = ClientIdentity { user, certificate, address: None };
             for subject in &subjects {
                 index.find(&who, subject, &mut found);
                 let scan = (0..rules.len()).filter(|at| applies(&rules[*at], &who, subject));
@@ -188,7 +188,7 @@ mod tests {
             ("[2001:db8::5]:1", None, &[2, 3]),
             ("a Unix socket", None, &[3]),
         ] {
-            let who = Who { user, certificate: None, address: address.parse().ok() };
+            let who = ClientIdentity { user, certificate: None, address: address.parse().ok() };
             index.find(&who, &Subject::default(), &mut found);
             assert_eq!(found, wanted, "{address}");
         }

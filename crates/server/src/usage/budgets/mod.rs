@@ -31,7 +31,7 @@ pub use self::exempt::is_release;
 use self::exempt::{is_limited, is_vital};
 use self::file::LimitsFile;
 use self::index::Index;
-use super::{Ended, RequestInfo, Who};
+use super::{ClientIdentity, EndedRequest, RequestInfo};
 
 /// A rule and its current usage.
 struct Budget {
@@ -276,14 +276,14 @@ struct Table {
 
 /// A thread's cached reference to the table of budgets, refreshed only after a change of the file.
 #[derive(Default)]
-pub struct Cached {
+pub struct CachedBudgets {
     generation: u64,
     table: Arc<Table>,
     /// The indexes of the budgets that the last lookup found.
     found: Vec<usize>,
 }
 
-impl Cached {
+impl CachedBudgets {
     fn found(&self) -> impl Iterator<Item = &Budget> {
         self.found.iter().map(|position| &self.table.budgets[*position])
     }
@@ -364,13 +364,19 @@ impl Budgets {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Looks up the budgets for a request of this client about these keys. The result is in [`Cached::found`].
-    fn find(&self, cached: &mut Cached, who: &Who<'_>, subject: &Subject, is_permitted: bool) {
+    /// Looks up the budgets for a request of this client about these keys. The result is in [`CachedBudgets::found`].
+    fn find(
+        &self,
+        cached: &mut CachedBudgets,
+        who: &ClientIdentity<'_>,
+        subject: &Subject,
+        is_permitted: bool,
+    ) {
         let generation = self.generation.load(Ordering::Acquire);
         if cached.generation != generation {
             (cached.generation, cached.table) = (generation, self.table());
         }
-        let Cached { table, found, .. } = cached;
+        let CachedBudgets { table, found, .. } = cached;
         table.index.find(who, subject, found);
         found.retain(|position| is_permitted || table.budgets[*position].is_personal());
     }
@@ -383,7 +389,7 @@ impl Budgets {
     /// call, and `stored` returns the size of a range in the database.
     pub fn admit(
         &self,
-        cached: &RefCell<Cached>,
+        cached: &RefCell<CachedBudgets>,
         request: &RequestInfo<'_>,
         deadline: Option<Instant>,
         stored: impl Fn(&KeyRange) -> u64,
@@ -408,7 +414,7 @@ impl Budgets {
     /// Admits a request that has paid for the rates while it waited: only the space that it adds is left to check.
     pub fn admit_paid(
         &self,
-        cached: &RefCell<Cached>,
+        cached: &RefCell<CachedBudgets>,
         request: &RequestInfo<'_>,
         stored: impl Fn(&KeyRange) -> u64,
     ) -> Result<Vec<SpaceReservation>, Status> {
@@ -418,7 +424,7 @@ impl Budgets {
     }
 
     /// Charges the length of a request's answer.
-    pub fn charge(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
+    pub fn charge(&self, cached: &RefCell<CachedBudgets>, ended: &EndedRequest<'_>) {
         // Running watches are never limited, so their events are not charged.
         let waits = matches!(ended.method, Method::Watch | Method::Observe);
         if !self.are_set() || ended.sent == 0 || waits || !is_limited(ended.method) {
@@ -433,7 +439,7 @@ impl Budgets {
     /// Acquires a permit from every budget of the request that limits this kind.
     pub fn permits(
         &self,
-        cached: &RefCell<Cached>,
+        cached: &RefCell<CachedBudgets>,
         what: PermitKind,
         request: &RequestInfo<'_>,
     ) -> Result<Vec<Permit>, Status> {
@@ -462,7 +468,7 @@ impl Budgets {
 
 /// Reserves the space that a write adds, in the budgets that were found for it.
 fn reserve_space(
-    cached: &Cached,
+    cached: &CachedBudgets,
     subject: &Subject,
     stored: impl Fn(&KeyRange) -> u64,
 ) -> Result<Vec<SpaceReservation>, Status> {

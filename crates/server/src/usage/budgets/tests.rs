@@ -6,7 +6,7 @@ use super::*;
 
 pub struct Scene {
     pub budgets: Budgets,
-    pub cached: RefCell<Cached>,
+    pub cached: RefCell<CachedBudgets>,
     path: tempfile::TempPath,
 }
 
@@ -47,7 +47,7 @@ impl Scene {
         user: &str,
         subject: &Subject,
     ) -> Result<Vec<SpaceReservation>, String> {
-        let who = Who { user: Some(user), ..Who::default() };
+        let who = ClientIdentity { user: Some(user), ..ClientIdentity::default() };
         let request_info =
             RequestInfo { method, who, subject, is_permitted, received: 10, at: Instant::now() };
         match self.budgets.admit(&self.cached, &request_info, Some(request_info.at), |_| 1000) {
@@ -59,7 +59,7 @@ impl Scene {
 
     fn watch(&self, key: &'static str) -> Result<Vec<Permit>, Status> {
         let method = Method::Watch;
-        let who = Who::default();
+        let who = ClientIdentity::default();
         let subject = &about(key);
         let at = Instant::now();
         let request_info =
@@ -142,7 +142,10 @@ fn concurrent_writes_share_the_space() {
 fn a_large_response_limits_the_next_request() {
     let scene = Scene::new("limits: [{prefix: a/, bytes-per-second: 1MB}]");
     assert_eq!(scene.ask(Method::Range, "ann", "a/1"), Ok(()));
-    scene.budgets.charge(&scene.cached, &Ended { sent: 2_000_000, ..Ended::range(&about("a/1")) });
+    scene.budgets.charge(
+        &scene.cached,
+        &EndedRequest { sent: 2_000_000, ..EndedRequest::range(&about("a/1")) },
+    );
     assert!(scene.ask(Method::Range, "bob", "a/2").is_err_and(|why| why.contains("a/")));
     assert_eq!(scene.ask(Method::Range, "ann", "b"), Ok(()));
 }
@@ -194,8 +197,8 @@ fn a_range_counts_where_it_meets_a_prefix() {
         (range("b/9", "\0"), true),
     ] {
         let subject = Subject { keys: Some(asked), ..about("") };
-        let mut cached = Cached::default();
-        scene.budgets.find(&mut cached, &Who::default(), &subject, true);
+        let mut cached = CachedBudgets::default();
+        scene.budgets.find(&mut cached, &ClientIdentity::default(), &subject, true);
         assert_eq!(cached.found().count(), usize::from(meets), "{subject:?}");
     }
 }

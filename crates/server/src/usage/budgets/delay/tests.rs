@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::super::Admission;
 use super::super::tests::Scene;
 use super::*;
-use crate::usage::{Ended, Who};
+use crate::usage::{ClientIdentity, EndedRequest};
 
 /// A request of a user for keys under `a/`.
 #[derive(Clone, Copy)]
@@ -45,7 +45,7 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     let tenths = || budgets.nanos(now()) / (SECOND / 10);
     let refused = |status: Status| (tenths(), status.code);
     let subject = &Subject { keys: Some(KeyRange::prefix("a/".into())), ..Subject::default() };
-    let who = Who { user: Some(user), ..Who::default() };
+    let who = ClientIdentity { user: Some(user), ..ClientIdentity::default() };
     let request_info = RequestInfo { method, who, subject, is_permitted: true, received, at };
     let deadline = timeout_ms.map(|ms| at + Duration::from_millis(ms));
     let mut paid = None;
@@ -59,7 +59,10 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     if takes_ms > 0 {
         sleep(Duration::from_millis(takes_ms)).await;
     }
-    budgets.charge(&scene.cached, &Ended { method, who, sent, at: now(), ..Ended::range(subject) });
+    budgets.charge(
+        &scene.cached,
+        &EndedRequest { method, who, sent, at: now(), ..EndedRequest::range(subject) },
+    );
     Ok(began)
 }
 
