@@ -4,7 +4,7 @@ use etch_cli::{Command, Failure, Matches};
 use etch_client::pb;
 
 use crate::connect::Ctl;
-use crate::{bad_args, program};
+use crate::{bad_args, groups};
 
 /// Returns the definition of the `alarm` command.
 pub fn command() -> Command {
@@ -15,7 +15,7 @@ pub fn command() -> Command {
     ];
     Command::parent("alarm <subcommand>", short, children)
         .long("Alarm related commands")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
 }
 
 fn disarm(matches: &Matches) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use etch_client::{Client, EtcdError};
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::{bad_args, program};
+use crate::{bad_args, groups};
 
 /// Returns the definition of the `auth` command.
 pub fn command() -> Command {
@@ -17,7 +17,7 @@ pub fn command() -> Command {
     ];
     Command::parent("auth <enable or disable>", short, children)
         .long("Enable or disable authentication")
-        .group(program::AUTHENTICATION)
+        .group(groups::AUTHENTICATION)
 }
 
 fn no_arguments(matches: &Matches, command: &str) -> Result<(), Failure> {

@@ -6,7 +6,7 @@ use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::{bad_args, exit, program};
+use crate::{bad_args, exit, groups};
 
 /// Returns the definition of the `compaction` command.
 pub fn command() -> Command {
@@ -15,7 +15,7 @@ pub fn command() -> Command {
         .extension(
             "The revision `now` is the current one: only the latest version of each key is kept.",
         )
-        .group(program::KV)
+        .group(groups::KV)
         .flags(vec![Flag::switch("physical", physical)])
 }
 

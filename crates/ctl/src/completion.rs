@@ -2,7 +2,7 @@
 
 use etch_cli::{Command, complete};
 
-use crate::program;
+use crate::groups;
 
 const LONG: &str = "To load completions:
 
@@ -46,5 +46,5 @@ PowerShell:
 
 /// Returns the definition of the `completion` command.
 pub fn command() -> Command {
-    complete::command().long(LONG).group(program::UTILITY)
+    complete::command().long(LONG).group(groups::UTILITY)
 }

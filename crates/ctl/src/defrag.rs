@@ -12,7 +12,7 @@ use etch_gotext as go;
 use crate::connect::Parts;
 use crate::display::print;
 use crate::fail::{self, not_connected, text};
-use crate::{endpoint, exit, program};
+use crate::{endpoint, exit, groups};
 
 /// How often the database size is polled for the progress bar.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub fn command() -> Command {
     let short = "Defragments the storage of the etcd members with given endpoints";
     Command::new("defrag", short, run)
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .persistent(vec![endpoint::cluster_flag()])
 }
 

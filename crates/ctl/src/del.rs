@@ -7,7 +7,7 @@ use etch_client::Delete;
 use etch_gotext as go;
 
 use crate::connect::Ctl;
-use crate::{bad_args, program, words};
+use crate::{bad_args, groups, words};
 
 /// How long the user has to cancel a range deletion after the warning.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
@@ -15,7 +15,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// Returns the definition of the `del` command.
 pub fn command() -> Command {
     let short = "Removes the specified key or range of keys [key, range_end)";
-    Command::new("del [options] <key> [range_end]", short, run).group(program::KV).flags(flags())
+    Command::new("del [options] <key> [range_end]", short, run).group(groups::KV).flags(flags())
 }
 
 /// Returns the flags of `del`, which `del` lines in `txn` also accept.

@@ -6,7 +6,7 @@ use etch_cli::{Command, Failure, Matches};
 use etch_client::DowngradeAction;
 
 use crate::connect::Ctl;
-use crate::{bad_args, program};
+use crate::{bad_args, groups};
 
 /// Returns the definition of the `downgrade` command.
 pub fn command() -> Command {
@@ -26,7 +26,7 @@ pub fn command() -> Command {
     ];
     Command::parent("downgrade <TARGET_VERSION>", short, children)
         .long("Downgrade related commands")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
 }
 
 fn target(matches: &Matches) -> Result<&str, Failure> {

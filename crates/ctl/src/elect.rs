@@ -11,7 +11,7 @@ use crate::connect::Ctl;
 use crate::fail::failed;
 use crate::lock::{close, leave, signals, unless_told};
 use crate::signals::Signals;
-use crate::{bad_args, exit, program, words};
+use crate::{bad_args, exit, groups, words};
 
 /// How long `elect --listen` waits for its lease to be revoked on exit.
 const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub fn command() -> Command {
     let usage = "elect <election-name> [proposal]";
     Command::new(usage, "Observes and participates in leader election", run)
-        .group(program::CONCURRENCY)
+        .group(groups::CONCURRENCY)
         .flags(vec![Flag::switch("listen", "observation mode").short('l')])
 }
 

@@ -14,7 +14,7 @@ use crate::display::cluster::{EndpointResponse, Health};
 use crate::fail::{self, not_connected, text};
 use crate::split::{self, EndpointView};
 use crate::wait::{self, Attempt, Wait};
-use crate::{exit, program};
+use crate::{exit, groups};
 
 /// Returns the definition of the `endpoint` command.
 pub fn command() -> Command {
@@ -43,7 +43,7 @@ pub fn command() -> Command {
     ];
     Command::parent("endpoint <subcommand>", short, children)
         .long("Endpoint related commands")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .persistent(vec![cluster_flag()])
 }
 

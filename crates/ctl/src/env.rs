@@ -4,7 +4,7 @@
 use etch_cli::{Failure, Flag, Matches, Value};
 use etch_gotext as go;
 
-use crate::program::is_global;
+use crate::options::is_global;
 use crate::{exit, log};
 
 const PREFIX: &str = "ETCDCTL_";
@@ -136,7 +136,7 @@ fn text(flag: &Flag) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::program::global_flags;
+    use crate::options::global_flags;
 
     fn variables(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

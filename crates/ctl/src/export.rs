@@ -10,7 +10,7 @@ use crate::connect::Ctl;
 use crate::display::Format;
 use crate::fail::failed;
 use crate::get::in_time;
-use crate::{bad_args, exit, program, words};
+use crate::{bad_args, exit, groups, words};
 
 /// The amount of output that is collected before it is printed. Escapes can make the output of a
 /// chunk several times as large as the chunk.
@@ -28,7 +28,7 @@ pub fn command() -> Command {
     )
     .long(LONG)
     .example("  etchctl export shop/ > shop.jsonl")
-    .group(program::KV)
+    .group(groups::KV)
     .own()
     .flags(vec![Flag::int("rev", 0, "Revision to export (default: the present one)")])
 }

@@ -6,13 +6,13 @@ use etch_client::{Client, Error, EtcdError, Get, RangeStream, SortOrder, SortTar
 use crate::connect::Ctl;
 use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
-use crate::{bad_args, bad_feature, program, words};
+use crate::{bad_args, bad_feature, groups, words};
 
 /// Returns the definition of the `get` command.
 pub fn command() -> Command {
     let usage = "get [options] <key> [range_end]";
     let flags = flags().into_iter().chain(decoded::flags()).collect();
-    Command::new(usage, "Gets the key or a range of keys", run).group(program::KV).flags(flags)
+    Command::new(usage, "Gets the key or a range of keys", run).group(groups::KV).flags(flags)
 }
 
 /// Returns the flags of `get`, which `get` lines in `txn` also accept.

@@ -13,7 +13,7 @@ use etch_values::{Decoded, View};
 use crate::connect::Ctl;
 use crate::display::{Display, Format, decoded, json, print};
 use crate::fail::failed;
-use crate::{bad_args, exit, program, words};
+use crate::{bad_args, exit, groups, words};
 
 const LONG: &str = "Lists the versions of a key since the last compaction, newest first, also if the key is deleted.
 A version is named by its revision in this list. Objects of Kubernetes are shown as YAML, without the data of Secrets.";
@@ -27,7 +27,7 @@ pub fn command() -> Command {
     Command::new("history [options] <key>", "Shows the earlier versions of a key, or puts one back", run)
         .long(LONG)
         .example("  etchctl history config\n  etchctl history config --diff 17\n  etchctl history config --put-back 17\n  etchctl history --deleted /registry/pods/")
-        .group(program::KV)
+        .group(groups::KV)
         .own()
         .flags(vec![
             Flag::int("limit", 20, "Maximum number of versions in the list (0 is no limit)"),

@@ -17,7 +17,7 @@ use crate::connect::Ctl;
 use crate::display::Format;
 use crate::fail::failed_to;
 use crate::line::invalid;
-use crate::{bad_args, bad_feature, exit, program};
+use crate::{bad_args, bad_feature, exit, groups};
 
 const LONG: &str = "Writes the keys of a file from `export` or from `get -w json`; - is standard input. It checks the whole file first.
 A key that exists with another value is left alone without --overwrite, and the exit status is then 1. No key is deleted.
@@ -35,7 +35,7 @@ pub fn command() -> Command {
     Command::new("import [options] <file>", "Writes the keys of an exported file", run)
         .long(LONG)
         .example("  etchctl import shop.jsonl --dry-run\n  etchutl export backup.db /shop/ | etchctl import -")
-        .group(program::KV)
+        .group(groups::KV)
         .own()
         .flags(vec![
             Flag::switch("dry-run", "List the changes, and write nothing"),

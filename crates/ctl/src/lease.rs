@@ -7,7 +7,7 @@ use etch_gotext as go;
 use crate::connect::Ctl;
 use crate::display::{Format, fields::hexadecimal, print};
 use crate::fail::{bad_connection, failed_to};
-use crate::{bad_args, exit, program};
+use crate::{bad_args, exit, groups};
 
 /// Returns the definition of the `lease` command.
 pub fn command() -> Command {
@@ -32,7 +32,7 @@ pub fn command() -> Command {
     ];
     Command::parent("lease <subcommand>", short, children)
         .long("Lease related commands")
-        .group(program::KV)
+        .group(groups::KV)
 }
 
 fn grant(matches: &Matches) -> Result<(), Failure> {

@@ -29,6 +29,7 @@ mod fail;
 #[doc(hidden)]
 pub mod fuzzing;
 mod get;
+mod groups;
 mod history;
 mod import;
 mod lease;
@@ -63,7 +64,8 @@ use etch_cli::{Failure, Program, Streams};
 
 pub use connect::Ctl;
 pub use defrag::run as defrag;
-pub use program::{global_flags, program};
+pub use options::global_flags;
+pub use program::program;
 
 /// Exit statuses, as etcdctl has them.
 mod exit {

@@ -11,13 +11,13 @@ use etch_client::{Client, Error};
 use crate::connect::Ctl;
 use crate::fail::failed;
 use crate::signals::Signals;
-use crate::{bad_args, exec, exit, log, program, words};
+use crate::{bad_args, exec, exit, groups, log, words};
 
 /// Returns the definition of the `lock` command.
 pub fn command() -> Command {
     let usage = "lock <lockname> [exec-command arg1 arg2 ...]";
     Command::new(usage, "Acquires a named lock", run)
-        .group(program::CONCURRENCY)
+        .group(groups::CONCURRENCY)
         .flags(vec![Flag::int("ttl", 10, "timeout for session")])
 }
 

@@ -13,7 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use crate::connect::{self, Ctl, Files, Login};
 use crate::display::print;
 use crate::fail::{failed, not_connected};
-use crate::{bad_args, program, trace, words};
+use crate::{bad_args, groups, trace, words};
 
 /// How often the number of mirrored keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const UNDER_WAY: usize = 64;
 pub fn command() -> Command {
     let short = "Makes a mirror at the destination etcd cluster";
     Command::new("make-mirror [options] <destination>", short, run)
-        .group(program::UTILITY)
+        .group(groups::UTILITY)
         .flags(flags())
 }
 

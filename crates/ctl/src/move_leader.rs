@@ -7,14 +7,14 @@ use etch_cli::{Command, Failure, Matches};
 use crate::connect::Parts;
 use crate::fail::{failed, not_connected};
 use crate::member::name;
-use crate::{bad_args, program};
+use crate::{bad_args, groups};
 
 /// Returns the definition of the `move-leader` command.
 pub fn command() -> Command {
     let short = "Transfers leadership to another etcd cluster member.";
     Command::new("move-leader <transferee-member-id>", short, run)
         .extension(name::HELP)
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use etch_client::Put;
 use etch_gotext as go;
 
 use crate::connect::Ctl;
-use crate::{bad_args, program, words};
+use crate::{bad_args, groups, words};
 
 const LONG: &str = "
 Puts the given key into the store.
@@ -35,7 +35,7 @@ pub fn command() -> Command {
     let usage = "put [options] <key> <value> (<value> can also be given from stdin)";
     Command::new(usage, "Puts the given key into the store", run)
         .long(LONG)
-        .group(program::KV)
+        .group(groups::KV)
         .flags(flags())
 }
 

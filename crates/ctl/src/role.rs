@@ -6,7 +6,7 @@ use etch_client::{KeySpan, PermissionType};
 
 use crate::connect::Ctl;
 use crate::display::auth::interval;
-use crate::{bad_args, program, words};
+use crate::{bad_args, groups, words};
 
 /// Returns the definition of the `role` command.
 pub fn command() -> Command {
@@ -39,7 +39,7 @@ pub fn command() -> Command {
     ];
     Command::parent("role <subcommand>", short, children)
         .long("Role related commands")
-        .group(program::AUTHENTICATION)
+        .group(groups::AUTHENTICATION)
 }
 
 fn one<'m>(matches: &'m Matches, command: &str) -> Result<&'m str, Failure> {

@@ -14,7 +14,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::download::{DownloadError, PartialFile};
 use crate::fail::text;
-use crate::{bad_args, exit, log, program, trace};
+use crate::{bad_args, exit, groups, log, trace};
 
 const EXAMPLE: &str = "  # Save snapshot to a given file
   etcdctl snapshot save /backup/etcd-snapshot.db
@@ -45,7 +45,7 @@ pub fn command() -> Command {
     let save = save.flags(vec![Flag::switch("skip-damaged", skip).own()]);
     Command::parent("snapshot <subcommand>", "Manages etcd node snapshots", vec![save])
         .example(EXAMPLE)
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
 }
 
 fn save(matches: &Matches) -> Result<(), Failure> {

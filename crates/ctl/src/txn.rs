@@ -9,7 +9,7 @@ use etch_gotext as go;
 use crate::connect::Ctl;
 use crate::display::print;
 use crate::line::{self, invalid};
-use crate::{bad_args, del, get, program, put};
+use crate::{bad_args, del, get, groups, put};
 
 const LONG: &str = "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.
 
@@ -42,7 +42,7 @@ pub fn command() -> Command {
     Command::new("txn [options]", short, run)
         .long(LONG)
         .extension("An empty line ends each component. After the last request, the end of a file or pipe does so too.")
-        .group(program::KV)
+        .group(groups::KV)
         .flags(vec![interactive.short('i')])
 }
 

@@ -13,7 +13,7 @@ use prost::Message as _;
 
 use crate::connect::Ctl;
 use crate::fail::failed;
-use crate::{bad_args, bad_feature, program, words};
+use crate::{bad_args, bad_feature, groups, words};
 
 const LONG: &str = "Shows the space that keys take in the database: all stored versions, and only the latest ones (LIVE).
 The keys below the prefix are grouped by the parts between separators, and the largest groups are shown.
@@ -29,7 +29,7 @@ pub fn command() -> Command {
     Command::new("usage [options] [prefix]", short, run)
         .long(LONG)
         .example("  etchctl usage\n  etchctl usage /registry/pods/ --sort=keys")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .own()
         .flags(vec![
             Flag::uint32(

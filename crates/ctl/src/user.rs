@@ -7,7 +7,7 @@ use etch_client::{KeySpan, PermissionType};
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::{bad_args, password, program};
+use crate::{bad_args, groups, password};
 
 /// Returns the definition of the `user` command.
 pub fn command() -> Command {
@@ -28,7 +28,7 @@ pub fn command() -> Command {
     ];
     Command::parent("user <subcommand>", short, children)
         .long("User related commands")
-        .group(program::AUTHENTICATION)
+        .group(groups::AUTHENTICATION)
 }
 
 fn add_flags() -> Vec<Flag> {

@@ -4,11 +4,11 @@ use etch_api::{API_VERSION, ETCD_VERSION};
 use etch_cli::{Command, Failure, Matches};
 
 use crate::display::print;
-use crate::program;
+use crate::groups;
 
 /// Returns the definition of the `version` command.
 pub fn command() -> Command {
-    Command::new("version", "Prints the version of etcdctl", run).group(program::UTILITY)
+    Command::new("version", "Prints the version of etcdctl", run).group(groups::UTILITY)
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {

@@ -13,7 +13,7 @@ use crate::display::watch::{WatchOutput, kind};
 use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
 use crate::line::{self, invalid};
-use crate::{bad_args, exec, exit, program, trace, words};
+use crate::{bad_args, exec, exit, groups, trace, words};
 
 /// The environment variables for the key and the range end to watch.
 const KEY: &str = "ETCDCTL_WATCH_KEY";
@@ -28,7 +28,7 @@ const EXCLUSIVE: &str = "`range_end` and `--prefix` are mutually exclusive";
 pub fn command() -> Command {
     let usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]";
     Command::new(usage, "Watches events stream on keys or prefixes", run)
-        .group(program::KV)
+        .group(groups::KV)
         .flags(flags().into_iter().chain(decoded::flags()).collect())
 }
 

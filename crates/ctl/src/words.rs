@@ -68,7 +68,7 @@ pub mod tests {
         let path = String::new();
         let args = Vec::new();
         let none = Matches { path, flags: Vec::new(), args, dash: None, program };
-        let flags = flags.into_iter().chain(crate::program::global_flags()).collect();
+        let flags = flags.into_iter().chain(crate::options::global_flags()).collect();
         none.again(flags, &words).map_err(|why| Failure::new(crate::exit::ERROR, why))
     }
 

@@ -17,7 +17,7 @@ use crate::connect::{Parts, span};
 use crate::download::{DownloadError, PartialFile, stalled};
 use crate::signals::Signals;
 use crate::wait::Attempt;
-use crate::{bad_args, endpoint, exit, fail, program};
+use crate::{bad_args, endpoint, exit, fail, groups};
 
 const LONG: &str = "Saves a snapshot as <directory>/etch-YYYYMMDD-HHMMSS.db, with the time in UTC. The command needs the role root.
 
@@ -47,7 +47,7 @@ pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
     Command::new("backup <directory> [options]", short, run)
         .long(LONG)
         .example(EXAMPLE)
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .own()
         .args(Args::Exactly(1))
         .flags(vec![

@@ -19,7 +19,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::fail::failed;
 use crate::line::invalid;
-use crate::{bad_feature, program};
+use crate::{bad_feature, groups};
 use report::CallTiming;
 
 /// How long compacting and defragmenting may take.
@@ -31,7 +31,7 @@ pub fn command() -> Command {
     let short = "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands";
     Command::parent("check <subcommand>", short, vec![perf::command(), datascale::command()])
         .long(long)
-        .group(program::UTILITY)
+        .group(groups::UTILITY)
 }
 
 /// The flags that both checks have.

@@ -15,7 +15,7 @@ mod votes;
 
 use etch_cli::{Args, Command, Flag};
 
-use crate::{program, wait};
+use crate::{groups, wait};
 
 /// The default `--wait-timeout`. It is long because machines may still be booting, and each member
 /// copies the whole database.
@@ -63,7 +63,7 @@ pub fn command() -> Command {
     ];
     Command::parent("cluster <subcommand>", "Creates, shows and recovers a cluster", children)
         .own()
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .persistent(vec![
             Flag::list("peer-url", &[], "peer URLs of one or more members (default: the peer URLs that the members at --endpoints report, or else port 2380 of their hosts)"),
             Flag::text("peer-cacert", "", "CA bundle that verifies the peer ports (default: --cacert)"),

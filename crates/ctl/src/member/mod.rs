@@ -8,7 +8,7 @@ mod urls;
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 
 use crate::connect::Ctl;
-use crate::{bad_feature, program, wait};
+use crate::{bad_feature, groups, wait};
 
 /// Returns the definition of the `member` command.
 pub fn command() -> Command {
@@ -51,7 +51,7 @@ pub fn command() -> Command {
     ];
     Command::parent("member <subcommand>", short, children)
         .long("Membership related commands")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
 }
 
 const REPLACE: &str = "Removes a member whose machine or disk is lost, adds a learner in its place, and prints its settings.

@@ -17,7 +17,7 @@ use crate::connect::Parts;
 use crate::display::top::{By, Sort, View};
 use crate::display::{Format, print};
 use crate::endpoint;
-use crate::{bad_args, bad_feature, exit, program};
+use crate::{bad_args, bad_feature, exit, groups};
 
 const LONG: &str = "Shows requests per second by key prefix, user and client.
 In a terminal the tables are redrawn after each interval, until q is pressed. Otherwise, or with --once or an output
@@ -31,7 +31,7 @@ pub fn command() -> Command {
     Command::new("top [options]", "Shows requests by key prefix, user and client", run)
         .long(LONG)
         .example("  etchctl top --cluster\n  etchctl top --by=user --sort=sent\n  etchctl top --interval=10s -w json")
-        .group(program::CLUSTER)
+        .group(groups::CLUSTER)
         .own()
         .flags(vec![
             endpoint::cluster_flag(),

@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use crate::calls::NetThreadState;
 use crate::services::usage::{self, ms_since};
-use crate::usage::traffic::{Load, Names, address_text};
+use crate::usage::load::{Load, Names};
+use crate::usage::traffic::address_text;
 
 /// The number of rows in the table of the largest prefixes.
 const ROWS: u32 = 10;

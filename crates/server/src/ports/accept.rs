@@ -122,6 +122,12 @@ pub fn run(
     runtime.block_on(serve(listeners, threads, log, stop));
 }
 
+/// Completes when the server stops.
+pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
+    // The sender is dropped only after the server has stopped.
+    let _ = stop.wait_for(|stopped| *stopped).await;
+}
+
 /// Like [`run`], on the caller's runtime.
 pub async fn serve(
     listeners: Vec<Arc<Listener>>,
@@ -139,7 +145,7 @@ pub async fn serve(
     }
     // A replica may have neither a peer port nor one for metrics.
     if ports.is_empty() {
-        super::connection::stopped(stop).await;
+        stopped(stop).await;
     }
     while ports.join_next().await.is_some() {}
 }

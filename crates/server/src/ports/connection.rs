@@ -16,7 +16,7 @@ use http::request::Parts;
 use http_body_util::BodyExt as _;
 use tokio::sync::watch;
 
-use super::accept::{Accepted, Slot};
+use super::accept::{Accepted, Slot, stopped};
 use super::failover::{Dismissal, answers_probe};
 use super::port::{Port, PortKind, Socket};
 use super::refusals::Refusals;
@@ -284,12 +284,6 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
             Err(request)
         }
     }
-}
-
-/// Completes when the server stops.
-pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
-    // The sender is dropped only after the server has stopped.
-    let _ = stop.wait_for(|stopped| *stopped).await;
 }
 
 /// Completes with the first of the two, and drops the other.

@@ -11,6 +11,7 @@ mod feed;
 pub mod founder;
 mod operator;
 mod peer;
+mod peer_http;
 pub mod port;
 mod refusals;
 pub mod router;

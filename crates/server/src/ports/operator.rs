@@ -20,7 +20,7 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use super::peer;
+use super::peer_http::{read_body, wrong_method};
 use crate::calls::NetThreadState;
 use crate::http::{error, not_found, page};
 use crate::judgment;
@@ -62,7 +62,7 @@ pub(super) async fn respond(
         Method::POST
     };
     if head.method != method {
-        return peer::wrong_method(path, &method);
+        return wrong_method(path, &method);
     }
     let join = match process {
         Process::Running(net) if path == VITALS_PATH => return json(&net.shared.vitals()),
@@ -211,7 +211,7 @@ async fn recover(
     body: PlainBody,
 ) -> Result<(), Refusal> {
     let body =
-        peer::read(body).await.map_err(|status| (status, "cannot read the request".into()))?;
+        read_body(body).await.map_err(|status| (status, "cannot read the request".into()))?;
     let RecoverRequest { code, password } = serde_json::from_slice(&body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "the body is not a request to recover".into()))?;
     let denied = |why: String| (StatusCode::UNAUTHORIZED, CommandError::from(why));

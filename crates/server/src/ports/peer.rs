@@ -12,28 +12,24 @@ use etch_member::cluster::leader;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
     CAUGHT_UP, DIGEST, DIGEST_KEYS, DIGEST_NAMES, DOWNGRADE, HASH, HashHeader, HashRequest,
-    HashResponse, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEWALS_PER_BATCH_MAX,
-    decode_integers, encode_integers,
+    HashResponse, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, decode_integers,
+    encode_integers,
 };
 use etch_member::peers::frames;
 use etch_rpc::{CallInfo, Peer, PlainBody};
 use etch_state::mvcc::ReadError;
-use http::header::{ALLOW, CONTENT_TYPE};
+use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost::Message as _;
 
 use super::feed;
 use super::operator::{self, Process};
+use super::peer_http::{read_body, wrong_method};
 use crate::calls::cold::run_blocking;
 use crate::calls::{NetThreadState, claim};
 use crate::http::{error, member_list, whole};
 use crate::services::{cluster, lease};
-
-/// The maximum size of a request body.
-const BODY_MAX: usize = 64 << 10;
-const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
 
 /// Answers the request, or gives it back if it is for another page.
 pub async fn respond(
@@ -61,7 +57,7 @@ pub async fn respond(
         && let Some(caller) = Caller::of(&head.headers, net.member.identity.member)
         && caller.is_outsider_to(&net.member)
     {
-        if let Ok(message) = read(body).await {
+        if let Ok(message) = read_body(body).await {
             caller.stop_if_leader(&net.member, message);
         }
         return Ok(whole(error(StatusCode::NOT_FOUND, "error sender not found")));
@@ -82,7 +78,7 @@ pub async fn respond(
         _ => return Err((head, body)),
     };
     let answer = if head.method == method {
-        match read(body).await {
+        match read_body(body).await {
             Ok(body) => answer(net, peer, &head, body).await,
             Err(status) => error(status, status.canonical_reason().unwrap_or_default()),
         }
@@ -90,24 +86,6 @@ pub async fn respond(
         wrong_method(&path, &method)
     };
     Ok(whole(answer))
-}
-
-pub(super) fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
-    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    if !path.starts_with(LEASES)
-        && let Ok(right) = HeaderValue::from_str(right.as_str())
-    {
-        response.headers_mut().insert(ALLOW, right);
-    }
-    response
-}
-
-pub(super) async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
-    match Limited::new(body, BODY_MAX).collect().await {
-        Ok(body) => Ok(body.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),
-        Err(_) => Err(StatusCode::BAD_REQUEST),
-    }
 }
 
 async fn answer(

@@ -22,11 +22,12 @@ use hyper::body::Incoming;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
-use super::connection::{Established, Opener, either, stopped};
+use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot, stopped};
+use super::connection::{Established, Opener, either};
 use super::failover::{Dismissal, Failover};
 use super::operator::{self, Process};
 use super::peer;
+use super::peer_http::read_body;
 use super::port::PortKind;
 use crate::console;
 use crate::http::{
@@ -183,7 +184,7 @@ impl Refuser {
             // Members that start together wait for each other's hashes.
             let member = join.current().member.clone();
             let member = member.filter(|member| !member.lifecycle.progress().is_ending())?;
-            return Some(peer::hash(&member, head, &peer::read(body).await.ok()?).await);
+            return Some(peer::hash(&member, head, &read_body(body).await.ok()?).await);
         }
         if path.starts_with("/raft") {
             let caller = Caller::of(&head.headers, 0)?;

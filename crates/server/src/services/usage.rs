@@ -16,7 +16,8 @@ use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;
 
 use crate::calls::{NetThreadState, internal};
-use crate::usage::traffic::{Load, Names, Traffic, address_text};
+use crate::usage::load::{Load, Names};
+use crate::usage::traffic::{Traffic, address_text};
 
 /// The maximum number of groups in a response.
 const GROUPS_MAX: u32 = 1000;

@@ -5,7 +5,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
-use super::traffic::Load;
+use super::load::Load;
 
 /// The number of sets. A name's hash selects one.
 const SETS: usize = 128;

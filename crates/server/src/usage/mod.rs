@@ -5,6 +5,7 @@
 mod access_log;
 pub mod budgets;
 mod busiest;
+pub mod load;
 mod sampler;
 mod sums;
 pub mod traffic;

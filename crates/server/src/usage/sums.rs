@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Instant;
 
-use super::traffic::{Load, Names};
+use super::load::{Load, Names};
 
 /// The most names that are kept.
 const MAX_NAMES: usize = 1024;

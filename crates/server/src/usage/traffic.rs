@@ -2,89 +2,21 @@
 //! has counts of its own, which are added up when a client asks.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::AddAssign;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use etch_api::KeyRange;
 use etch_api::levels::Levels;
-use etch_api::{KeyRange, Method};
 
 use super::busiest::Busiest;
+use super::load::{Load, Names};
 use super::sums::Sums;
 use super::{ClientIdentity, EndedRequest, sampler};
 
 /// The thresholds, in events and in bytes, from which a batch or an answer is always counted instead of sampled.
 pub const LARGE: (usize, usize) = (100, 64 << 10);
-
-/// Counts of requests, events and bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
-    /// Reads of keys.
-    pub reads: u64,
-    /// Puts, deletes and transactions, and requests for locks and elections.
-    pub writes: u64,
-    /// Grants, renewals, revocations and queries of leases.
-    pub leases: u64,
-    /// Watchers that were started.
-    pub watches: u64,
-    /// Other requests.
-    pub others: u64,
-    /// Events that were sent to watchers.
-    pub events: u64,
-    /// Bytes of requests.
-    pub received: u64,
-    /// Bytes of answers and events.
-    pub sent: u64,
-}
-
-impl AddAssign for Load {
-    fn add_assign(&mut self, more: Load) {
-        self.reads += more.reads;
-        self.writes += more.writes;
-        self.leases += more.leases;
-        self.watches += more.watches;
-        self.others += more.others;
-        self.events += more.events;
-        self.received += more.received;
-        self.sent += more.sent;
-    }
-}
-
-impl Load {
-    /// The load of one request.
-    fn of(ended: &EndedRequest<'_>) -> Self {
-        let mut load =
-            Self { received: ended.received as u64, sent: ended.sent as u64, ..Self::default() };
-        *match ended.method {
-            Method::Range | Method::RangeStream => &mut load.reads,
-            Method::Put | Method::DeleteRange | Method::Txn => &mut load.writes,
-            Method::Watch => &mut load.watches,
-            method => match method.service() {
-                "etcdserverpb.Lease" => &mut load.leases,
-                "v3lockpb.Lock" | "v3electionpb.Election" => &mut load.writes,
-                _ => &mut load.others,
-            },
-        } = 1;
-        load
-    }
-
-    fn times(mut self, times: u32) -> Self {
-        let Self { reads, writes, leases, watches, others, events, received, sent } = &mut self;
-        for number in [reads, writes, leases, watches, others, events, received, sent] {
-            *number *= u64::from(times);
-        }
-        self
-    }
-
-    /// One number to rank names by: 1 for each request, event and KiB.
-    pub fn weight(&self) -> u64 {
-        let requests = self.reads + self.writes + self.leases + self.watches + self.others;
-        requests + self.events + (self.received + self.sent) / 1024
-    }
-}
 
 /// The counts of one thread, on cache lines of their own.
 #[derive(Default)]
@@ -120,9 +52,6 @@ pub struct Traffic {
     sums: Mutex<[Sums; 3]>,
     began: Instant,
 }
-
-/// The busiest names, each with when its counting began and its load.
-pub type Names = BTreeMap<Vec<u8>, (Instant, Load)>;
 
 /// All counts together.
 pub struct Top {
@@ -268,6 +197,8 @@ mod tests {
 
     use etch_api::Code;
     use etch_raft_node::requests::Subject;
+
+    use etch_api::Method;
 
     use super::*;
 

@@ -1,0 +1,34 @@
+//! HTTP helpers that the handlers of the peer port share.
+
+use bytes::Bytes;
+use etch_member::cluster::routes::{LEASES, RENEWALS_PER_BATCH_MAX};
+use etch_rpc::PlainBody;
+use http::header::ALLOW;
+use http::{HeaderValue, Method, Response, StatusCode};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+
+use crate::http::error;
+
+/// The maximum size of a request body.
+const BODY_MAX: usize = 64 << 10;
+const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
+
+/// Returns the response with status 405. As in etcd, the paths of leases get no `Allow` header.
+pub(super) fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
+    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    if !path.starts_with(LEASES)
+        && let Ok(right) = HeaderValue::from_str(right.as_str())
+    {
+        response.headers_mut().insert(ALLOW, right);
+    }
+    response
+}
+
+/// Reads a whole request body of at most [`BODY_MAX`] bytes.
+pub(super) async fn read_body(body: PlainBody) -> Result<Bytes, StatusCode> {
+    match Limited::new(body, BODY_MAX).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),
+        Err(_) => Err(StatusCode::BAD_REQUEST),
+    }
+}
