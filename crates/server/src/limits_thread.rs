@@ -37,7 +37,8 @@ fn run(shared: &Shared, limits_file: &str) {
             // Until the member has caught up, it may not know that authentication is on.
             let is_published = shared.member.lifecycle.progress().is_published;
             let is_auth_off = is_published && !shared.member.auth.is_enabled();
-            if is_auth_off && (has_changed || !was_auth_off) {
+            let has_warned = was_auth_off && !has_changed;
+            if is_auth_off && !has_warned {
                 warn_of_user_limits(shared);
             }
             was_auth_off = is_auth_off;

@@ -88,13 +88,14 @@ fn check_restored(
     let looks_restored =
         |member: &MemberStatus| member.recoveries.is_none() && member.revision > OLD_RESTORE_RAISE;
     let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
-    // `latest` moves on. If the members write to an archive, only that archive can tell whether the
-    // cluster still has the latest data.
+    // The meaning of `latest` changes over time. If the members write to an archive, only that
+    // archive can tell whether the cluster still has the latest data.
     let is_outdated = wants_latest && archives(survey).next().is_some();
-    if recorded == Some(source) && !is_outdated
-        || wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member))
-        || wants_latest && continues_archive(survey)
-    {
+    let has_recorded_source = recorded == Some(source) && !is_outdated;
+    let has_unrecorded_restore =
+        wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member));
+    let has_latest_data = wants_latest && continues_archive(survey);
+    if has_recorded_source || has_unrecorded_restore || has_latest_data {
         return Ok(());
     }
     let why = match recorded {

@@ -38,7 +38,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     print_line(&format!("The cluster has no other voters than {}.", kept.join(", ")))
 }
 
-/// The member to remove next: those that are down come first, and the leader last. Observers stay.
+/// Returns the member to remove next. Members that are down come first, and the leader comes last.
+/// Observers are never removed.
 fn next<'s>(survey: &'s Survey, kept: &[String]) -> anyhow::Result<Option<&'s Row>> {
     if let Some(conflict) = survey.conflict() {
         bail!(conflict);

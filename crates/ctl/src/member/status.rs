@@ -20,7 +20,7 @@ use crate::{exit, fail};
 /// closed.
 const REFUSAL_CHECK_DELAY: Duration = Duration::from_millis(200);
 
-/// A member and its answer, or why it gave none.
+/// A member, and the result of requesting its status.
 pub struct ProbedMember {
     /// The member's entry in the member list.
     pub member: Member,
@@ -28,7 +28,7 @@ pub struct ProbedMember {
     pub answer: Result<ReportedStatus, ProbeError>,
 }
 
-/// What a member says about itself.
+/// The status that a member reports, and the program that the member runs.
 #[derive(Clone)]
 pub struct ReportedStatus {
     /// The response to `Status`.

@@ -52,7 +52,8 @@ struct Cache {
 }
 
 impl Calls {
-    /// A client with the credentials of the `--auto-join-*` flags. It connects at the first call.
+    /// Creates a client with the credentials of the `--auto-join-*` flags. The client connects at
+    /// the first call.
     ///
     /// # Errors
     /// A certificate or key cannot be used.

@@ -107,7 +107,8 @@ pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
         let mut done = Vec::new();
         for (id, one) in pending.iter_mut().filter(|(_, one)| !one.has_alarm) {
             let is_removed = member.members().is_removed(*id);
-            if is_removed || (one.due <= Instant::now() && comparer.step(*id, one).await) {
+            let is_due = one.due <= Instant::now();
+            if is_removed || (is_due && comparer.step(*id, one).await) {
                 done.push(*id);
             }
         }

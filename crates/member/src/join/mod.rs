@@ -120,7 +120,7 @@ async fn find(
     found_cluster(config, &initial, peers, log).await
 }
 
-/// The members with the ids that they have in a new cluster, by name.
+/// Returns the initial members of a new cluster with their ids, sorted by name.
 fn founders(initial: &InitialCluster, token: &str) -> anyhow::Result<Vec<Member>> {
     let mut founders: Vec<Member> = Vec::new();
     for (name, urls) in initial.iter() {
@@ -175,7 +175,8 @@ fn take_ours(mut founders: Vec<Member>, name: &str) -> anyhow::Result<(Member, V
     Ok((founders.remove(at), founders))
 }
 
-/// A member that was in this cluster and has lost its data must not vote in it again under its old id.
+/// Fails if another member reports that this member has run in the cluster before. A member that
+/// has lost its data must not vote again under its old id.
 async fn check_never_bootstrapped(
     config: &Config,
     initial: &InitialCluster,

@@ -19,8 +19,9 @@ use super::ask::{self, Peers, RunningCluster};
 /// The timeout of a request for the member list.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Adopts the ids of the running cluster that `initial` describes. etcd trusts the first member that answers, and fails
-/// if that one has not applied our addition yet. Here the next answer is tried.
+/// Adopts the ids of the running cluster that `initial` describes. etcd uses the first member list
+/// that arrives, and fails if that list does not contain this member yet. This function tries the
+/// next list instead.
 pub(super) async fn join(
     config: &Config,
     initial: &InitialCluster,
@@ -99,8 +100,9 @@ async fn accept(
     Ok(Origin::Joined { cluster: running.cluster, us, others })
 }
 
-/// A voter that has lost its data could vote twice in a term, or for a candidate that lacks acknowledged writes. A
-/// learner, and a voter that has never run, have promised nothing.
+/// Fails if the cluster lists this member as a voter that has run before. A voter that has lost its
+/// data could vote twice in a term, or for a candidate that lacks acknowledged writes. Learners,
+/// and voters that have never run, have cast no votes.
 fn check_never_voted(config: &Config, us: u64, running: &RunningCluster) -> anyhow::Result<()> {
     if !running.members.iter().any(|m| m.id == us && m.has_run() && !m.is_learner) {
         return Ok(());

@@ -61,7 +61,8 @@ pub(super) async fn find(
     }
 }
 
-/// One service's records as `name=url`. Those that do not resolve are skipped, and are an error only if none is left.
+/// Returns the SRV records of one service as `name=url`. A record that does not resolve is skipped,
+/// and its error is returned only if no record is left.
 async fn records(
     config: &Config,
     scheme: &str,

@@ -29,7 +29,8 @@ pub fn check_call(method: &Method, path: &str, has_users: bool) -> Result<(), St
     if method != Method::POST {
         return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
     }
-    if READS.contains(&path) || (WRITES.contains(&path) && has_users) {
+    let is_allowed_write = has_users && WRITES.contains(&path);
+    if READS.contains(&path) || is_allowed_write {
         return Ok(());
     }
     let why = if WRITES.contains(&path) {

@@ -143,7 +143,7 @@ pub struct UsageTracker {
 }
 
 impl UsageTracker {
-    /// Sets up what the flags ask for.
+    /// Opens the access log and the limits file, if the flags name them.
     pub fn new(
         config: &Config,
         metrics: &Arc<Metrics>,

@@ -40,7 +40,8 @@ pub(super) struct Schedule {
     refused_at: Option<i64>,
 }
 
-/// What can end a difference or a failure. If it changes, the next comparison does not wait for the backoff.
+/// The state whose change can resolve a mismatch or a failed comparison. After such a change, the
+/// next comparison does not wait for the backoff.
 #[derive(Default, PartialEq, Eq)]
 struct Circumstances {
     voters: Vec<u64>,

@@ -106,7 +106,8 @@ impl Monitor<'_> {
         if self.has_caught_up && !is_stopping && self.hashes.is_due(lacks_digests) {
             // Delay serving until HashKV finishes only if checksums are missing, and either the
             // digests have not confirmed the data or a mismatch would trigger a repair.
-            if is_sealed || is_equal && !member.mode.joins_by_itself() {
+            let digests_suffice = is_equal && !member.mode.joins_by_itself();
+            if is_sealed || digests_suffice {
                 self.allow_opening();
             }
             self.hashes.compare(member, &mut round).await;

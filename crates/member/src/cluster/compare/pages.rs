@@ -22,7 +22,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request. The ids keep a new member at the URL of an old one from answering for it.
+/// A comparison request with the ids of its recipient. The ids prevent a new member that reuses
+/// the URL of a removed member from answering in that member's place.
 #[derive(Serialize, Deserialize)]
 struct AddressedRequest<T> {
     cluster: u64,

@@ -86,7 +86,7 @@ impl Login {
     }
 }
 
-/// A repair begins only if the process answers at its own peer URL.
+/// Checks that this process answers at its own peer URL, which a repair requires.
 async fn reaches_itself(join: &JoinState) -> anyhow::Result<()> {
     let dialer = join.current().member.as_ref().map(|member| Arc::clone(&member.peers.dialer));
     let peers = etch_raft_transport::Client::new(dialer.ok_or_else(|| anyhow!("no member runs"))?);

@@ -22,8 +22,9 @@ const LOCK: &str = "replica.lock";
 /// attempt at a restore, only the first has the writes from before the disaster.
 const KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
 
-/// Refuses to begin a member where a replica has run: its `--replica-of` may have been lost, and its clients would write
-/// to an empty cluster.
+/// Fails if a new member is about to start in the data directory of a replica. The flag
+/// `--replica-of` may have been dropped by mistake, and the replica's clients would then write to an
+/// empty cluster.
 pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join("replica");
     if path.join(LOCK).exists() && !data_dir.join("member").exists() {
