@@ -1,5 +1,8 @@
 //! The accumulated results of a timeline's trial restores: which base snapshots are good, suspect
 //! or damaged.
+//!
+//! Each trial restore stores these results. Restores, retention and the next trial restore all
+//! start from them.
 
 use std::collections::BTreeSet;
 

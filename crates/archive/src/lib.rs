@@ -6,6 +6,10 @@
 //!
 //! This crate has no clocks, threads or sockets, and all calls block. The S3 client is in
 //! `etch_archive_store`.
+//!
+//! The node does not know about the archive. The uploader reads the applied entries from the WAL's
+//! files (`etch_disk::wal`), and never delays their deletion. An object store that hangs therefore
+//! costs the member no memory, disk space or latency.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,5 +1,20 @@
 //! The main loop of a process with `--auto-join` or `--observer`. The loop runs the member, and
 //! joins the cluster as a new member if the data is missing or damaged or the member was removed.
+//!
+//! The loop decides when the member starts, when it asks for its promotion, when its data is
+//! replaced, and which other members are removed.
+//!
+//! ```text
+//! empty --cluster init--> voter <--promotion-- learner <--MemberAdd-- joining
+//!   |                       |                                           ^  ^
+//!   |                       +--> damaged, removed --old id is removed,--+  |
+//!   |                                               data is set aside      |
+//!   +--------------------------a listed member has a cluster---------------+
+//! ```
+//!
+//! The loop keeps no journal. Each round begins with the status pages of the listed peers and a
+//! linearizable member list, so a crash at any step leads to the same next step. The loop changes
+//! the membership as any client would, with etcd's calls on the other members' client ports.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -2,6 +2,9 @@
 //!
 //! The directory may be left over from an installation, swapped, cloned or rolled back. Raft
 //! detects none of these cases reliably.
+//!
+//! A stored member therefore starts only after its directory was compared with its entry in the
+//! auto-join list and with the listed peers. If they disagree, the process is *held*.
 
 use etch_mutant::mutant;
 

@@ -1,5 +1,10 @@
 //! Monitors the damage that is found in the member's database: logs and publishes it, and passes
 //! the leadership and the clients to an intact voter.
+//!
+//! Each row of the database has a checksum, which every read verifies. A mismatch is reported as
+//! the error type `Damage`. The member keeps its vote, because its log is intact. With
+//! `--auto-join`, the member has itself removed while it still votes. An entry whose effect depends
+//! on damaged data stalls the member.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

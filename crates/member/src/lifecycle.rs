@@ -1,5 +1,8 @@
 //! Whether a member runs, is to stop, or has failed. Any thread reports here, and the owner of the
 //! member waits here.
+//!
+//! Reporting a [`Fatal`] error closes the node's queue before the failure becomes visible, so
+//! nothing is acknowledged after the failure. All threads then end.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{self, Receiver};

@@ -1,6 +1,10 @@
 //! Work on the replicated state that may take long: applying entries, a step of a compaction,
 //! installing a snapshot. A job owns the state while it runs, so it can run on any thread while the
 //! node goes on with raft.
+//!
+//! A job ends after a bounded amount of work (`etch_state::work`), so a burst of writes is answered
+//! while it is being applied. A job with only a few requests for single keys with small values runs
+//! within the node's turn, which saves two wake-ups.
 
 use std::io;
 use std::ops::Range;

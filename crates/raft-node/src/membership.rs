@@ -1,5 +1,9 @@
 //! Applies changes of the membership, to the state and to raft, and steps down if the leader itself
 //! is removed.
+//!
+//! A change is applied only when the member's own log records it as committed, so that a restart
+//! cannot undo the change. If one of two voters is removed, the remaining voter sends only
+//! heartbeats during that sync, so that the removed voter does not leave too early.
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_mutant::mutant;

@@ -1,5 +1,9 @@
 //! The queue of proposals before raft: admission, batching, and dropping those whose calls have
 //! ended.
+//!
+//! A proposal stays in this queue until it can enter the leader's log, or be sent to the leader,
+//! immediately. If its call is canceled or times out before then, the proposal is dropped, so that
+//! it cannot overwrite a newer write later.
 
 use std::mem;
 

@@ -2,6 +2,9 @@
 //! for which other members ask it as their leader. One read-index round serves all reads that
 //! arrived before it began. The next one begins when it is complete, or earlier if the members are
 //! far apart.
+//!
+//! A sole voter needs no round, but waits until it has applied its commit index, because a learner
+//! may be ahead of it.
 
 use std::collections::VecDeque;
 use std::mem;

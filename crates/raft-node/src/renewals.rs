@@ -1,5 +1,15 @@
 //! Confirms the renewal of a lease without waiting for the entries that are being applied, unless
 //! one of them grants or revokes that lease.
+//!
+//! Only the leader measures how much time a lease has left, and only in memory. The leader's
+//! network thread sets the new deadline immediately, and responds when the node has confirmed that
+//! it still leads. Nothing is written to the log. No lease expires while a confirmation waits for a
+//! majority, because other renewals may be queued behind that confirmation.
+//!
+//! When a lease expires, the leader proposes its revocation ahead of the waiting writes. A new
+//! leader gives each lease its whole TTL again, unless the feature gate `LeaseCheckpoint` is on. It
+//! also adds one election timeout, or two after a fast election. It sets these deadlines in several
+//! steps.
 
 use etch_mutant::mutant;
 use etch_state::Reply;

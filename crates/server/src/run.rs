@@ -1,4 +1,23 @@
 //! Starts and stops a server, in this order: bind, recover, publish, serve, drain.
+//!
+//! The program and the embedding API share all of these phases.
+//!
+//! The ports are bound first, so that a wrong address fails before any data is read. A member that
+//! is about to create a cluster alone then listens for a running cluster that already has it
+//! (`ports::founder`).
+//!
+//! Recovery opens the database file, finds the newest snapshot that the log knows, and reads the
+//! log after that snapshot. It removes an incomplete last write, and loads the key index with one
+//! scan. During the initial corruption check, the peer ports answer only requests for the hash
+//! (`ports::early`). Raft then commits and applies the remaining entries through the same code as
+//! live entries.
+//!
+//! Next, the member publishes its name and client URLs by proposing an entry. Clients are served
+//! once the cluster has a version and that entry is applied, which ensures that no acknowledged
+//! write is missing. Metrics and health pages on separate ports are served earlier.
+//!
+//! To stop, the server transfers its leadership, refuses new calls, and sends idle watchers their
+//! current revision. It then finishes the running calls and commits the database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

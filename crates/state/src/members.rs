@@ -1,5 +1,5 @@
 //! The cluster's members, the removed ones, the cluster version and a running downgrade, and the computation
-//! of member and cluster ids. Not here: raft's own list of voters (`node` keeps both equal), connections
+//! of member and cluster ids. Not here: raft's own list of voters (`raft-node` keeps both equal), connections
 //! between members.
 
 mod admission;

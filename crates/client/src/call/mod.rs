@@ -1,4 +1,12 @@
 //! The state and metadata that all calls share.
+//!
+//! The module `net` keeps one connection to each endpoint, and knows for each request whether it
+//! was sent. This module uses that to decide on retries: a read is always retried, and a write only
+//! if it was certainly not sent.
+//!
+//! Each service is a set of request builders over a small trait (`Kv`, `Watcher`, `Lease`).
+//! Namespaces, ordered reads and leasing wrap these traits, so they can be combined. Watches and
+//! lease renewals each run in a task, and resume after a lost connection.
 
 mod erased;
 pub(crate) mod hub;

@@ -1,5 +1,8 @@
 //! The member's side of the transport: it passes the transport's events to the node, and sends and
 //! receives databases.
+//!
+//! A follower that is behind the entries that the leader has kept gets a snapshot of the database.
+//! The follower continues to serve while the snapshot is installed.
 
 mod dial;
 mod failures;

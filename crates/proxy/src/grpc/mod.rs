@@ -3,6 +3,9 @@
 //! The proxy runs through these phases: `configure -> resolve -> bind -> serve -> drain`. Threads
 //! share the watches and the cache, and nothing else on the path of a call. Each call reaches the
 //! cluster with its client's own token.
+//!
+//! Each thread serves its clients with its own connections to the members (`etch_rpc::client`), and
+//! forwards messages as bytes. The watch engine and the cache are each behind a lock.
 
 mod cache;
 mod cluster;

@@ -6,6 +6,9 @@
 //! A link is an ordered connection with a number that its process does not use again. Before a
 //! source's driver passes on a link's first message, it completes a linearizable read: the source
 //! then has every entry that the replica can have.
+//!
+//! Writes, locks, logins and permission checks therefore take the same paths as on a follower. Only
+//! promotions and requests about a lease's remaining time are relayed as HTTP requests.
 
 mod feeds;
 mod follow;

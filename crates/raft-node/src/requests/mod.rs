@@ -1,6 +1,10 @@
 //! The path of a request until it is proposed or answered: decoding, checks, permissions, the space
 //! quota, and reads. [`Frontend::begin`] takes every unary request and returns the next step; the
 //! driver executes it, the server with futures and the simulator with events.
+//!
+//! Permissions are checked before a read, and again after it in case they have changed. If the
+//! users have changed while a read waited for its read index, the read's token is checked again
+//! too.
 
 mod claim;
 mod lease;

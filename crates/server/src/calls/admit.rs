@@ -1,5 +1,8 @@
 //! Admission control for unary calls: runs, delays or refuses a call according to the budgets in
 //! the limits file.
+//!
+//! Admission comes before the call's first step. A call that has waited for a rate limit starts
+//! again from the beginning, so that all checks see the current state.
 
 use std::rc::Rc;
 use std::time::Instant;

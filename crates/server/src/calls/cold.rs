@@ -1,6 +1,10 @@
 //! Cold reads: those whose values are not in the page cache. A page fault on a network thread would
 //! hold up all its connections, so a read first runs there with `Paging::Refuse`, and continues on
 //! a blocking thread if it has to wait.
+//!
+//! The blocking thread requests only the pages that it needs. Sorts by value and watch streams work
+//! in the same way. Three kinds of work wait for their pages instead: applying entries, the watches
+//! within locks and elections, and a sole voter's check of the values that a write depends on.
 
 use std::sync::Arc;
 

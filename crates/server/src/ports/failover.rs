@@ -1,5 +1,8 @@
 //! Makes clients leave a member that does not serve, although its port stays open for the health
 //! pages. Most clients stay where they get an answer, even an error, so their connections must end.
+//!
+//! A call that only another member can serve ends its connection. gRPC clients on other machines
+//! get no connection before the member's first quorum.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

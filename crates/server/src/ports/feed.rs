@@ -1,5 +1,7 @@
 //! The source's side of a replication link: authenticates the replica, sends it a copy of the
 //! database, and relays messages between the two nodes.
+//!
+//! A link is one POST request on the peer port, whose request and response bodies both stay open.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

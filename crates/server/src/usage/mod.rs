@@ -1,6 +1,9 @@
 //! Usage tracking: the access log, the budgets of clients, and the counts of requests. Every
 //! request is reported here when it ends, with its client, its keys and its result: unary calls by
 //! `NetThreadState::end`, streams and the requests within them by `StreamCall` (both in `calls`).
+//!
+//! `Frontend::begin` records the keys that a request names (`Subject`) while it decodes the
+//! request, but only if the access log, a budget or the counts need those keys.
 
 mod access_log;
 pub mod budgets;

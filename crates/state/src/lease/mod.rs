@@ -5,7 +5,7 @@
 //! one atomic number. Times are milliseconds of a steady clock, passed in by the caller. Applying an entry
 //! needs no time, so that all members do the same.
 //!
-//! Not here: proposals and the choice of the leader (`node`), deleting a revoked lease's keys (`txn` and
+//! Not here: proposals and the choice of the leader (`raft-node`), deleting a revoked lease's keys (`txn` and
 //! `mvcc`, in one revision), permissions.
 
 mod deadline;

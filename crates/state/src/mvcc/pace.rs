@@ -1,6 +1,6 @@
 //! The pace of compactions. Without writes it is etcd's: a batch of stored changes, then a pause. Writes add a debt of
 //! work that is done regardless of pauses and commits. Steps and writes take turns, so a compaction keeps up with any
-//! rate of writes, or slows them down. Not here: the work itself (`compact`), the length of a pause (`node`).
+//! rate of writes, or slows them down. Not here: the work itself (`compact`), the length of a pause (`raft-node`).
 
 use etch_mutant::mutant;
 

@@ -7,6 +7,9 @@
 //!
 //! The caller chooses the unit of slices and costs. The server measures time, and the simulator
 //! counts rows and events.
+//!
+//! Streams with live events are woken in groups, so the wait of a lease renewal does not grow with
+//! their number either.
 
 use std::collections::BTreeMap;
 

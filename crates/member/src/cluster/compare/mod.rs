@@ -1,5 +1,9 @@
 //! Compares this member with the voters once a second, and acts on the result: reports, refusing
 //! clients, handing over the leadership. The last two need a majority that has other keys.
+//!
+//! The first comparison happens before the member serves. `etch_raft_node::comparison` decides what
+//! follows from the digests. Other differences than those in keys are logged with their names
+//! (`report`), and can block only a promotion or a base snapshot of the archive.
 
 mod hashes;
 mod pages;

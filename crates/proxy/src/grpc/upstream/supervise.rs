@@ -1,5 +1,7 @@
 //! Keeps a link to each endpoint: dials, runs the health checks, replaces connections after a
 //! GOAWAY, and makes waiting calls leave a member that does not serve.
+//!
+//! A health check runs every second. A link counts as dead only if no bytes arrive on it.
 
 use std::rc::Rc;
 use std::sync::Arc;

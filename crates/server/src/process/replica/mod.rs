@@ -1,5 +1,10 @@
 //! A server with `--replica-of`. It copies a source's database, serves clients from that copy while
 //! it can follow the cluster, and otherwise begins again with a new copy.
+//!
+//! A replica never installs a snapshot over its data, and never reopens its data. It continues with
+//! any source that has its last entry, which it verifies by hash or digest. Otherwise the process
+//! stops the node, and starts a new node on a new copy. If the cluster may have lost writes that
+//! the old database has, the replica keeps that file for the operator.
 
 mod connect;
 mod copy;

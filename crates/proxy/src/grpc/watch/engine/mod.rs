@@ -9,6 +9,8 @@
 //!
 //! A watcher switches between its feed and its catch-up watch at an exact revision, so no event is
 //! lost or repeated.
+//!
+//! The engine is connected to one member at a time.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
