@@ -18,7 +18,7 @@ pub const QUOTA_USER: &str = "quota";
 /// etcd reads only the keys.
 const BY_QUOTA: &[u8] = b"quota";
 
-/// What has raised an alarm.
+/// The cause of an alarm: the storage quota, or anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A member of etch has reached its quota.
@@ -37,7 +37,7 @@ impl Origin {
 /// The active alarms.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
-    /// By kind, then by member: the order in which they are listed.
+    /// The origin of each active alarm, keyed by alarm type and member ID. Alarms are listed in this order.
     up: BTreeMap<(i32, u64), Origin>,
 }
 
@@ -77,8 +77,8 @@ impl Alarms {
         self.up.get(&(kind.into(), member_id)).copied()
     }
 
-    /// Raises an alarm, and returns it even if it was already active. The quota never takes over an
-    /// alarm of another origin.
+    /// Raises an alarm, and returns it even if it was already active. An active alarm with the origin `Other` keeps
+    /// that origin, even if the quota raises the alarm again.
     pub(crate) fn activate(
         &mut self,
         member_id: u64,

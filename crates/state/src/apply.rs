@@ -115,7 +115,8 @@ impl Applying<'_> {
         Reply { revision: self.batch.revision(), body }
     }
 
-    /// Refuses a request that needs space under the NOSPACE alarm, and reports one that exceeds the quota.
+    /// Checks a request that adds about `cost` bytes to the database. Fails if the NOSPACE alarm is active, unless
+    /// `cost` is 0. Returns `Effect::QuotaExceeded` if the request may be applied but exceeds the quota.
     fn check_space(&self, cost: u64) -> Result<Effect, Error> {
         if cost == 0 {
             return Ok(Effect::None);
@@ -126,8 +127,8 @@ impl Applying<'_> {
         Ok(if self.tables.quota.admit(cost) { Effect::None } else { Effect::QuotaExceeded })
     }
 
-    /// Prepares to check a non-admin user's permission for each key of a lease: counts the work,
-    /// and requires that all keys of leases are known.
+    /// Prepares to check a non-admin user's permission for each key of a lease. Adds the number of these keys to the
+    /// batch's work count, and fails if damaged data hides which keys are attached to leases.
     fn count_lease_check(&mut self, who: Who<'_>, lease: i64) -> Result<(), Error> {
         if lease != 0 && self.auth.check_admin(who).is_err() {
             self.batch.count_visited(self.tables.lessor.key_count(lease) as u64);
@@ -311,7 +312,8 @@ fn expect_decoded<M>(decoded: Result<M, Broken>) -> M {
     decoded.unwrap_or_else(|e| panic!("invariant I3: a committed request is broken: {e}"))
 }
 
-/// With the CORRUPT alarm up no member may touch or show data; alarms themselves still work.
+/// Whether requests of this kind are refused while the CORRUPT alarm is active. These are the requests for keys,
+/// compactions, and lease grants and revocations.
 fn is_refused_when_corrupt(kind: RequestKind) -> bool {
     matches!(
         kind,

@@ -17,9 +17,10 @@ pub use crate::row_hash::RowName;
 use crate::row_hash::hash_row;
 use crate::shared::Tables;
 
-/// How many of the newest digests are kept, and how many checkpoints.
+/// The number of recent digests that are kept. The same number of checkpoint digests is kept in addition.
 const KEPT: usize = 1024;
-/// Entries between two checkpoints. Members whose applied indexes are far apart compare checkpoints.
+/// The digest of every log index that is a multiple of this number is a checkpoint, which is kept longer than other
+/// digests. Members whose applied indexes are far apart compare checkpoints.
 const CHECKPOINT_INTERVAL: u64 = 256;
 
 /// The hashes of the replicated state after one log entry.
@@ -100,7 +101,7 @@ impl Rings {
 /// only when they do.
 #[derive(Default)]
 pub(crate) struct Recorder {
-    /// The auth revision and whether auth was on, when `users` was computed.
+    /// The auth revision and whether authentication was enabled, at the time when the hash `users` was computed.
     users_at: Option<(u64, bool)>,
     users: u64,
     members: u64,
@@ -118,7 +119,8 @@ impl Recorder {
         self.members = members.chain(alarms).fold(0, u64::wrapping_add);
     }
 
-    /// Notes the state after an entry.
+    /// Computes the state digest after the entry at `index`, and keeps it until the next `publish`. `keys` is the hash
+    /// of all live keys.
     pub fn record(
         &mut self,
         index: u64,
@@ -136,13 +138,13 @@ impl Recorder {
         self.unpublished.push(Digest { index, revision, keys, leases, users, members });
     }
 
-    /// Adds what was recorded to the digests.
+    /// Moves the digests that `record` has computed to the shared `digests`, where other threads can read them.
     pub fn publish(&mut self, digests: &Digests) {
         let mut rings = digests.rings();
         self.unpublished.drain(..).for_each(|digest| rings.push(digest));
     }
 
-    /// Replaces the digests by what was recorded.
+    /// Like `publish`, but discards all earlier digests in `digests`.
     pub fn publish_alone(&mut self, digests: &Digests) {
         let mut rings = Rings::default();
         self.unpublished.drain(..).for_each(|digest| rings.push(digest));

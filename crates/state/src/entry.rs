@@ -10,7 +10,8 @@ use crate::auth::changes_auth;
 use crate::txn::{needs_previous, reads_value};
 use crate::{SharedState, old_request, work};
 
-/// Numbers of fields: `PutRequest.key`, `TxnRequest.compare`, `Compare.key`.
+/// Protobuf field numbers: `PUT_KEY` is `PutRequest.key`, `TXN_COMPARE` is `TxnRequest.compare`, and `COMPARE_KEY` is
+/// `Compare.key`.
 const PUT_KEY: u32 = 1;
 const TXN_COMPARE: u32 = 1;
 const COMPARE_KEY: u32 = 3;

@@ -275,7 +275,7 @@ impl Members {
             .expect("few were removed")
     }
 
-    /// True if the id was removed, which is for ever.
+    /// Whether the member with this ID was removed from the cluster. A removed ID can never be used again.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
@@ -295,7 +295,7 @@ impl Members {
         self.version.filter(|v| (v.major, v.minor) >= (3, 6))
     }
 
-    /// The downgrade under way.
+    /// Returns the state of the cluster's downgrade. `enabled` is false if no downgrade is in progress.
     pub fn downgrade(&self) -> &Downgrade {
         &self.downgrade
     }
@@ -342,7 +342,7 @@ impl Members {
         }
     }
 
-    /// No two members may share a peer URL.
+    /// Fails if a member other than `id` already uses one of the candidate's peer URLs.
     fn validate_urls(&self, id: u64, candidate: &Member) -> Result<(), Error> {
         let taken = self
             .iter()
@@ -431,8 +431,8 @@ impl Members {
     }
 }
 
-/// The member that a change carries. Entries are validated before they are proposed, so that one which
-/// does not parse is a broken log.
+/// Parses the member in a configuration change's context. Panics if the context is invalid: changes are validated
+/// before they are proposed, so the log must be corrupt.
 fn parse_context(change: &ConfChange) -> ChangeContext {
     serde_json::from_slice(change.context())
         .unwrap_or_else(|e| panic!("a committed configuration change carries no member: {e}"))

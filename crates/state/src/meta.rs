@@ -37,7 +37,7 @@ pub(crate) fn conf_state_json(voters: &[u64], learners: &[u64]) -> Bytes {
     serde_json::to_vec(&row).expect("plain data").into()
 }
 
-/// A number of the `meta` bucket; 0 if it is not there.
+/// Reads a big-endian `u64` from the `meta` bucket. Returns 0 if the key is missing.
 pub(crate) fn number(snapshot: &Snapshot, key: &[u8]) -> io::Result<u64> {
     match snapshot.get(Bucket::Meta, key)? {
         None => Ok(0),

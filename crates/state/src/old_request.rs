@@ -40,7 +40,7 @@ pub(crate) fn read(data: &Bytes) -> Option<InternalEntry> {
 }
 
 fn decode(data: &Bytes) -> Option<OldRequest> {
-    // The ID comes first and is always written; other entries have theirs in the header.
+    // A v2 request always starts with its ID field (tag 0x08). Ordinary v3 entries have their ID in the header instead.
     if data.first() != Some(&0x08) {
         return None;
     }

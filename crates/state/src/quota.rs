@@ -7,17 +7,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use etch_api::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use etch_disk::backend::Backend;
 
-/// Bytes that a lease takes.
+/// The number of bytes that a lease grant is charged against the quota.
 pub const LEASE_COST: u64 = 64;
 /// The overhead in bytes that a put is charged in addition to its key and value.
 const KEY_COST: u64 = 256;
 
-/// Bytes that a put takes.
+/// Returns the number of bytes that a put is charged against the quota.
 pub fn put_cost(request: &PutRequest) -> u64 {
     KEY_COST + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// Bytes that a transaction takes: those of its larger branch. 0 if it puts nothing.
+/// Returns the number of bytes that a transaction is charged against the quota: the cost of the puts in its more
+/// expensive branch, or 0 if it has no put.
 pub fn txn_cost(request: &TxnRequest) -> u64 {
     let branch = |ops: &[RequestOp]| ops.iter().map(op_cost).sum::<u64>();
     branch(&request.success).max(branch(&request.failure))

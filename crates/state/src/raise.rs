@@ -14,12 +14,13 @@ use crate::meta::damaged;
 use crate::mvcc::Revision;
 use crate::offline;
 
-/// The raise if the clock cannot be used. Older releases always raise the revision by this amount.
+/// The amount by which a restore or recovery raises the revision if the clock cannot be used. Older releases always
+/// raise the revision by this amount.
 pub const FIXED_RAISE: i64 = 1_000_000_000;
 /// The time at which the clock revision is 0: 2025-01-01T00:00:00Z.
 const CLOCK_EPOCH_MS: u64 = 1_735_689_600_000;
-/// The clock revision advances by 100,000 each second. It has at most 14 digits until 2056, which
-/// even Lua prints exactly.
+/// The clock revision, which is the revision that a restore derives from the current time, advances by 100,000 each
+/// second. It has at most 14 digits until 2056, which even Lua prints exactly.
 const CLOCK_REVISIONS_PER_MS: u64 = 100;
 /// A clock revision above this limit is ignored. The clock is then wrong by more than 1,000 years,
 /// and JavaScript cannot count beyond 2^53.

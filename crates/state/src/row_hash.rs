@@ -10,16 +10,16 @@ pub(crate) fn hash_row(texts: &[&[u8]], numbers: &[u64]) -> u64 {
     rapidhash_v3(words[..texts.len() + numbers.len()].as_flattened())
 }
 
-/// What a row of the users' or the leases' digest describes.
+/// Identifies one hashed row in the digest of users and roles, or of leases.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowName {
-    /// That authentication is on, and the auth revision.
+    /// The row with the auth revision. It exists only while authentication is enabled.
     AuthRevision,
-    /// That a user exists, and whether the user has a password.
+    /// The row that records that this user exists, and whether the user has a password.
     User(String),
     /// The roles of a user.
     RolesOf(String),
-    /// That a role exists.
+    /// The row that records that this role exists.
     Role(String),
     /// The permissions of a role.
     PermissionsOf(String),

@@ -65,9 +65,9 @@ pub struct State {
     term: u64,
     /// The applied index and term when `take_commit` was last called.
     noted: (u64, u64),
-    /// Bytes of the commit that is under way.
+    /// The size in bytes of the batch that is being committed to the B+tree, or 0 if no commit is running.
     committing: usize,
-    /// Why the next entry cannot be applied.
+    /// The read error that keeps the next log entry from being applied, if any.
     pub(crate) stall: Option<io::Error>,
     /// Whether this is an offline copy that need not match other members, whatever the member table
     /// says.
@@ -220,8 +220,8 @@ impl State {
         self.index
     }
 
-    /// Set if the effect of the next entry depends on a damaged version. No entry is applied any more, unless a snapshot
-    /// replaces the state.
+    /// Returns the error that has stopped apply, because the effect of the next log entry depends on a damaged version.
+    /// No further entry is applied until a snapshot replaces the state.
     pub fn stall(&self) -> Option<&io::Error> {
         self.stall.as_ref()
     }

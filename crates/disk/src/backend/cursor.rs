@@ -27,12 +27,12 @@ impl<'s> Cursor<'s> {
         self.findings.note(self.position.seek(key))
     }
 
-    /// Goes to the first key.
+    /// Moves the cursor to the first key of the bucket, and returns its row.
     pub fn first(&mut self) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.first())
     }
 
-    /// Goes to the last key.
+    /// Moves the cursor to the last key of the bucket, and returns its row.
     pub fn last(&mut self) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.last())
     }

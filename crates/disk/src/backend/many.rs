@@ -67,7 +67,7 @@ fn halve(searches: &mut [Search<'_, '_>]) -> io::Result<bool> {
     for search in searches.iter_mut().filter(|search| search.left > 1) {
         let half = search.left / 2;
         let is_above = compare(search.middle, search.key).is_gt();
-        // A branch here would be mispredicted every second time.
+        // Avoid a conditional jump here, which the CPU would mispredict half of the time.
         search.at += select_unpredictable(is_above, 0, half);
         search.left -= half;
         search.page.prefetch_element(search.at + search.left / 2);

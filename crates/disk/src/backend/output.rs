@@ -45,7 +45,7 @@ pub(super) struct Output<'w> {
     pub space: &'w mut Space,
     pub page_size: usize,
     file: &'w dyn File,
-    /// Length of the file, and the step it grows by.
+    /// The length of the database file in bytes. `grow` is the number of extra bytes allocated when the file must grow.
     pub file_len: u64,
     grow: u64,
     buf: &'w mut Vec<u8>,

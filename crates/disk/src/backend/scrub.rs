@@ -19,7 +19,8 @@ pub struct Scrub {
 }
 
 impl Scrub {
-    /// The seed chooses where a pass begins, so that a member that restarts often does not always read the same part.
+    /// Creates the state of a scrub. `seed` chooses the page at which a pass begins, so that a member that restarts
+    /// often does not always verify the same part of the file.
     pub fn new(seed: u64) -> Self {
         Self { seed, first: None, next: 0, has_wrapped: false }
     }

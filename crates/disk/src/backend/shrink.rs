@@ -11,7 +11,7 @@ use super::tree::{Action, Op};
 
 /// A file with at most this many free pages is not worth shrinking.
 const FEW: u64 = 64;
-/// The number of pages that even the smallest commit may move.
+/// The minimum number of pages that an ordinary commit may move when it shrinks the file, however small its batch is.
 const PER_COMMIT: u64 = 8;
 /// The number of free pages at which ordinary commits start to shrink the file: 16 MiB of 4 KiB
 /// pages.

@@ -52,7 +52,7 @@ enum Start {
 }
 
 impl Root {
-    /// The root of `meta`, read through `map`.
+    /// Creates the committed version of the tree that `meta` describes, and looks up where each bucket starts in `map`.
     pub fn new(
         shared: Arc<SharedFile>,
         map: Arc<dyn Mapping>,

@@ -182,7 +182,8 @@ impl Space {
         self.given.push((start, pages));
     }
 
-    /// The high-water page if the transaction ends now.
+    /// Returns the high-water mark (the number of pages in the file) that would result if the transaction committed
+    /// now.
     pub fn settled_high(&self) -> u64 {
         self.free.tail()
     }

@@ -43,10 +43,10 @@ pub(super) enum Root<'a> {
 
 /// The root of a bucket's tree after a merge.
 pub(super) enum NewRoot {
-    /// Nothing changed.
+    /// The writes did not change the bucket's tree.
     Same,
     Page(u64),
-    /// The inline page.
+    /// The bucket is small enough to be stored inline in its parent. The value is its encoded leaf page.
     Inline(Vec<u8>),
 }
 

@@ -160,7 +160,8 @@ impl File for RealFile {
             {
                 Err(e)
             }
-            // The file system has no direct reads, or there is no `/proc`.
+            // Fall back to an ordinary read if the direct read was short, or if direct reads are not available, for
+            // example because `/proc` is missing.
             _ => super::read_range(self, offset, len),
         }
     }

@@ -14,7 +14,7 @@ pub enum WalError {
         /// The underlying error.
         error: io::Error,
     },
-    /// Bytes that were once durable cannot be read. Nothing was changed.
+    /// A WAL segment is corrupt: data that was once durable cannot be read. No file was changed.
     Corrupt {
         /// The path of the corrupt segment.
         path: PathBuf,
@@ -23,18 +23,18 @@ pub enum WalError {
         /// A description of the corruption.
         what: &'static str,
     },
-    /// No segment in the directory, or none old enough for the snapshot.
+    /// The WAL has no segment with the log at the requested index, for example because the segment was deleted.
     NotFound {
         /// The WAL directory.
         dir: PathBuf,
-        /// The snapshot's index.
+        /// The requested log index: that of a snapshot, or of the next entry to read.
         index: u64,
     },
     /// The directory already contains a WAL.
     Exists(PathBuf),
     /// Another process has locked this segment.
     Locked(PathBuf),
-    /// Segments are missing before this one.
+    /// The sequence of WAL segments has a gap just before the segment with this path.
     MissingSegment(PathBuf),
     /// The WAL has no record of the snapshot at which it was opened.
     SnapshotNotFound {
@@ -52,7 +52,7 @@ pub enum WalError {
         /// The term in the log.
         found: u64,
     },
-    /// The caller asked for something that must not be written.
+    /// The operation is invalid, such as recording a snapshot at index 0. The value describes the reason.
     Invalid(&'static str),
     /// An earlier write or flush failed: what is on disk is unknown, and nothing more may be acknowledged.
     Poisoned,

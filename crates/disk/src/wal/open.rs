@@ -53,7 +53,7 @@ pub struct Torn {
     pub what: &'static str,
 }
 
-/// Where the log ends.
+/// The position and state at the end of the valid records in the last WAL segment.
 struct End {
     offset: u64,
     crc: u32,

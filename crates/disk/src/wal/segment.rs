@@ -13,7 +13,7 @@ pub(super) const NEXT: &str = "0.tmp";
 /// The names under which etch or etcd may have left an unfinished segment.
 pub(super) const UNFINISHED: [&str; 2] = [NEXT, "1.tmp"];
 
-/// `<sequence>-<index of the first entry>.wal`, both as 16 hex digits.
+/// Returns the file name of a segment: `<sequence>-<index of the first entry>.wal`, both as 16 hex digits.
 pub fn name(seq: u64, index: u64) -> String {
     format!("{seq:016x}-{index:016x}.wal")
 }
@@ -68,7 +68,7 @@ pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn 
         Ok(Some(file)) => Ok(file),
         Ok(None) => Err(WalError::Locked(path.into())),
         Err(error) => {
-            // An incomplete file would waste scarce space.
+            // Remove the partly allocated segment file, because the disk may be nearly full.
             let _ = disk.remove(path);
             Err(WalError::Io { path: path.into(), error })
         }

@@ -243,7 +243,7 @@ fn notes_beyond_the_commit_do_not_count() {
     assert_eq!(newest_snapshot(&disk, dir()).unwrap().map(|note| note.index()), Some(9));
 }
 
-/// A member was saving a snapshot of its own when the leader sent one.
+/// Simulates a member that records its own snapshot after a newer snapshot from the leader.
 #[test]
 fn the_newest_snapshot_is_not_always_the_last() {
     let disk = disk();

@@ -132,8 +132,9 @@ impl Applying<'_> {
         pb::AuthStatusResponse { header: None, enabled, auth_revision }.encode_to_vec()
     }
 
-    /// The password was checked before the proposal; this checks what may have changed since. An empty token prefix
-    /// means signed tokens, which are not stored.
+    /// Applies an `Authenticate` entry and returns the encoded response. The password was verified before the proposal,
+    /// so this only checks that authentication is still enabled and that the user still exists and has a password. An
+    /// empty token prefix means that the cluster uses signed tokens, which are not stored.
     fn authenticate(
         &self,
         request: &pb::InternalAuthenticateRequest,

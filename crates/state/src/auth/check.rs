@@ -17,12 +17,13 @@ impl View {
         self.check(who, Read, key, range_end)
     }
 
-    /// Checks a range request.
+    /// Checks that the caller may read all keys of a range request.
     pub fn check_range(&self, who: Who<'_>, request: &RangeRequest) -> Result<(), Error> {
         self.check(who, Read, &request.key, &request.range_end)
     }
 
-    /// Checks a watch, with the key as the client sent it: an empty key is the smallest.
+    /// Checks that the caller may read all keys of a watch. `key` is as the client sent it: an empty key stands for the
+    /// smallest key.
     pub fn check_watch(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let key = if key.is_empty() { b"\0" } else { key };
         let mut end = range_end;
@@ -45,7 +46,7 @@ impl View {
         Ok(())
     }
 
-    /// Checks a delete.
+    /// Checks that the caller may write all keys of a delete request, and also read them if `prev_kv` is set.
     pub fn check_delete(&self, who: Who<'_>, request: &DeleteRangeRequest) -> Result<(), Error> {
         self.check(who, Write, &request.key, &request.range_end)?;
         if request.prev_kv {
@@ -54,7 +55,7 @@ impl View {
         Ok(())
     }
 
-    /// Checks all branches of a transaction, whether or not they will run.
+    /// Checks the caller's permissions for the compares and both branches of a transaction, whichever branch will run.
     pub fn check_txn(
         &self,
         who: Who<'_>,

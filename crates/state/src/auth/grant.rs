@@ -11,14 +11,14 @@ use super::View;
 use super::order::STABLE_LEN;
 use super::ranges::is_grantable;
 
-/// What a member proposes for a grant.
+/// The log entries that a member proposes to grant a permission to a role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrantPlan {
-    /// Only the grant.
+    /// Propose only the entry that grants the permission.
     Grant,
-    /// Nothing. The role has the permission, and some members would store a duplicate.
+    /// Propose nothing. The role already has the permission, and some members would store a duplicate.
     Nothing,
-    /// A revocation of the range, and then the grant.
+    /// Propose an entry that revokes the role's permission on the range, and then the entry that grants the new one.
     Replace,
 }
 
@@ -40,7 +40,8 @@ impl View {
         }
         let replaces_old = same_range.len() == 1 && is_same_range(&same_key[0]);
         let includes_old = wanted.perm_type == i32::from(Type::Readwrite);
-        // All releases keep a short list in the same order.
+        // In a list of up to `STABLE_LEN` permissions, all releases use the same order, so the grant has the same
+        // effect on all members.
         if all.len() <= STABLE_LEN && (replaces_old || includes_old) {
             GrantPlan::Grant
         } else {

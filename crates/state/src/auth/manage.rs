@@ -18,10 +18,10 @@ use super::ranges::is_grantable;
 use super::view::ENABLED;
 use super::{ROOT, View, order};
 
-/// Whether the request changed anything.
+/// The result of a change to users or roles: `Ok(true)` if the request changed anything.
 pub(super) type Changed = Result<bool, Error>;
 
-/// A view being changed, and the batch for its rows.
+/// Changes users and roles in a copy of the auth store (`view`), and writes the changed rows to `batch`.
 pub(super) struct Editor<'a> {
     pub view: View,
     pub batch: &'a mut Batch,

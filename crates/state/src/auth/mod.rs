@@ -98,7 +98,7 @@ impl Auth {
         self.publish(Arc::new(view));
     }
 
-    /// Sets the auth revision of a new store to 1.
+    /// Sets the auth revision to 1 if the auth store is new, and does nothing otherwise.
     pub(crate) fn begin(&self, batch: &mut Batch) {
         let mut view = View::clone(&self.view());
         if view.begin(batch) {
@@ -111,7 +111,7 @@ impl Auth {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// The revision: it grows with every change of users, roles and permissions.
+    /// Returns the auth revision, which grows with every change of users, roles and permissions.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)
     }
@@ -126,7 +126,7 @@ impl Auth {
         Arc::clone(&self.view.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The newest view, from the reader's cache if that is current.
+    /// Returns the newest view of users and roles from the cache `held`, after refreshing the cache if it is outdated.
     pub fn hold<'h>(&self, held: &'h mut CachedView) -> &'h Arc<View> {
         // Read the generation first: a race then causes an extra refresh, never a stale view.
         let generation = self.generation();

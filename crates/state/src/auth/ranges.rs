@@ -21,7 +21,7 @@ struct Span<'a> {
     end: &'a [u8],
 }
 
-/// A permission's keys.
+/// A node of the interval tree, with the key range of one permission.
 #[derive(Clone, Debug)]
 struct Node {
     start: Bytes,
@@ -33,7 +33,7 @@ struct Node {
     red: bool,
 }
 
-/// The union of what was granted.
+/// The union of the key ranges on which a user has read access, or write access, as an interval tree.
 #[derive(Clone, Debug)]
 pub(super) struct Ranges {
     nodes: Vec<Node>,

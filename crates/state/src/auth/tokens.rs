@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use subtle::ConstantTimeEq as _;
 
-/// The default TTL.
+/// The default TTL of a simple token, in milliseconds.
 const TTL_MS: u64 = 300_000;
 
 /// The expiry time of a new token until its first use or sweep, because apply has no clock.
@@ -20,7 +20,8 @@ struct Token {
     ends_ms: AtomicU64,
 }
 
-/// Tokens by their index, which is public. The secret part is only compared, in constant time.
+/// The simple tokens, keyed by the log index in their text. The index is not secret. The secret part of a token is
+/// never used for a lookup, and is compared in constant time.
 #[derive(Default)]
 struct Table {
     /// Tokens are given out only while auth is on.
@@ -54,7 +55,7 @@ fn index_of(token: &str) -> Option<u64> {
 }
 
 impl SimpleTokens {
-    /// How long a token lives after its last use; 0 leaves it at five minutes.
+    /// Sets how long a token stays valid after its last use. A `ttl_ms` of 0 selects the default of five minutes.
     pub fn set_ttl(&self, ttl_ms: u64) {
         self.ttl_ms.store(if ttl_ms == 0 { TTL_MS } else { ttl_ms }, Ordering::Release);
     }
@@ -127,7 +128,7 @@ impl SimpleTokens {
         self.write(|table| table.by_index.retain(|_, token| &*token.user != user));
     }
 
-    /// Enables or disables tokens, and invalidates the existing ones.
+    /// Enables or disables simple tokens. If this changes the setting, all existing tokens become invalid.
     pub(super) fn switch(&self, on: bool) {
         self.write(|table| {
             if table.on != on {

@@ -177,7 +177,7 @@ impl View {
         }
     }
 
-    /// Writes the first revision of a store that has none. True if it did.
+    /// Sets the auth revision to 1 if the auth store has no revision yet. Returns whether the revision was set.
     pub(super) fn begin(&mut self, batch: &mut Batch) -> bool {
         let is_new = self.revision == 0;
         if is_new {
@@ -232,7 +232,7 @@ impl View {
         self.enabled
     }
 
-    /// The revision: it grows with every change of users, roles and permissions.
+    /// Returns the auth revision, which grows with every change of users, roles and permissions.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -257,7 +257,7 @@ impl View {
         self.roles.get(role).map_or(&[], |role| &role.key_permission)
     }
 
-    /// Whether the caller is an administrator: has the role `root`.
+    /// Fails unless the caller has the role `root`, or authentication is disabled.
     pub fn check_admin(&self, who: Who<'_>) -> Result<(), Error> {
         if !self.enabled {
             return Ok(());

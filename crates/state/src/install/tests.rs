@@ -47,7 +47,8 @@ impl Log {
         self.0.push(encode_entry(9, kind, &body.encode_to_vec()));
     }
 
-    /// Writes all keys. Where nothing else changes keys, round `n` is revision `n + 1`.
+    /// Appends one transaction for each round, which sets all keys to the round's number. If nothing else changes keys,
+    /// round `n` is revision `n + 1`.
     fn rounds(&mut self, rounds: std::ops::Range<u64>) {
         for round in rounds {
             let put = |key| {
@@ -200,7 +201,7 @@ fn revisions(messages: &[OutMessage], id: i64) -> Vec<i64> {
     events.map(|event| event.kv.unwrap().mod_revision).collect()
 }
 
-/// A leader with something in every table.
+/// Creates a leader that has data in every table.
 fn leader(log: &mut Log) -> Member {
     let mut leader = Member::new();
     log.rounds(1..6);
@@ -306,7 +307,7 @@ fn a_batch_for_the_old_file_keeps_a_snapshot_out() {
     let _ = follower.install_from(&mut leader);
 }
 
-/// Upstream 15271, 20221, 19487 and 9775.
+/// Covers etcd's issues 15271, 20221, 19487 and 9775.
 #[test]
 fn i15271_watchers_go_on_without_a_gap_a_repeat_or_a_step_back() {
     let mut log = Log::default();
@@ -368,7 +369,7 @@ fn watchers_below_the_snapshots_compaction_are_told_so() {
     assert!(follower.state.is_compacting(), "a compaction that the file has not finished goes on");
 }
 
-/// Upstream 20271 among others: readers, a watcher and a defragmentation, while snapshot after snapshot comes in.
+/// Runs readers, a watcher and a defragmentation while a follower installs many snapshots. Covers etcd's issue 20271.
 #[test]
 fn nobody_sees_an_empty_an_older_or_a_mixed_state() {
     let mut log = Log::default();
@@ -431,8 +432,8 @@ fn nobody_sees_an_empty_an_older_or_a_mixed_state() {
     assert_eq!(follower.shown(), leader.shown());
 }
 
-/// Upstream 13922 among others. The power fails at each call that changes the disk, from the first byte that comes in
-/// to the first commit after the snapshot.
+/// Covers etcd's issue 13922. The power fails at each call that changes the disk, from the first byte that comes in to
+/// the first commit after the snapshot.
 #[test]
 fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
     let mut log = Log::default();

@@ -20,7 +20,7 @@ const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
 pub(super) struct Epoch(AtomicU16);
 
 impl Epoch {
-    /// Voids all deadlines.
+    /// Starts a new leadership epoch, which invalidates the deadlines of all leases.
     pub fn advance(&self) {
         self.0.fetch_add(1, SeqCst);
     }

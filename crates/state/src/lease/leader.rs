@@ -31,7 +31,7 @@ pub enum RenewError {
     Checkpointed,
 }
 
-/// The timers, which the node's thread drives.
+/// The leader's timers for lease expiry and lease checkpoints. The raft node's thread advances them.
 #[derive(Default)]
 pub(super) struct Leader {
     wheel: Option<Box<Wheel>>,
@@ -50,7 +50,7 @@ struct Arming {
     extend_ms: u64,
     /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: HashMap<i64, u64>,
-    /// Leases from this number on were granted after the promotion.
+    /// The grant sequence number of the first lease that was granted after this member became the leader.
     end_number: u64,
     next_shard: usize,
 }
@@ -85,7 +85,7 @@ impl Lessor {
         self.primary.store(true, Ordering::Release);
     }
 
-    /// Whether [`arm_step`](Self::arm_step) has more to do.
+    /// Whether a new leader still has leases without a deadline, so that `arm_step` must be called again.
     pub fn is_arming(&self) -> bool {
         lock(&self.leader).arming.is_some()
     }
@@ -111,7 +111,8 @@ impl Lessor {
         let found = leases.iter().filter(|lease| lease.number < arming.end_number);
         let mut found: Vec<_> = found.map(|lease| (span_ms(lease), lease.number, lease)).collect();
         found.sort_unstable_by_key(|(span, number, _)| (*span, *number));
-        // Shards are random samples of the leases, so each step gets its share of the rate.
+        // Each shard holds a random sample of the leases, so this step may use the fraction of the revocation rate that
+        // corresponds to its number of shards.
         let shards = (arming.next_shard - first_shard) as u64;
         let rate = self.config.revoke_rate.saturating_mul(shards) / SHARDS as u64;
         let delays = spread(found.iter().map(|(span, ..)| *span).collect(), rate.max(1));
@@ -190,12 +191,14 @@ impl Lessor {
         Ok(lease.ttl)
     }
 
-    /// Until the next call, no lease expires whose deadline is after this time.
+    /// Suspends the expiry of leases whose deadline is after `since_ms`, until the next call. `None` ends the
+    /// suspension.
     pub fn hold_expiry(&self, since_ms: Option<u64>) {
         self.held_since_ms.store(since_ms.unwrap_or(u64::MAX), Ordering::Release);
     }
 
-    /// The time that deadlines are compared with.
+    /// Returns the time up to which leases count as expired. This is `now_ms`, or the earlier time set by `hold_expiry`
+    /// while a lease renewal waits for a quorum.
     fn expiry_time(&self, now_ms: u64) -> u64 {
         now_ms.min(self.held_since_ms.load(Ordering::Acquire))
     }
@@ -267,9 +270,9 @@ impl Lessor {
         out
     }
 
-    /// The checkpoints that are due, `max` at most, to be proposed: leases and the seconds that each has left. None
-    /// unless the configuration sets an interval. Until one is applied, or [`forgotten`](Self::forget_checkpoints), its
-    /// lease is not renewed.
+    /// Returns up to `max` lease checkpoints for the caller to propose, each as a lease ID and its remaining seconds.
+    /// The list is empty unless a checkpoint interval is configured. A returned lease cannot be renewed until its
+    /// checkpoint is cleared, for example by [`forget_checkpoints`](Self::forget_checkpoints).
     pub fn due_checkpoints(&self, now_ms: u64, max: usize) -> Vec<(i64, i64)> {
         let mut guard = lock(&self.leader);
         let leader = &mut *guard;
@@ -314,8 +317,8 @@ impl Lessor {
     }
 }
 
-/// The extension of each lease that keeps expiries within three quarters of the revocation rate. `spans` are the
-/// remaining milliseconds, sorted.
+/// Returns the milliseconds to add to each lease's deadline so that at most three quarters of `rate` leases expire per
+/// second. `spans` has the remaining milliseconds of the leases, in ascending order.
 fn spread(spans: Vec<u64>, rate: u64) -> Vec<u64> {
     let mut delays = vec![0; spans.len()];
     if (spans.len() as u64) < rate {

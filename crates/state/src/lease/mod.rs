@@ -96,7 +96,7 @@ pub struct Lessor {
 struct Revocations {
     /// The waiters for the revocation of each expired lease.
     waiters: BTreeMap<i64, Vec<Arc<dyn Wake>>>,
-    /// Revoked by the batch that is being applied.
+    /// The IDs of the leases that the current apply batch has revoked. Readers can still see the keys of these leases.
     unpublished: Vec<i64>,
 }
 

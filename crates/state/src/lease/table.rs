@@ -65,7 +65,8 @@ type Shard = HashMap<i64, Arc<Lease>>;
 pub(super) struct Table {
     shards: [RwLock<Shard>; SHARDS],
     granted: AtomicU64,
-    /// How often the table was swapped.
+    /// The number of calls of `swap`. A reader of several shards uses it to detect that all leases were replaced
+    /// meanwhile.
     swaps: AtomicU64,
     /// The sum of the hashes of all leases. Only apply uses it.
     digest: AtomicU64,
@@ -85,7 +86,8 @@ impl Default for Table {
 
 impl Table {
     fn shard(&self, id: i64) -> &RwLock<Shard> {
-        // Multiplicative hashing spreads both sequential ids and those that clients choose.
+        // Multiplicative hashing distributes lease IDs evenly over the shards, whether the IDs are sequential or chosen
+        // by clients.
         let spread = (id as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
         &self.shards[spread as usize % SHARDS]
     }
@@ -176,7 +178,7 @@ impl Table {
     }
 }
 
-/// Ignores poisoning: writers only move complete values, so the data stays consistent.
+/// Locks a mutex and ignores poisoning. Writers only move complete values, so the data stays consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

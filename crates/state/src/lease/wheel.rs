@@ -7,7 +7,8 @@ use std::array;
 const TICK_MS: u64 = 100;
 const BITS: u32 = 8;
 const SLOTS: usize = 1 << BITS;
-/// 256^4 ticks are more than thirteen years; later entries wrap around in the top level.
+/// The number of levels of the timer wheel. They cover 256^4 ticks, which is more than thirteen years. Later entries
+/// wrap around in the top level.
 const LEVELS: usize = 4;
 const FARTHEST: u64 = (1 << (BITS * LEVELS as u32)) - 1;
 

@@ -28,7 +28,8 @@ impl Admission<'_> {
     pub fn check_add(&self, member: &Member) -> Result<(), Error> {
         let (started, all) = self.voters(0);
         if self.is_strict {
-            // The only exception: a cluster of one must be able to grow.
+            // A new voter is refused if the started voters would be no majority afterwards. A cluster with one voter is
+            // exempt, because it could never grow otherwise.
             let first = started == 1 && all == 1;
             if !member.is_learner && !first && started < majority(all + 1) {
                 return Err(Error::MemberNotEnoughStarted);

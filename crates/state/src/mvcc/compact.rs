@@ -25,13 +25,13 @@ const ROW_BYTES: usize = 33;
 /// The result of a compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// There is more to do, after a pause.
+    /// The compaction has more work. The next step should run after a pause.
     Again,
-    /// There is more to do. The next step runs after the waiting writes, without a pause.
+    /// The compaction has more work. The next step runs after the waiting writes, without a pause.
     Yields,
-    /// There is more to do, once the earlier deletes are committed.
+    /// The compaction cannot continue until its earlier deletes, or those of the previous compaction, are committed.
     Waits,
-    /// Reads that began before the compaction have to end first.
+    /// The compaction cannot continue until the reads that began before it have ended.
     Held,
     /// The compaction to this revision is complete, once the pending writes are committed.
     Done(i64),
@@ -80,7 +80,8 @@ enum Phase {
     Readers(u64),
     Index(Compaction),
     Scan,
-    /// The deletes that the scan has left, or all of them if there is no hash.
+    /// Deleting the dropped changes that were not deleted during the scan. If no hash is computed, these are all of
+    /// them.
     Delete,
 }
 
@@ -132,8 +133,8 @@ impl Writer {
             .is_some_and(|job| matches!(job.phase, Phase::Readers(_) | Phase::Index(_)))
     }
 
-    /// Ends a compaction's wait for older reads, if `is_too_much` returns true for the bytes that
-    /// were written meanwhile.
+    /// Stops a compaction from waiting for older reads, if `is_too_much` returns true for the number of bytes written
+    /// during the wait. The history that those reads need may then be removed.
     pub(crate) fn override_holds_if(&mut self, is_too_much: impl FnOnce(u64) -> bool) {
         if let Some(Job { at, phase: Phase::Readers(written), .. }) = self.state.jobs.front()
             && is_too_much(*written)

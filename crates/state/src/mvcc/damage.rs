@@ -28,8 +28,8 @@ pub fn read_status(error: &io::Error) -> Status {
     }
 }
 
-/// The versions that were damaged when the index was built, with their keys. Their leases are unknown. So are their
-/// create revisions and version numbers, unless another version of the key tells them.
+/// The versions that were damaged when the index was built, with their keys. Their leases are unknown. Their create
+/// revisions and version numbers are also unknown, unless they follow from another version of the key.
 #[derive(Debug, Default)]
 pub(crate) struct Unknown {
     has_any: AtomicBool,

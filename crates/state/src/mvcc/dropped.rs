@@ -8,10 +8,10 @@ use super::Revision;
 /// The number of main revisions whose dropped changes are sorted together.
 const STRETCH: i64 = 4096;
 
-/// A change that is dropped, and whether it is a tombstone.
+/// The revision of a change that a compaction removes, and whether the change is a tombstone.
 pub(super) type Change = (Revision, bool);
 
-/// Changes that are dropped.
+/// The changes that a compaction must delete from the database, grouped by ranges of `STRETCH` main revisions.
 #[derive(Debug, Default)]
 pub(super) struct Dropped {
     stretches: BTreeMap<i64, Stretch>,

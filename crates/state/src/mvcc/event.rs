@@ -10,7 +10,7 @@ use super::index::Version;
 
 /// The protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
-/// The fields of `mvccpb.Event`.
+/// Protobuf field numbers in `mvccpb.Event`: `TYPE` is `type`, `KV` is `kv`, and `PREV_KV` is `prev_kv`.
 const TYPE: u32 = 1;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
@@ -86,7 +86,8 @@ impl Event {
         Self { previous, ..Self::of(revision, encoded) }
     }
 
-    /// A change that is encoded already.
+    /// Creates an event from a change that is already encoded. The event has no previous version until `replacing` sets
+    /// one.
     pub(super) fn of(revision: Revision, encoded: Encoded) -> Self {
         let Encoded { kind, field, kv_len, key, chunk } = encoded;
         let kv_at = u8::try_from(field.len() - kv_len).expect("a head is a few bytes");
@@ -102,7 +103,7 @@ impl Event {
         Self { previous: previous.map(|version| version.modified), previous_len, ..self }
     }
 
-    /// The length of the field with a `prev_kv` of this length, or without one.
+    /// Returns the encoded length of this event in a watch response. `previous` is the length of its `prev_kv`, if any.
     pub(crate) fn len_with(&self, previous: Option<usize>) -> usize {
         let Some(previous) = previous else { return self.field.len() };
         let kind = wire::field_varint_len(TYPE, self.kind.number());
@@ -121,7 +122,7 @@ impl Event {
         self.field.slice(usize::from(self.kv_at)..)
     }
 
-    /// Encodes the field with this `KeyValue` as `prev_kv`.
+    /// Encodes this event as an `events` field of a watch response, with the `KeyValue` in `previous` as its `prev_kv`.
     pub(crate) fn encode_with(&self, previous: &[u8]) -> Bytes {
         let kv = self.kv();
         let rest = wire::field_bytes_len(PREV_KV, previous.len());

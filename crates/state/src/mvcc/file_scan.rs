@@ -21,7 +21,8 @@ use super::read::ReadError;
 use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
 
-/// Keys per pass. Their table takes 42 MiB, twice that with many deletions, and half as much again while it grows.
+/// The maximum number of keys that one pass over the file tracks. Their hash table takes 42 MiB, twice that with many
+/// deletions, and half as much again while it grows.
 pub const KEYS_PER_PASS: usize = (1 << 21) / 8 * 7;
 
 /// A `Stretch` holds at most this many changes per key of its capacity. Each change takes one bit.
@@ -109,7 +110,8 @@ impl std::hash::Hasher for IdentityHasher {
 
 type Table<V> = HashMap<Id, V, BuildHasherDefault<IdentityHasher>>;
 
-/// A value for the newest change of each key of one pass.
+/// A bounded table with one value per key, taken from the key's newest change. It holds only the keys whose hash is in
+/// the range of the current pass over the file.
 struct Newest<V> {
     of: Table<V>,
     room: usize,
@@ -160,7 +162,7 @@ impl<V> Newest<V> {
 /// Counts the keys that are alive.
 pub struct LiveKeys {
     now: Newest<()>,
-    /// The count of the earlier passes.
+    /// The number of live keys that the earlier passes over the file have found.
     counted: u64,
 }
 
@@ -180,7 +182,7 @@ impl LiveKeys {
         }
     }
 
-    /// After a pass over all changes: whether there has to be another one.
+    /// Adds the keys of the finished pass to the count. Returns whether another pass over all changes is needed.
     fn next_pass(&mut self) -> bool {
         self.counted += self.now.of.len() as u64;
         self.now.next_pass()
@@ -236,13 +238,14 @@ impl Stretch {
         self.strike(old);
     }
 
-    /// Adds a change that is not kept.
+    /// Counts one more row of the stretch, without marking the row as kept by the compaction.
     fn skip(&mut self) {
         self.rows += 1;
         self.kept.resize(self.rows.div_ceil(64), 0);
     }
 
-    /// Applies a later change, which may replace one in the stretch.
+    /// Handles a change that comes after the stretch. If the stretch has a change of the same key, that change is no
+    /// longer kept.
     fn pass(&mut self, row: &Row<'_>) {
         let old = self.newest.remove(&Id::of(row.kv.key));
         self.strike(old);

@@ -58,7 +58,7 @@ impl Hasher {
     ) {
         if revision.main > self.to
             || (revision.main <= self.compacted && !keeps())
-            // Old releases have dropped the tombstone at the compacted revision.
+            // Skip a tombstone at the compacted revision, as etcd does, because old releases of etcd have deleted it.
             || (tombstone && revision.main == self.compacted)
         {
             return;
@@ -90,7 +90,8 @@ struct KeptVersions {
 }
 
 impl KeptVersions {
-    /// If nothing is kept, etcd hashes everything.
+    /// Whether the version at `revision` counts as kept for the hash. If the compaction keeps no version at all, etcd
+    /// hashes every version, so this returns true.
     fn contains(&self, revision: Revision) -> bool {
         !self.any || self.revisions.binary_search(&revision).is_ok()
     }

@@ -71,7 +71,8 @@ impl Gather {
         Self { events: Vec::new(), bytes: 0, visited: 0, current: (from, 0), budget, paging }
     }
 
-    /// Called before each change: false if the budget is spent and its revision is not begun.
+    /// Counts a visit to a change with the main revision `main`. Returns false, without counting, if the change starts
+    /// a new revision and the budget is spent.
     fn visit(&mut self, main: i64) -> bool {
         if main != self.current.0 {
             if self.events.len() >= self.budget.events

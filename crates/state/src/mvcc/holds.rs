@@ -18,8 +18,8 @@ pub(super) struct Holds {
     floor: AtomicI64,
 }
 
-/// Keeps a revision readable until it is dropped. A snapshot from the leader or a lack of space overrides it, so the
-/// reader still checks [`Holds::is_intact`] after it has read.
+/// Keeps a revision readable until it is dropped. Installing a snapshot from the leader overrides a hold, and so does a
+/// lack of space, so the reader still checks [`Holds::is_intact`] after it has read.
 #[derive(Debug)]
 pub(super) struct Hold {
     holds: Arc<Holds>,

@@ -24,7 +24,7 @@ pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Meta key: the revision of the last compaction that is complete.
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
 
-/// Further results of opening a store.
+/// Data that is found while the store is opened, and that the caller needs to restore the leases.
 #[derive(Debug)]
 pub struct Loaded {
     /// Keys and the leases that they are attached to, in the order of keys. A lease may be gone by now.
@@ -146,7 +146,7 @@ impl Content {
         self.revision
     }
 
-    /// Keys and the leases that they are attached to: see [`Loaded::attachments`].
+    /// Takes the list of keys with the leases that they are attached to; see [`Loaded::attachments`].
     pub fn take_attachments(&mut self) -> Vec<(Bytes, i64)> {
         std::mem::take(&mut self.attachments)
     }

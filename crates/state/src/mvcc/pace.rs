@@ -8,17 +8,17 @@ use etch_mutant::mutant;
 const UNIT_BYTES: usize = 1 << 10;
 /// The units of work that a compaction owes for each unit that is written while it runs.
 const DEBT_FACTOR: usize = 4;
-/// The minimum and maximum number of bytes that a compaction step reads for the hash; its last
-/// value may exceed the limit. Steps grow when the compaction lags behind writes. Writes wait
-/// during a step.
+/// The minimum and maximum number of bytes that a compaction step reads for the hash; its last value may exceed the
+/// limit. Steps get larger when the compaction lags behind writes. Writes wait during a step.
 const STEP_BYTES: (usize, usize) = (1 << 20, 16 << 20);
-/// A batch of large values ends after this many bytes.
+/// A compaction's batch, which is the work between two pauses, ends after this many bytes of values even if it has not
+/// reached its limit of rows.
 const BATCH_BYTES: usize = 8 << 20;
 /// While this many deletes wait for a commit, a compaction does only the work needed to keep up
 /// with writes. Each delete may rewrite a leaf, and WAL syncs queue behind a large commit.
 const PENDING_DELETES_MAX: usize = 1000;
 
-/// An amount of work.
+/// An amount of compaction work, or of writes, in rows and bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Work {
     /// Keys of the index, or stored changes.
@@ -37,14 +37,14 @@ impl Work {
     }
 }
 
-/// Decides how much work the next step does.
+/// Decides how much work the next step of a compaction does, and when the compaction pauses.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// The units of work that the compaction must do to keep up with the writes made while it runs.
     debt: usize,
-    /// The work since the last pause.
+    /// The compaction work that was done since the last pause.
     batch: Work,
-    /// The deletes that no commit has taken yet.
+    /// The number of the compaction's deletes that are not yet part of a database commit.
     pub pending_deletes: usize,
 }
 
@@ -55,12 +55,14 @@ impl Pace {
         self.debt += DEBT_FACTOR * written.units();
     }
 
-    /// Clears the debt while no work is possible. Otherwise it would all be due in a few long steps.
+    /// Clears the compaction's debt and its current batch. Called when compactions end or have to wait, because the
+    /// debt from a wait would otherwise all be due in a few long steps.
     pub fn reset(&mut self) {
         (self.debt, self.batch) = (0, Work::default());
     }
 
-    /// The work of the next step, with batches of `limit` rows. `None` if it has to wait for a commit.
+    /// Returns how much work the next compaction step may do, given `limit` rows between two pauses. Returns `None` if
+    /// the compaction has to wait for a commit.
     pub fn allowance(&self, limit: usize) -> Option<Work> {
         // Do only a part of the work that is owed for writes, so that a step takes no longer than
         // the writes before it.

@@ -21,7 +21,8 @@ use super::write::WriteBatch;
 /// The maximum number of attempts of a read. A read that holds its revision against compaction
 /// restarts only after a snapshot from the leader or a lack of space.
 pub(super) const ATTEMPTS: usize = 3;
-/// The steps that a read may take in one go on an event loop: a few milliseconds.
+/// The maximum number of steps of a read on an event loop, which amounts to a few milliseconds. A longer read fails
+/// with `WouldBlock`.
 const INLINE_STEPS_MAX: usize = 128;
 
 /// Called between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
@@ -253,7 +254,8 @@ impl From<ReadError> for Status {
     }
 }
 
-/// The revision to read at.
+/// Returns the revision that a request for the revision `asked` reads: the current one if `asked` is 0 or less. Fails
+/// if the revision is compacted or in the future.
 pub(crate) fn resolve(view: &impl View, asked: i64) -> Result<i64, Error> {
     let current = view.revision();
     if asked > current {

@@ -20,7 +20,8 @@ const MORE: u32 = 3;
 const COUNT: u32 = 4;
 
 impl Item {
-    /// Checks the value against the length that was announced.
+    /// Fails if the stored `KeyValue` has another length than the index recorded, from which the response length was
+    /// computed.
     fn check(&self, kv: &[u8]) -> io::Result<()> {
         if kv.len() == self.size as usize {
             return Ok(());
@@ -31,9 +32,9 @@ impl Item {
 
 /// The unsent part of a range's response.
 pub(super) enum Body {
-    /// No key.
+    /// No key remains to be sent.
     Empty,
-    /// One version, found among the newest changes.
+    /// One encoded `KeyValue` that is already in memory.
     Recent(Bytes),
     /// One version, to be read from this B+tree snapshot.
     Tree(Tree, Item),
@@ -60,7 +61,8 @@ pub(super) struct Items {
     begun: Option<Bytes>,
 }
 
-/// Items in blocks, each of which is freed before the next is begun.
+/// An iterator over the versions of a range response. They are stored in blocks, so that memory is freed as they are
+/// sent.
 struct Blocks {
     block: std::vec::IntoIter<Item>,
     later: VecDeque<Vec<Item>>,

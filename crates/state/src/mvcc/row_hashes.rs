@@ -10,8 +10,9 @@ use super::tree::corrupt;
 use super::{KeyValue, Revision};
 
 impl Store {
-    /// Folds the keys that exist at a revision, each with the revision that wrote it and its hash. It reads the whole
-    /// index, and the values of the keys that have changed since: do not call it on an event loop.
+    /// Calls `add` on a copy of `start` for each key that exists at revision `at`, with the key, its mod revision and
+    /// its row hash, and returns the result. It reads the whole index, and the values of the keys that have changed
+    /// since `at`, so do not call it on an event loop.
     pub fn fold_row_hashes<T: Clone>(
         &self,
         at: i64,

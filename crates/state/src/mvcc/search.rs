@@ -17,16 +17,16 @@ use super::store::{Found, Store, WALK};
 use super::tree::Tree;
 use super::{Event, Paging};
 
-/// The result of a step.
+/// The result of one step of a range request.
 #[derive(Debug)]
 pub enum Searched {
     /// The search is complete, with this response.
     Found(RangeReply),
-    /// There is more to do.
+    /// The range request is not complete. `Search::resume` runs its next step.
     More(Box<Search>),
 }
 
-/// A request that takes more than one step.
+/// The state of a range request that takes more than one step.
 #[derive(Debug)]
 pub struct Search {
     request: RangeRequest,
@@ -35,7 +35,8 @@ pub struct Search {
     /// The maximum number of keys per step.
     step: usize,
     progress: Progress,
-    /// The number of this attempt.
+    /// How often this range request has been started, counting from 1. It restarts if its revision is removed
+    /// meanwhile.
     attempt: usize,
     _hold: Hold,
 }
@@ -128,10 +129,11 @@ impl Search {
 }
 
 impl Progress {
-    /// Takes a step. The last one returns the reply, which is valid only if its revision is still intact afterwards.
+    /// Runs one step of a range request. The last step returns the reply, which is valid only if the caller then finds
+    /// that no compaction has removed the revision that was read.
     ///
-    /// A change leaves the in-memory tail only after it is committed, so a version that is not in
-    /// the tail is in every later B+tree snapshot.
+    /// A change leaves the in-memory tail only after it is committed, so a version that is not in the tail is in every
+    /// later B+tree snapshot.
     fn step(&mut self, view: &Pinned<'_>, query: Query<'_>) -> io::Result<Option<RangeReply>> {
         let selection = &mut self.selection;
         let known = selection.items.len();

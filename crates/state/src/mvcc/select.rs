@@ -20,7 +20,7 @@ use super::reply::{field_head, field_len};
 use super::store::WALK;
 use super::value::KeyValue;
 
-/// A step that reads values visits fewer keys, by this factor.
+/// When a range is sorted by value, each step visits fewer keys by this factor, because it must also read their values.
 const VALUE_COST_FACTOR: usize = 20;
 
 /// A selected version: the revision under which it is stored, and its encoded length.
@@ -94,7 +94,7 @@ pub(super) fn passes(request: &RangeRequest, version: &Version) -> bool {
         && (request.min_create_revision == 0 || created >= request.min_create_revision)
 }
 
-/// True if keys come in the order in which the index has them.
+/// Whether a range request has no sort order, or asks for ascending order by key.
 pub fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::None as i32
         || (request.sort_target == SortTarget::Key as i32
@@ -128,11 +128,11 @@ struct Ranked {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Keys are collected.
+    /// The keys of the range are being collected from the index.
     Find,
     /// A second pass counts the keys beyond the limit.
     Count,
-    /// Sorted runs are merged.
+    /// The sorted lists of versions that the earlier steps produced are being merged into the response order.
     Merge,
     Done,
 }
@@ -146,9 +146,9 @@ pub(crate) struct Selection {
     pub revision: i64,
     /// The last key that was visited, where there is more to visit.
     after: Option<Vec<u8>>,
-    /// How many keys are expected.
+    /// The expected number of keys in the range, used only to preallocate memory. 0 if unknown.
     room: usize,
-    /// Keys that have passed the filters.
+    /// The number of visited keys that have passed the request's revision filters.
     passed: usize,
     /// For a custom order: the sorted run of each step, and the rank of each run's head.
     runs: Vec<std::vec::IntoIter<Ranked>>,
@@ -238,7 +238,7 @@ impl Selection {
         Ok(self.phase != Phase::Done)
     }
 
-    /// The capacity that a step needs, in keys.
+    /// Returns the number of keys for which to preallocate memory in a step that visits up to `step` keys.
     fn room(&self, step: usize) -> usize {
         self.room.saturating_sub(self.count as usize).min(step)
     }
@@ -374,7 +374,8 @@ impl Selection {
         }
     }
 
-    /// Moves the versions that come next to the answer.
+    /// Merges the next versions from the sorted runs into the response, at most `query.step` of them. Returns the next
+    /// phase.
     fn merge(&mut self, query: Query<'_>) -> Phase {
         let left = query.limit().min(self.passed) - self.kvs;
         let most = left.min(query.step);

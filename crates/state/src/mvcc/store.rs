@@ -21,8 +21,9 @@ pub(crate) const WALK: usize = 1000;
 
 /// The reading side of the multi-version store.
 ///
-/// A value is in the tail, in the newest root of the B+tree, or in both: a change is trimmed from the tail only
-/// when a root that has it is published. So a reader looks in the tail first, and takes its snapshot after.
+/// A value is in the tail (the recent changes in memory), in the newest committed version of the B+tree, or in both. A
+/// change is removed from the tail only after a B+tree version that has it is published. So a reader looks in the tail
+/// first, and takes its snapshot of the B+tree afterwards.
 pub struct Store {
     pub(super) index: RwLock<Index>,
     recent: RwLock<Recent>,
@@ -59,7 +60,7 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// A store over a backend, with an index that holds what the backend does.
+    /// Creates a store over `backend`. `index` must describe exactly the versions that `backend` has.
     pub(super) fn new(
         backend: Arc<dyn Backend>,
         index: Index,
@@ -106,7 +107,7 @@ impl Store {
     /// Records that the changes up to a main revision are in the published root of the B+tree.
     pub fn committed(&self, revision: i64) {
         let trimmed = self.recent_mut().tail.trim(revision);
-        // Freed after the lock is released.
+        // Free the removed changes only now, after the write lock is released.
         drop(trimmed);
     }
 
@@ -127,7 +128,8 @@ impl Store {
         self.recent.write().expect("a thread panicked with the tail locked")
     }
 
-    /// Where the bytes of a revision are.
+    /// Looks for the change with this revision among the recent changes in memory. If it is not there, returns a
+    /// snapshot of the B+tree to read it from.
     pub(super) fn find(&self, revision: Revision) -> Found {
         let recent = self.recent();
         match recent.tail.get(revision) {

@@ -45,7 +45,7 @@ pub struct RangeChunks {
     hold: Option<Hold>,
 }
 
-/// What is read for a chunk.
+/// The keys that were read for one chunk of a `RangeStream`, and where the stream continues.
 struct Content {
     selection: Selection,
     body: Bytes,
@@ -144,7 +144,7 @@ impl RangeChunks {
         Ok(Content { selection, body: body.freeze(), next, rest })
     }
 
-    /// Makes the chunk, and the request for the next one.
+    /// Builds the response chunk from the keys that were read, and updates the start key and limit for the next chunk.
     fn advance(&mut self, Content { selection, body, next, rest }: Content) -> Chunk {
         self.sent += selection.kvs as i64;
         let kvs = (selection.kvs, body.len());

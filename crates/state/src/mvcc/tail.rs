@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Event, Revision};
 
-/// Changes that readers find here before they look in the B+tree.
+/// The recent changes in memory, which may not be committed yet. Readers look here before they look in the B+tree.
 #[derive(Debug, Default)]
 pub struct Tail {
     events: VecDeque<Arc<Event>>,
@@ -40,7 +40,7 @@ impl Tail {
         self.events.drain(..count).collect()
     }
 
-    /// How many changes are here.
+    /// Returns the number of recent changes that are kept in memory.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.events.len()

@@ -33,7 +33,7 @@ impl LeaseHook for Leases {
     }
 }
 
-/// A small generator (xorshift): the tests bring their seeds.
+/// A small pseudo-random number generator (xorshift). Each test chooses its seed.
 pub(crate) struct Rng(pub u64);
 
 impl Rng {

@@ -55,7 +55,7 @@ impl Model {
         keys
     }
 
-    /// What a finished compaction leaves stored.
+    /// Returns the changes that the database should still contain once the compaction has finished.
     fn stored(&self) -> Vec<&Change> {
         let alive = self.alive(self.compacted);
         let stays = |change: &&Change| {
@@ -309,7 +309,8 @@ impl Run {
         }
     }
 
-    /// Ties may come in any order, so only the sort key is compared.
+    /// Compares the store's response to a random range request with the model's. Keys that tie in the sort order may
+    /// come in any order, so only their sort keys are compared.
     fn check_range(&mut self) {
         let request = self.request();
         let (mut reply, expected, revision) = self.search(&request);
@@ -645,7 +646,7 @@ fn a_stream_is_the_range_in_pieces() {
             headers += usize::from(chunk.header_revision.is_some());
             sizes.push(chunk.reply.kvs);
             merged.extend_from_slice(&chunk.reply.into_bytes().unwrap());
-            // What is written meanwhile is not seen.
+            // The stream must not show keys that are written after it has started.
             fill(&mut world, 650..660, b"later");
         }
         assert_eq!(headers, 1);

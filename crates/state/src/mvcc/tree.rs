@@ -10,7 +10,8 @@ use etch_mutant::mutant;
 use super::Revision;
 use super::revision::REVISION_LEN;
 
-/// Versions within this many revisions mostly share a branch, where a cursor is faster than a search.
+/// If the next revision to read is closer than this to the previous one, it is read with the cursor. Such revisions are
+/// mostly under the same B+tree branch, where a cursor is faster than a new search.
 const CURSOR_DISTANCE_MAX: u64 = 128;
 
 /// A callback for stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.

@@ -10,7 +10,7 @@ use etch_api::levels::Levels;
 /// The limit for the total length of the prefixes in a response.
 const PREFIX_BYTES_MAX: usize = 1 << 20;
 
-/// The sort key of groups.
+/// The measure by which groups of keys are ranked in a report of space usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     /// Bytes of all versions.

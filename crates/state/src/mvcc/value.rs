@@ -119,8 +119,8 @@ pub fn stored_tombstone(event: &[u8], modified: i64) -> &[u8] {
     &event[..event.len() - wire::field_varint_len(MODIFIED, modified as u64)]
 }
 
-/// Where the encodings of new versions are written: large chunks, handed out as shared slices, so that the tail,
-/// the watchers and the B+tree's batch keep the same bytes.
+/// An allocator for the encoded form of new versions. It hands out slices of large chunks, so that the store's recent
+/// changes, the watchers and the B+tree's batch share the same bytes.
 #[derive(Debug, Default)]
 pub(super) struct Arena {
     chunk: BytesMut,

@@ -31,11 +31,11 @@ pub trait LeaseHook {
     fn lease_of(&self, key: &[u8]) -> i64;
     /// Attaches a key. `lease` is not 0.
     fn attach(&mut self, lease: i64, key: &Bytes);
-    /// Detaches a key. `lease` is what [`LeaseHook::lease_of`] said.
+    /// Detaches a key from `lease`, which must be the lease that [`LeaseHook::lease_of`] returned for the key.
     fn detach(&mut self, lease: i64, key: &[u8]);
 }
 
-/// Writes on their way to the B+tree.
+/// A batch of writes that is ready to be committed to the B+tree.
 #[derive(Debug, Default)]
 pub struct Pending {
     /// The writes.
@@ -157,7 +157,7 @@ impl WriteBatch<'_> {
         self.store.stats().ranges.add(n);
     }
 
-    /// The cost of the batch so far: see [`work`].
+    /// Returns the cost of applying the batch so far, in the units of [`work`] (bytes copied, or their equivalent).
     pub(crate) fn work(&self) -> u64 {
         self.read_work.get() + self.events.len() as u64 * work::CHANGE
     }
@@ -281,8 +281,8 @@ impl WriteBatch<'_> {
         true
     }
 
-    /// Releases the index after each change of a large batch. The lock is not fair: it must be free
-    /// for a good part of the time, or readers would not get it.
+    /// Releases the index lock after each change once the batch is large. The lock is not fair, so it must be free much
+    /// of the time, or readers would not get it.
     fn admit_readers(&self) {
         const LOCKED_CHANGES_MAX: usize = 256;
         if self.events.len() >= LOCKED_CHANGES_MAX {
@@ -301,13 +301,15 @@ impl WriteBatch<'_> {
         self.events.push(Arc::new(Event::of(at, encoded).replacing(previous)));
     }
 
-    /// Stalls the entry, whose effect depends on something that cannot be read. No caller gets the returned error.
+    /// Records that the current log entry cannot be applied, because its effect depends on data that cannot be read.
+    /// Apply then stops before this entry. The returned error only aborts the request, and reaches no client.
     pub(crate) fn stall(&mut self, error: io::Error) -> Error {
         self.unreadable = Some(error);
         Error::Timeout
     }
 
-    /// Stalls the entry unless the keys of all leases are known.
+    /// Stops apply at the current log entry if a damaged version hides which lease a key is attached to. Does nothing
+    /// unless `must_be_exact` is set.
     pub(crate) fn require_leases(&mut self) -> Result<(), Error> {
         if !self.must_be_exact {
             return Ok(());

@@ -13,7 +13,7 @@ use etch_api::pb::etcdserverpb::{
 
 use crate::mvcc::{has_revision_filters, is_default_order};
 
-/// Checks a range request.
+/// Validates a range request: the key must not be empty, and the sort options must be known.
 pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -50,7 +50,8 @@ pub fn check_range_stream(request: &RangeRequest) -> Result<(), StreamRefusal> {
     Ok(())
 }
 
-/// Checks a put.
+/// Validates a put: the key must not be empty, and no value or lease may be given with `ignore_value` or
+/// `ignore_lease`.
 pub fn check_put(request: &PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -64,7 +65,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a delete.
+/// Validates a delete request: the key must not be empty.
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
@@ -72,7 +73,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a transaction: each operation, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_ops(request, max_ops)?;
-    // The number of operations is checked first, since it bounds this work.
+    // Look for duplicate writes only now, because the limit on the number of operations bounds the cost of this search.
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
     Ok(())
@@ -130,14 +131,15 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
-    /// Only one of the two branches will run, so that a key may be put in both.
+    /// Adds the writes of a nested transaction. Only one of its two branches will run, so a key may be put in both.
     fn nested(&mut self, request: &'a TxnRequest) -> Result<(), Error> {
         let yes = Self::of(&request.success)?;
         let no = Self::of(&request.failure)?;
         self.join(yes, no)
     }
 
-    /// A separate function, to keep the recursive stack frames small.
+    /// Adds the writes of the success branch (`yes`) and the failure branch (`no`) of a nested transaction. This is
+    /// separate from `nested` to keep the recursive stack frames small.
     #[inline(never)]
     fn join(&mut self, yes: Self, no: Self) -> Result<(), Error> {
         for key in &yes.puts {

@@ -17,11 +17,13 @@ use crate::mvcc::{
 /// the commit, and the key's history. Large deletes were measured at 490 bytes a key, and at 600 with watchers.
 pub const CHANGE_BYTES: usize = 600;
 
-/// Keys that one step of a search visits, and the steps for one request: about a millisecond in all.
+/// `STEP` is the number of keys that one step of an index search visits. `STEPS` is the maximum number of steps for
+/// estimating one request's memory, which take about a millisecond in all.
 const STEP: usize = 100;
 const STEPS: usize = 400;
 
-/// Memory per key found: in index order, and in a custom order.
+/// The bytes of memory that a range request needs for each key that it finds: `LISTED` if the keys are returned in
+/// index order, and `RANKED` if they must be sorted.
 const LISTED: u64 = 32;
 const RANKED: u64 = 160;
 /// The tag and length of a `KeyValue` in a response, at most.
@@ -103,7 +105,7 @@ impl Add for Estimate {
 
 struct Estimator<'s> {
     view: Pinned<'s>,
-    /// Steps of searches that are left.
+    /// The number of index search steps that the estimate of this request may still use.
     steps: usize,
 }
 
@@ -202,7 +204,8 @@ impl<'s> Estimator<'s> {
         Estimate { keys, response, sorted, lists, ..Estimate::default() }
     }
 
-    /// What a range selects, if the steps that are left are enough to find it.
+    /// Searches the index for the keys that a range request selects. Returns `None` if the remaining steps are not
+    /// enough, or if the search fails.
     fn search(
         &mut self,
         request: &RangeRequest,

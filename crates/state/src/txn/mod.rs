@@ -37,8 +37,8 @@ pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
 pub use inputs::Inputs;
 
-/// The stack size of threads that handle requests. A lower limit of nesting would refuse entries that etcd may have
-/// logged.
+/// The stack size of threads that handle requests. It must suffice for the most deeply nested transaction that etcd may
+/// have written to the log.
 ///
 /// Go allows 10,000 nested messages, so up to 5,000 nested transactions if `--max-txn-ops` permits. Decoding does not
 /// recurse (`etch_api::decode`), but checking, running and dropping do, and need 4 MiB. Unused stack costs no memory.
@@ -127,8 +127,8 @@ pub(crate) fn needs_previous(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease || request.prev_kv
 }
 
-/// Checks that a put's lease exists, and its key if the put keeps the value or lease. As in etcd, this counts as the
-/// range that finds the previous version.
+/// Checks that a put's lease exists, and that its key exists if `ignore_value` or `ignore_lease` is set. As in etcd,
+/// the lookup of the previous version counts as a range in the metrics.
 fn check_put_state(
     batch: &mut WriteBatch<'_>,
     leases: &dyn LeaseHook,

@@ -17,7 +17,8 @@ use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
 use crate::mvcc::History;
 
-/// The cost of a history read in a poll's budget, besides its events: a fixed part, and a part for each change visited.
+/// The costs that a read of history is charged against a poll's byte budget, in addition to its events: `READ_COST`
+/// once, and `VISIT_COST` for each change visited.
 const READ_COST: usize = 512;
 const VISIT_COST: usize = 48;
 /// The number of history reads that are cached for other watchers.
@@ -82,7 +83,7 @@ impl Hub {
 
 /// A watcher's state after a step through history.
 enum Step {
-    /// There is more to read.
+    /// The watcher has more history to read.
     Behind,
     /// The watcher has caught up, and gets further events from the queue.
     Synced,

@@ -55,7 +55,7 @@ pub struct EventReader {
     /// The events not encoded yet; `None` after `detach`.
     rest: Option<Deferred>,
     previous: Option<PreviousValues>,
-    /// What is encoded and not taken yet.
+    /// The bytes that are already encoded, but that `fill` has not appended to the output yet.
     begun: Bytes,
     remaining: usize,
 }

@@ -51,8 +51,8 @@ impl StreamState {
         Ok(())
     }
 
-    /// Moves whole revisions from the inbox to their subscriptions until they make up `limit` bytes of
-    /// messages; returns how many they make up.
+    /// Moves the events of whole revisions from the inbox to their subscriptions, until the responses for them would
+    /// take about `limit` bytes. Returns that estimated size.
     fn stage(&mut self, limit: usize, touched: &mut Vec<u32>) -> usize {
         let mut used = 0;
         while let Some(delivery) = self.inbox.last() {
@@ -139,7 +139,8 @@ impl StreamState {
         Ok(())
     }
 
-    /// The subscription to a range, made if there is none.
+    /// Returns the number of this stream's subscription to `range`. If there is none, creates one and registers it with
+    /// the hub.
     pub(super) fn subscribe(&mut self, range: &KeyRange) -> u32 {
         if let Some(&at) = self.by_range.get(range) {
             return at;
@@ -266,8 +267,10 @@ impl Events<'_> {
     }
 }
 
-/// The filtered events for the watchers of one shape, if there are any. They are encoded now if their memory fits into
-/// `eager_left`, which is reduced by that memory. `None` means that the stream never defers.
+/// Builds the events of a response for watchers with the same filters and options (`shape`). Returns `None` if no event
+/// passes the filters. The events are encoded now if their memory fits into `eager_left`, which is reduced by that
+/// memory. Otherwise a large response is encoded only while it is sent. If `eager_left` is `None`, the events are
+/// always encoded now.
 pub(super) fn batch(
     events: Events<'_>,
     shape: Shape,

@@ -194,7 +194,8 @@ impl Hub {
 }
 
 impl Inner {
-    /// Stages the event for all who watch its key.
+    /// Adds the event to the staged events of each stream that watches its key. `flush` moves them into the streams'
+    /// queues.
     fn route(&mut self, event: &Arc<Event>) {
         let mut stage = |to: &Subscriber| {
             let slot = self.slots[to.slot as usize].as_mut().expect("a subscriber has a slot");
@@ -261,7 +262,7 @@ impl Inner {
     }
 }
 
-/// Marks a stream as ready, and adds its doorbell to `bells` if it must be rung.
+/// Adds a stream to the ready list of its network thread. If that thread must be woken, adds its doorbell to `bells`.
 fn note(queue: &Queue, bells: &mut Vec<Arc<Doorbell>>) {
     if queue.doorbell.note(queue.token) {
         bells.push(Arc::clone(&queue.doorbell));

@@ -65,7 +65,7 @@ pub struct OutMessage {
     pub revision: i64,
     /// The watcher; -1 for the whole stream.
     pub watch_id: i64,
-    /// Says that the watcher was created.
+    /// Whether this response confirms a create request. If `canceled` is also set, the request was refused.
     pub created: bool,
     /// Whether the watcher was canceled.
     pub canceled: bool,

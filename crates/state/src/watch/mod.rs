@@ -72,7 +72,7 @@ pub enum HistoryError {
     Io(io::Error),
 }
 
-/// Where a watcher that is behind finds what it missed: `mvcc::Store`.
+/// The source from which a watcher that is behind reads past events. `mvcc::Store` implements it.
 pub trait HistorySource {
     /// The revision that the store has published.
     fn revision(&self) -> i64;

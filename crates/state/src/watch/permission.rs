@@ -8,8 +8,8 @@ use super::stream::NO_WATCHER;
 use super::{HistorySource, OutMessage, StreamState};
 
 impl StreamState {
-    /// Cancels the watchers that have lost their permission, and drops their unsent events in `out`, which may be newer
-    /// than the change.
+    /// Cancels the watchers that have lost their permission, and drops their unsent events in `out`, because these
+    /// events may be newer than the loss of the permission.
     pub fn recheck(
         &mut self,
         mut may: impl FnMut(&KeyRange) -> Result<(), Error>,

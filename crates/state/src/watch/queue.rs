@@ -89,7 +89,7 @@ impl Doorbell {
 pub(super) struct QueueBound {
     pub events: usize,
     pub bytes: usize,
-    /// See [`CHUNKS`].
+    /// The maximum number of the store's memory chunks that the queued events may keep alive; see [`CHUNKS`].
     pub chunks: usize,
 }
 
@@ -114,7 +114,8 @@ struct Inner {
     bytes: usize,
     /// The number of arena chunks that the queued events keep alive.
     chunks: usize,
-    /// At most one gap for each subscription.
+    /// The subscriptions whose events were dropped, each with its first dropped revision. A subscription is listed at
+    /// most once.
     gaps: Vec<Gap>,
     /// The network thread was notified, and has not polled yet.
     signalled: bool,
@@ -125,7 +126,8 @@ impl Inner {
     fn has_room(&self, batch: &Staged, bytes: usize, bound: QueueBound) -> bool {
         self.entries.len() + batch.deliveries.len() <= bound.events
             && self.bytes + bytes <= bound.bytes
-            // The chunks of this batch do not count yet: the store still has them.
+            // The memory chunks of this batch do not count against the bound yet, because the store still keeps them
+            // alive.
             && self.chunks < bound.chunks
     }
 }
@@ -142,7 +144,7 @@ pub(super) struct Queue {
 pub(super) struct Appended {
     /// The number of events that were queued.
     pub events: usize,
-    /// The stream must be marked as ready at its doorbell.
+    /// Whether the caller must mark the stream as ready, so that its network thread polls it.
     pub signal: bool,
 }
 
@@ -201,7 +203,8 @@ impl Queue {
 pub(super) struct Staged {
     pub deliveries: Vec<Delivery>,
     gaps: Vec<Gap>,
-    /// For each subscription number, whether the subscription exists and has no gap.
+    /// For each subscription number, whether the subscription still gets events: it exists, and none of its events was
+    /// dropped.
     pub is_live: Vec<bool>,
 }
 
@@ -251,7 +254,8 @@ impl Staged {
         }
     }
 
-    /// Gives a subscription a gap, unless it already has a gap.
+    /// Stops queueing events for a subscription, and records that its watchers must read history from revision `from`.
+    /// Does nothing if the subscription is already stopped.
     pub(super) fn add_gap(&mut self, subscription: u32, from: i64) {
         if mem::take(&mut self.is_live[subscription as usize]) {
             self.gaps.push(Gap { subscription, from });
@@ -259,7 +263,7 @@ impl Staged {
     }
 }
 
-/// Ignores poisoning: writers only move complete values, so the data stays consistent.
+/// Locks a mutex and ignores poisoning. Writers only move complete values, so the data stays consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

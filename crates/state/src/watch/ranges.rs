@@ -6,12 +6,12 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use etch_api::KeyRange;
 
-/// No node.
+/// The index that stands for a missing child, or for an empty tree.
 const NIL: u32 = u32::MAX;
 
 struct Node<V> {
     start: Bytes,
-    /// `None` is after every key.
+    /// The exclusive end of the key range, or `None` if the range has no upper bound.
     end: Option<Bytes>,
     value: V,
     left: u32,

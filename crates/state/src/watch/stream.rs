@@ -31,7 +31,8 @@ pub struct StreamConfig {
     pub queue_bytes: usize,
     /// The limits of one read of history.
     pub history: Budget,
-    /// Where responses are cut for watchers that want fragments: `max-request-bytes` + 512 KiB.
+    /// The size in bytes at which responses are split for watchers that asked for fragments: `--max-request-bytes` plus
+    /// 512 KiB.
     pub fragment_limit: usize,
     /// The length of a response header, with its tag and length.
     pub header_len: usize,
@@ -52,7 +53,7 @@ impl Default for StreamConfig {
     }
 }
 
-/// A watcher's filters and `prev_kv` option. Watchers with the same shape share encoded events.
+/// A watcher's filters and its `prev_kv` and `fragment` options. Watchers with the same shape share encoded events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     no_put: bool,
@@ -99,12 +100,12 @@ pub(super) struct Watcher {
     pub progress: Option<bool>,
 }
 
-/// One range of this stream that the hub knows, and the synced watchers on it.
+/// A key range that this stream has registered with the hub, and the watchers that get live events through it.
 pub(super) struct Subscription {
     pub range: KeyRange,
     /// The hub sends events from this revision on.
     pub since: i64,
-    /// The watchers, grouped by shape.
+    /// The watchers of this subscription, grouped by their filters and options.
     pub members: Vec<(Shape, Vec<u32>)>,
     pub count: usize,
     /// Events taken from the queue and not yet made into messages.
@@ -138,7 +139,7 @@ pub struct StreamState {
     /// The subscriptions whose events were not all queued. They fall back to history once the inbox
     /// is empty.
     pub(super) gaps: Vec<Gap>,
-    /// The last revision that left the inbox.
+    /// The revision of the last event that was taken from `inbox` for delivery.
     pub(super) delivered: i64,
     /// Whether building responses failed in the last poll, so that subscriptions still have unsent
     /// events.
@@ -309,7 +310,8 @@ impl StreamState {
         self.due.extend(quiet);
     }
 
-    /// When [`tick`](Self::tick) has something to do, if some watcher wants periodic progress.
+    /// Returns the time at which [`tick`](Self::tick) should be called next, or `None` if no watcher wants periodic
+    /// progress notifications.
     pub fn next_tick(&self) -> Option<u64> {
         (self.notifying > 0).then_some(self.next_tick)
     }
@@ -395,8 +397,8 @@ impl StreamState {
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
             self.inbox.reverse();
             if self.inbox.is_empty() && self.gaps.is_empty() {
-                // The hub queues a whole batch before it raises its revision, so `delivered` can be
-                // ahead of `horizon` and is complete.
+                // The hub queues a whole batch before it raises its revision, so `delivered` can be ahead of `horizon`.
+                // All events up to `delivered` have been sent too.
                 return Ok(Some(horizon.max(self.delivered)));
             }
         }

@@ -53,7 +53,8 @@ impl CatchUpQueue {
         !self.waiting.is_empty()
     }
 
-    /// Begins a round that may cost `slice`, and returns the streams that the caller must wake.
+    /// Begins a round of the event loop in which reads of history may cost `slice` in total. Returns the streams that
+    /// the caller must wake.
     pub fn begin_round(&mut self, slice: u64) -> Vec<u64> {
         self.slice = slice;
         self.spent = 0;

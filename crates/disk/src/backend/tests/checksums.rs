@@ -262,7 +262,7 @@ fn a_flipped_bit_in_a_leaf_costs_at_most_its_row_and_gives_no_wrong_row() {
     let bytes = sample.bytes();
     let start = sample.place_of(4) / PAGE * PAGE;
     let intact = salvaged(&sample);
-    // A damaged page header or end mark loses all rows.
+    // Skip the page header and the magic bytes at the end of the page, because damage there loses all rows of the leaf.
     for at in (start + 16..start + PAGE - 4).step_by(3) {
         sample.write(at, &[bytes[at] ^ 2]);
         let seen = salvaged(&sample);

@@ -57,7 +57,7 @@ impl CrashDecider {
         }
     }
 
-    /// Whether a change survives.
+    /// Decides whether the next unsynced change survives the crash.
     pub fn keeps(&mut self) -> bool {
         self.pick(2) == 1
     }
@@ -67,7 +67,7 @@ impl CrashDecider {
         self.how == Crash::KeepAll
     }
 
-    /// splitmix64.
+    /// Returns the next pseudo-random number, using the SplitMix64 algorithm.
     fn random(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.state;

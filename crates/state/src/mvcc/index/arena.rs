@@ -1,12 +1,12 @@
 //! An arena: nodes and histories refer to each other by numbers of four bytes.
 
-/// Slots of one chunk; chunks never move, so that growing never copies what is there.
+/// The number of slots in one chunk of the arena. The arena grows by adding chunks, so full chunks are never copied.
 const CHUNK: usize = 1024;
 
 /// The null index.
 pub(super) const NONE: u32 = u32::MAX;
 
-/// Slots with numbers; a freed number is used again.
+/// A collection of values that are addressed by `u32` slot numbers. Freed slots are reused.
 #[derive(Debug)]
 pub(super) struct Arena<T> {
     chunks: Vec<Vec<T>>,

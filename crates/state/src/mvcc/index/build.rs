@@ -5,10 +5,11 @@ use super::Index;
 use super::log::Log;
 use super::types::Restored;
 
-/// The maximum numbers of changes and of key bytes that are sorted in one batch.
+/// The limits of one batch that is sorted by key: `GATHER` changes, and `GATHER_TEXT` bytes of keys.
 const GATHER: usize = 1 << 17;
 const GATHER_TEXT: usize = 16 << 20;
-/// Runs with a common prefix up to this length are sorted by comparing whole keys.
+/// Groups of at most this many changes are sorted by comparing the rest of their keys, instead of eight bytes at a
+/// time.
 const SHORT_RUN: usize = 12;
 
 /// Builds an index from the changes of a backend.

@@ -57,7 +57,8 @@ impl Index {
             if !key.is_empty() {
                 found.changes.extend(changes.into_iter().map(|change| (change, key.clone())));
             }
-            // This bounds the memory, and narrows the span for the remaining keys.
+            // Trim the list to the oldest changes from time to time. This bounds its memory, and narrows the span of
+            // revisions to search for the remaining keys.
             if found.changes.len() / 2 >= kept {
                 found.keep_oldest(changes_max);
                 kept = found.changes.len();

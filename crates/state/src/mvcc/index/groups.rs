@@ -34,7 +34,8 @@ pub struct Groups {
     base: usize,
     /// The keys not visited yet.
     range: KeyRange,
-    /// Groups of keys with fewer levels, each inside the one before it.
+    /// The groups of leftover keys (see `Group::is_rest`) that may still get more keys. Each group's prefix extends the
+    /// prefix of the group before it.
     open: Vec<Group>,
 }
 
@@ -44,7 +45,7 @@ impl Groups {
         Self { levels, base: prefix.len(), range: KeyRange::prefix(prefix), open: Vec::new() }
     }
 
-    /// Sets the first key that is still to be seen; false if there can be none.
+    /// Makes the pass continue at `key`. Returns false if no key of the range can remain.
     fn resume_from(&mut self, key: Bytes) -> bool {
         self.range = match &self.range {
             KeyRange::HalfOpen(_, end) => KeyRange::HalfOpen(key, end.clone()),
@@ -86,7 +87,8 @@ impl Index {
         }
     }
 
-    /// Continues a pass, at the cost of about `budget` keys. True if it is done.
+    /// Continues summing the space used by each group of keys, and calls `name` with each complete group. Does about as
+    /// much work as visiting `budget` keys. Returns true when all groups are reported.
     pub fn groups_step(
         &self,
         pass: &mut Groups,

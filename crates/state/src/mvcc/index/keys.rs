@@ -30,7 +30,8 @@ pub(super) fn shared(a: &[u8], b: &[u8]) -> usize {
     words + a[words..].iter().zip(&b[words..]).take_while(|(a, b)| a == b).count()
 }
 
-/// The first four bytes as a number; a missing byte counts as zero, so equal heads decide nothing.
+/// Returns the first four bytes of a key suffix as a big-endian number, padded with zeros. If two such numbers are
+/// equal, the suffixes must be compared in full.
 fn head(rest: &[u8]) -> u32 {
     match rest.first_chunk() {
         Some(bytes) => u32::from_be_bytes(*bytes),
@@ -93,7 +94,7 @@ impl Keys {
         prefetch(&self.text[..self.text.len().min(TEXT_AHEAD)]);
     }
 
-    /// Where the key is, or where it would be.
+    /// Searches the node for a key. Returns `Ok` with its position, or `Err` with the position at which to insert it.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
         self.prefetch();
         let prefix = self.prefix();

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::range::Span;
 
-/// Entries and bytes of keys after which a chunk is closed.
+/// The limits of one chunk of the log: `CHUNK_ENTRIES` entries, and `CHUNK_TEXT` bytes of keys.
 const CHUNK_ENTRIES: usize = 1024;
 const CHUNK_TEXT: usize = 64 << 10;
 /// Chunks that are kept: about 65 000 entries, or 4 MiB of keys.
@@ -73,7 +73,8 @@ impl Log {
         }
     }
 
-    /// Creations minus deletions in a span after a main revision. `None` if the log does not reach back so far.
+    /// Returns the number of keys in `span` that were created after the revision `main`, minus the number that were
+    /// deleted. Returns `None` if the log does not reach back to that revision.
     pub fn net_created_after(&self, main: i64, span: &Span<'_>) -> Option<i64> {
         if main < self.complete_after {
             return None;

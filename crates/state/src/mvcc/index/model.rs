@@ -197,7 +197,8 @@ impl Index {
         done
     }
 
-    /// The revisions that a compaction at `revision` would leave and that are not tombstones.
+    /// Calls `f` with each put that etcd's hashes count as kept by a compaction at `revision`, like the real
+    /// `Index::keep`.
     pub fn keep(
         &self,
         revision: i64,

@@ -260,7 +260,8 @@ impl Record {
         }
     }
 
-    /// Drops what no read at or above `at` sees. False if nothing is left of the key.
+    /// Removes the changes of this key that a compaction at revision `at` does not keep, and appends them to `dropped`.
+    /// Returns false if no change of the key remains.
     pub fn compact(
         &mut self,
         at: i64,

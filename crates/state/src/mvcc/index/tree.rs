@@ -18,7 +18,7 @@ const MERGE_THRESHOLD: usize = 16;
 /// A node with more key bytes than this counts as full, which bounds the bytes that an insertion
 /// moves.
 const TEXT_BYTES_MAX: usize = 16 << 10;
-/// A node always has room for this number of keys, however long.
+/// A node with at most this many entries is never split, however long its keys are.
 const SPLIT_THRESHOLD: usize = 8;
 /// A bound on the tree's height. It cannot be reached, because a split node has at least four
 /// children.
@@ -89,7 +89,8 @@ impl Leaf {
         self.records.iter().map(|record| record.usage(histories)).sum()
     }
 
-    /// The keys from `at` on, in a leaf of their own that is chained behind this one.
+    /// Removes the keys from position `at` on, and returns them as a new leaf. The caller links this leaf to the new
+    /// one.
     fn split_off(&mut self, at: usize) -> Self {
         let keys = self.keys.split_off(at);
         let records = self.records.split_off(at);
@@ -99,7 +100,8 @@ impl Leaf {
 }
 
 impl Inner {
-    /// The children from `at` on, and the separator before them.
+    /// Removes the children from position `at` on. Returns the separator key before them, and a new node that holds
+    /// them.
     fn split_off(&mut self, at: usize) -> (Vec<u8>, Self) {
         let keys = self.keys.split_off(at);
         let separator = self.keys.key(at - 1);

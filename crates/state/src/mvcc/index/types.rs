@@ -77,14 +77,14 @@ impl Longest {
     }
 }
 
-/// How a pass over keys ended.
+/// The reason why a walk over the keys of the index ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Walked {
     /// Every key was seen.
     End,
     /// The visitor stopped the walk.
     Stopped,
-    /// The budget is spent: go on after this key.
+    /// The walk has visited as many keys as its budget allows. The next walk should continue after this key.
     More(Vec<u8>),
 }
 

@@ -92,7 +92,7 @@ impl Sums {
         Usage { keys: self.keys[i], live_bytes, versions, bytes }
     }
 
-    /// Fetches what [`Sums::change`] writes.
+    /// Prefetches the sums of child `i` into the CPU cache, before [`Sums::change`] updates them.
     pub fn prefetch(&self, i: usize) {
         prefetch(&self.keys[i..=i]);
         prefetch(&self.rest[i..=i]);

@@ -12,9 +12,10 @@ use super::tree::Leaf;
 use super::types::{Version, Walked};
 use crate::mvcc::Revision;
 
-/// Scanning this number of log entries costs about as much as walking one key.
+/// Scanning this number of entries of the log of key creations and deletions costs about as much as walking one key.
 const LOG_ENTRIES_PER_KEY: u64 = 4;
-/// Up to this number of log entries, a scan of the log is always preferred to a walk.
+/// To count keys at an older revision, scanning up to this many entries of the log of key creations and deletions is
+/// always preferred to walking the key range.
 const FEW_LOG_ENTRIES: u64 = 256;
 
 impl Index {
@@ -76,8 +77,9 @@ impl Index {
         Some(less(self.live_in(&span), is_created))
     }
 
-    /// Lists the puts up to `at` that a compaction there keeps. A tombstone at `at` is kept too, but not listed, since
-    /// hashes do not count it.
+    /// Calls `name` with each put, at or before revision `at`, that etcd's hashes count as kept by a compaction at
+    /// `at`. Tombstones are not listed. A put is also not listed if the transaction at `at` deleted and rewrote its
+    /// key.
     pub fn keep(
         &self,
         at: i64,

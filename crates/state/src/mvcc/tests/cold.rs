@@ -9,7 +9,7 @@ use super::*;
 
 const KEYS: u64 = 3000;
 
-/// Each key is written `rounds` times, in an order that is not that of the keys.
+/// Creates a store in which each key is written `rounds` times, in an order that differs from the key order.
 fn filled(rounds: u64) -> World {
     let mut world = World::new();
     let mut batch = world.writer.begin();

@@ -55,7 +55,7 @@ fn a_reader_that_stops_does_not_make_the_file_grow() {
     assert!(let_go * 4 < held, "{let_go} bytes, and {held} if the root were held");
 }
 
-/// Without a compaction everything is in the newest root: nothing is copied.
+/// Without a compaction, a paused range response can continue from the newest B+tree snapshot, and copies no value.
 #[test]
 fn an_answer_goes_on_from_the_newest_root() {
     let mut world = World::new();

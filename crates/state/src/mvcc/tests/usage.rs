@@ -95,7 +95,7 @@ fn compare(world: &World, rng: &mut Rng) {
     }
 }
 
-/// A member that is killed loses what is not committed, and compactions are cut short.
+/// Checks the index's usage sums across simulated kills, which lose uncommitted writes and interrupt compactions.
 #[test]
 fn what_keys_take_is_what_a_scan_finds_after_a_million_changes_and_kills() {
     let mut world = World::new();

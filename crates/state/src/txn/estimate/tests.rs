@@ -46,7 +46,7 @@ fn no_response_is_larger_than_its_estimate() {
             keys_only: pick(2) == 1,
             ..all()
         };
-        // Without the fields `more` and `count`.
+        // Subtract the bytes of the fields `more` and `count`, which the estimate does not include.
         let len = world.store.range(&request).unwrap().encoded_len().saturating_sub(5) as u64;
         let rough = Estimate::of_range(&world.store, &request, |_| true);
         let close = Estimate::of_range(&world.store, &request, |_| false);

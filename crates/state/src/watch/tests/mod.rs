@@ -166,7 +166,7 @@ fn compacted_history_ends_the_watcher_and_its_cancel_is_still_answered() {
     assert_eq!(all.len(), 1);
     assert!(all[0].canceled);
     assert_eq!(all[0].compact_revision, 0);
-    // Exactly the compacted revision is still there.
+    // A watch can start at exactly the compacted revision.
     b.stream.create(&WatchCreateRequest { start_revision: 4, ..watch("a", "") }, Ok(()), &b.world);
     assert_eq!(revisions(&b.poll()[1]), [4, 5]);
 }
@@ -306,7 +306,7 @@ fn a_full_queue_sends_its_watchers_to_history_without_a_gap() {
 fn rare_events_that_wait_keep_few_chunks_alive() {
     let mut b = Bench::new(StreamConfig::default());
     b.create(watch("a", ""));
-    // Twice, since sent events no longer count against the bound.
+    // Run twice, to check that events that were sent no longer count against the queue's bound.
     for _ in 0..2 {
         let first = b.world.revision() + 1;
         for _ in 0..2 * CHUNKS {

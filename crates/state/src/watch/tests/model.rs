@@ -245,7 +245,7 @@ impl Model {
                 self.world.compact(revision);
             }
             23 => {
-                // A snapshot: what was published before it never reaches the hub.
+                // Simulate the installation of a snapshot: the events of the revisions before it never reach the hub.
                 for _ in 0..5 {
                     transact(&mut self.rng, &mut self.world);
                 }

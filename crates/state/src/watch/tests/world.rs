@@ -54,7 +54,7 @@ pub(super) struct World {
     compacted: i64,
     live: BTreeMap<String, (Revision, mvccpb::KeyValue)>,
     values: BTreeMap<Revision, mvccpb::KeyValue>,
-    /// A bit for each of the next reads, from the lowest: whether the disk refuses it.
+    /// A bit mask for injected read errors. Each read consumes the lowest bit, and fails if that bit is set.
     pub failures: Cell<u32>,
     /// The arena chunk number that new events get.
     pub chunk: u32,
