@@ -18,8 +18,9 @@ use rustls::ClientConfig;
 
 use crate::refusal::Refusal;
 
-/// The base timeout of a PUT. Other requests may receive megabytes, and use `RECEIVE_TIMEOUT`.
+/// The timeout of a PUT, to which time for the size of its body is added.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of all requests other than PUT, whose responses may have megabytes.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The slowest upload that does not time out.
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;

@@ -21,9 +21,9 @@ use crate::bucket::Bucket;
 use crate::refusal::Refusal;
 use crate::retry::Retry;
 
-/// The minimum part size and the maximum number of parts of a multipart upload. S3 allows 10,000
-/// parts.
+/// The minimum size of a part of a multipart upload.
 const PART_BYTES_MIN: u64 = 8 << 20;
+/// The maximum number of parts of a multipart upload. S3 allows 10,000 parts.
 const PARTS_MAX: u64 = 9000;
 /// A download fetches this many ranges of `RANGE_BYTES` concurrently.
 const RANGES: u64 = 4;
@@ -93,7 +93,8 @@ impl S3 {
     }
 }
 
-/// A setting that only some stores need.
+/// An S3 client setting that only some object stores need. It is switched on when `is_needed`
+/// recognizes the error of a request.
 struct Fallback {
     key: Key,
     value: &'static str,

@@ -86,7 +86,8 @@ impl Archive {
         uploaded.map(|()| (manifest, size)).map_err(Error::store)
     }
 
-    /// Writes the database of a base to the workspace's file.
+    /// Downloads the database of a base snapshot into the file that `to` names. The file is deleted
+    /// when the returned value is dropped.
     pub(crate) fn download_base(
         &self,
         timeline: &Timeline,

@@ -23,7 +23,7 @@ pub struct Archive {
 
 /// The objects in a timeline's `base` directory, by kind. Each list is sorted oldest first.
 pub(crate) struct BaseNames {
-    /// The bases that have a manifest.
+    /// The base snapshots that are complete, which means that their manifest has been written.
     pub complete: Vec<Base>,
     pub databases: Vec<Base>,
     /// The bases that have a pruning marker. See [`Timeline::floor`].
@@ -81,7 +81,7 @@ impl Archive {
         Self { store, codec }
     }
 
-    /// The bases of a timeline, oldest first.
+    /// Lists the complete base snapshots of a timeline, oldest first.
     pub fn bases(&self, timeline: &Timeline) -> Result<Vec<Base>, Error> {
         Ok(self.base_names(timeline)?.complete)
     }
@@ -123,7 +123,7 @@ impl Archive {
         Ok((trials.filter(|trial| trial.timeline == timeline.id).collect(), denial))
     }
 
-    /// Finds the end of a timeline.
+    /// Returns the position of the last log entry that is archived in `timeline`.
     pub fn end(&self, timeline: &Timeline) -> Result<End, Error> {
         let newest = self.bases(timeline)?.pop();
         let end = self.end_after(timeline, newest);

@@ -59,8 +59,9 @@ pub(crate) struct Period {
     pub last: u64,
     /// The times that the wall clock may have shown during the period.
     pub times: std::ops::RangeInclusive<u64>,
-    /// The sums of the clock jumps before and after the period. A sum is 0 if its jumps cancel out.
+    /// The sum of the wall-clock jumps before the period, or 0 if those jumps cancel out.
     pub earlier_ms: i64,
+    /// The sum of the wall-clock jumps after the period, or 0 if those jumps cancel out.
     pub later_ms: i64,
     /// The largest backward step of the timestamps, at either end of the period, that `earlier_ms`
     /// and `later_ms` do not include.

@@ -81,7 +81,8 @@ impl Codec {
         out.into()
     }
 
-    /// Encrypts the frames that `write` writes.
+    /// Calls `write` with a writer that encrypts its input into `out`. Without a key, `write` gets
+    /// `out` itself.
     pub(crate) fn encrypt(
         &self,
         out: &mut dyn Write,

@@ -49,7 +49,8 @@ impl Error {
         move |error| Self::Local(format!("{}: {error}", path.display()))
     }
 
-    /// Converts the error of a check of the [`Member`](crate::Member).
+    /// Wraps an error from a check of the local [`Member`](crate::Member), such as damaged data or
+    /// a full disk, as `Error::Local`.
     pub(crate) fn of_member(error: anyhow::Error) -> Self {
         Self::Local(error.to_string())
     }

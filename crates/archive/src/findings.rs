@@ -76,7 +76,8 @@ impl Findings {
         self.suspect.contains(base) || Some(*base) > self.good && is_likely
     }
 
-    /// Whether a base is neither suspect nor known to be damaged.
+    /// Whether a restore can start from the snapshot `base`: it is not suspected to differ from the
+    /// log replay, and is not known to be damaged or lost.
     pub fn is_usable(&self, base: &Base) -> bool {
         !self.is_suspect(base) && !self.damaged.contains(base) && !self.lost.contains(base)
     }

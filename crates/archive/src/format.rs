@@ -230,9 +230,12 @@ pub(crate) struct Manifest {
     pub segment: u64,
     /// [`Header::log_bytes`] of the segment that `segment` names.
     pub log_bytes: u64,
-    /// This field and the next two are the member's settings that affect how entries are applied.
+    /// The member's minimum lease TTL. A replay needs this setting to apply entries as the member
+    /// did.
     pub min_lease_ttl: i64,
+    /// Whether the member stores lease checkpoints, which a replay must do likewise.
     pub persist_checkpoints: bool,
+    /// The member's limit on the number of learners, which a replay must enforce likewise.
     pub max_learners: usize,
     /// Whether the member's data had been compared with another voter's and found equal.
     #[serde(default)]

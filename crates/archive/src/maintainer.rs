@@ -28,8 +28,10 @@ const PRUNE_INTERVAL_MS: u64 = 3_600_000;
 /// A failed trial restore is retried on a new base after the verify interval divided by this
 /// number.
 const RETRIES_PER_INTERVAL: u64 = 24;
-/// The minimum and maximum backoff after a failure. Each attempt may copy the whole database.
+/// The backoff after the first failure of a base snapshot, a trial restore or pruning.
 const BACKOFF_MIN_MS: u64 = 2000;
+/// The longest backoff after repeated failures. It is long because each attempt may copy the whole
+/// database.
 const BACKOFF_MAX_MS: u64 = 1_800_000;
 const PAUSE_MS: u64 = 500;
 

@@ -17,7 +17,8 @@ use crate::{Base, End, Error, Mark, Timeline, Trial};
 
 /// How often the maintainer lists the bases and trial results again while no work seems due.
 pub(crate) const RELIST_MS: u64 = 600_000;
-/// The maximum number of marks waiting for upload. At the limit, every second mark is dropped.
+/// The maximum number of marks (timestamped log positions) that wait for upload. At the limit,
+/// every second mark is dropped.
 const MARKS_MAX: usize = 1 << 16;
 /// If more than this time passes between two calls of `Shared::mark`, the process is assumed to
 /// have been suspended.
@@ -160,7 +161,8 @@ pub struct Figures {
     pub last_failure_ms: u64,
     /// The time of the oldest base from which the timeline can be replayed.
     pub oldest_ms: u64,
-    /// The number of timelines that are neither the member's nor its ancestors.
+    /// The number of timelines that make a restore of `latest` ambiguous: unrelated or unreadable
+    /// timelines, and ancestors whose cluster kept writing after a restore.
     pub foreign_timelines: usize,
     /// The number of bases, newer than the last verified base, that restores skip as suspect.
     pub suspect_bases: usize,
@@ -207,7 +209,7 @@ pub(crate) struct Inner {
     /// The [offset](Reading::offset_ms) of this member's clock when its timestamps last matched
     /// those in the archive.
     pub offset_ms: Option<i64>,
-    /// The index of the newest mark.
+    /// The highest applied index that has been timestamped.
     marked: u64,
     /// The index up to which timestamps may be too late. See
     /// [`Header::untimed`](crate::format::Header::untimed).
@@ -253,7 +255,8 @@ impl Shared {
         position
     }
 
-    /// The monotonic time of the oldest mark that is not archived.
+    /// Returns the monotonic time at which the oldest entry that is not archived yet was
+    /// timestamped, or `None` if no entry waits.
     pub fn waiting_since_ms(&self) -> Option<u64> {
         self.lock().marks.front().map(|reading| reading.at_ms)
     }
@@ -275,7 +278,8 @@ impl Shared {
         *outage = error.map(|error| Outage { since_ms, error });
     }
 
-    /// Records that the log is archived up to `end`, and drops the waiting marks up to there.
+    /// Records that the log is archived up to `end`, and drops the timestamps of the entries up to
+    /// there, which no longer need uploading.
     pub(crate) fn archived(&self, end: Mark) {
         let mut inner = self.lock();
         let ours = inner.marks.iter().find(|ours| ours.mark.index >= end.index);

@@ -354,7 +354,8 @@ fn head<'r>(
     }
 }
 
-/// Returns the ranges that no other range continues.
+/// Returns the ranges of the timelines that no other timeline continues. There is one such timeline
+/// for each history in the archive.
 fn heads<'r>(timelines: &Timelines, ranges: &'r [Range]) -> Vec<&'r Range> {
     let is_followed = |range: &Range| {
         ranges.iter().any(|later| {

@@ -13,9 +13,10 @@ use crate::{
     Archive, Base, Error, Findings, Member, Range, Settings, Step, Timeline, Trial, Watcher,
 };
 
-/// A database without a manifest is deleted as the leftover of a failed upload once it is
-/// `ORPHAN_AGE_MS` old by the wall clock and this member has known of it for `ORPHAN_KNOWN_MS`.
+/// An uploaded database without a manifest is the leftover of a failed upload. It is deleted only
+/// once it is this old by the wall clock.
 const ORPHAN_AGE_MS: u64 = 86_400_000;
+/// How long this member must also have known of a database without a manifest before deleting it.
 const ORPHAN_KNOWN_MS: u64 = 3_000_000;
 /// The number of attempts to write the marker for the new oldest base before deleting anything.
 const FLOOR_ATTEMPTS: usize = 5;
@@ -69,7 +70,8 @@ impl Pruning<'_> {
             if !is_prunable || lacks_key {
                 break;
             }
-            // Prune nothing on a doubt about the timeline's end or about its last good base.
+            // Prune nothing if the store denies access to the timeline's end or to its newest trial
+            // result. The end or the last verified base is unknown then.
             if let Err(error @ Error::Denied(_)) = end {
                 return Err(error.clone());
             }

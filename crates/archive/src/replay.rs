@@ -74,7 +74,7 @@ pub enum Step<'a> {
     },
     /// This many more entries have been applied.
     Applied(u64),
-    /// Some or all of the entries that this mark timestamps have been applied.
+    /// Some or all of the entries up to this timestamped log position have been applied.
     Marked(Mark),
     /// A key was put or deleted. Reported only after [`Replay::report_changes`].
     Changed(Change<'a>),
@@ -116,7 +116,7 @@ pub struct Replay<'a> {
     timeline: Timeline,
     pub(crate) manifest: Manifest,
     segments: Segments<'a>,
-    /// The segment that has the next entry.
+    /// The archived log segment that contains the next entry to apply.
     segment: Option<Segment>,
     /// A time by which all applied entries were committed.
     time_ms: u64,
@@ -319,8 +319,8 @@ impl Replay<'_> {
                 "this version of etch cannot apply one of its entries",
             )
         })?;
-        // If a segment was cut at its size limit, its last mark only repeats the previous mark's
-        // revision.
+        // The last mark (timestamped log position) of a segment that was cut at its size limit only
+        // repeats the previous mark's revision, which may be lower than the real revision.
         let is_exact = header.marks.last() != Some(&mark) || mark.revision > revision;
         self.check_revision(mark, is_exact, revision, watcher)?;
         self.time_ms = mark.time_ms;

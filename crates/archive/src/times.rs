@@ -22,7 +22,8 @@ pub(crate) struct Choice<'r> {
     pub doubt: Option<String>,
 }
 
-/// The result of a binary search among the marks.
+/// The result of a binary search among the marks (timestamped log positions) in the archived
+/// segments.
 #[derive(Default)]
 struct Search {
     /// The last mark before the searched position. `jumps` holds the clock jumps in the header of
@@ -30,7 +31,7 @@ struct Search {
     before: Option<Mark>,
     jumps: Vec<Jump>,
     after: Option<Next>,
-    /// The times of all marks that were read.
+    /// The wall-clock time of each mark that the search has read, by log index.
     seen: BTreeMap<u64, u64>,
 }
 
@@ -115,8 +116,9 @@ impl Archive {
         Ok(choices)
     }
 
-    /// Returns the mark that was current when the clock showed `time_ms` during `period`. Also
-    /// returns the next mark if it was timestamped late and so may precede `time_ms` too.
+    /// Returns the mark (a timestamped log position) that was current when the uploader's clock
+    /// showed `time_ms` during `period`. Also returns the next mark if it was timestamped late and
+    /// so may precede `time_ms` too.
     fn find_in(
         &self,
         range: &Range,
@@ -160,8 +162,9 @@ impl Archive {
         Ok(Some((mark, untimed.map(|next| next.mark).filter(|next| next.revision > mark.revision))))
     }
 
-    /// Binary-searches the segments that begin at or before the index `high` for the first mark for
-    /// which `is_before` is false.
+    /// Finds the first mark (a timestamped log position) for which `is_before` is false, and the
+    /// mark before it. Uses a binary search over the archived log segments that begin at or before
+    /// the raft index `high`. Skips unreadable segments.
     fn search(
         &self,
         timeline: &Timeline,

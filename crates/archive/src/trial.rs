@@ -14,7 +14,7 @@ use crate::findings::Hole;
 use crate::moment::Until;
 use crate::{Archive, Base, Error, Findings, Mark, Replay, Timeline, Trial, Watcher, Workspace};
 
-/// Which bases a trial covers.
+/// Which base snapshots a trial restore checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// The last verified base and all later bases.
@@ -127,7 +127,8 @@ impl Archive {
         run.audit(sequence)?;
         run.audit_ancestors()?;
         let TrialRun { findings, failure, .. } = run;
-        // Another member may have pruned what the trial was reading.
+        // Give no verdict on a failure if the bases have changed meanwhile: another member may have
+        // pruned the objects that the trial was reading.
         if failure.is_some() {
             let left = self.plan(timeline, Scope::All)?;
             if left.floor != plan.floor

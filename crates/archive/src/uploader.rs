@@ -29,14 +29,16 @@ const STANDBY_POLL_MS: u64 = 2000;
 /// The minimum interval between attempts to take over from an uploader that is slow but still
 /// making progress. The store may be equally slow for all members.
 const CONTEST_INTERVAL_MS: u64 = 5000;
-/// How often the uploader lists the timelines again, and how often a standby does.
+/// How often the uploading member lists the archive's timelines again.
 const RELIST_MS: u64 = 60_000;
+/// How often a member that stands by, and does not upload, lists the archive's timelines again.
 const STANDBY_RELIST_MS: u64 = 600_000;
 /// The pause after a failure doubles up to this. It stays well below `timeline::GAP_TIMEOUT_MS`.
 const BACKOFF_MAX_MS: u64 = 8000;
-/// The longest pause between two steps. `PAUSE_MIN_MS` applies while applied entries are not yet in
-/// the WAL.
+/// The longest pause between two steps of the uploader, except for the backoff after a failure.
 const PAUSE_MAX_MS: u64 = 1000;
+/// The pause before an upload is tried again, for example while applied entries are not yet in the
+/// WAL.
 const PAUSE_MIN_MS: u64 = 50;
 /// The name of the object that is used to test whether the store honors conditional puts.
 const PROBE: &str = "probe";
@@ -52,8 +54,8 @@ pub struct Uploader {
     /// writes, to avoid page faults.
     buffers: [Vec<u8>; 2],
     is_probed: bool,
-    /// Why the probe could not be written. A standby member writes nothing else, so only this error
-    /// shows that the member lacks the permission to upload.
+    /// Why the test object `PROBE` could not be written. A standby member writes nothing else, so
+    /// only this error shows that the member lacks the permission to upload.
     probe_error: Option<Error>,
     known: KnownArchive,
     /// When the timelines were last listed; `None` at first and after a failure.
@@ -124,7 +126,8 @@ impl Uploader {
         let idle = self.settings.interval_ms.min(PAUSE_MAX_MS);
         let due = self.due_ms().map(|due| if is_last { now } else { due });
         let is_due = due.is_some_and(|due| due <= now);
-        // Each listing repeats a probe that has failed.
+        // After a failed write of the test object, list as often as the uploader does, because each
+        // listing retries that write.
         let relist = if self.is_uploader() || self.probe_error.is_some() {
             RELIST_MS.min(self.settings.base_interval_ms)
         } else {
@@ -289,8 +292,8 @@ impl Uploader {
         self.find_timeline(member, Lookup::End)
     }
 
-    /// Returns the marks for the entries after `before` up to the index `last`. `last` must not
-    /// exceed the index of `now`.
+    /// Returns the marks (timestamped log positions) for a segment with the entries after `before`
+    /// up to the index `last`. `last` must not exceed the index of `now`.
     fn marks(&self, before: Mark, last: u64, now: Reading) -> Vec<Reading> {
         let inner = self.shared.lock();
         let all = || inner.marks.iter().copied().filter(|ours| ours.mark.index > before.index);

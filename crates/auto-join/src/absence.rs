@@ -5,7 +5,7 @@ use crate::State;
 /// A pending repair of the running member.
 pub(crate) struct Repair {
     pub why: String,
-    /// When the backoff ends.
+    /// The earliest time at which the repair may begin, on the monotonic clock.
     pub from: u64,
 }
 

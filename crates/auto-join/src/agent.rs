@@ -29,8 +29,10 @@ const POLL_MAX_MS: u64 = 1000;
 /// The pause after a refused login. Each attempt costs the cluster a password hash, and counts
 /// against the cluster's login throttle.
 const DENIED_POLL_MS: u64 = 5000;
-/// The backoff between repairs of one process, so that a failing disk does not copy the database all the time.
+/// The initial backoff between two repairs of one process, so that a failing disk does not copy the
+/// database all the time. The backoff doubles with each repair.
 const REPAIR_BACKOFF_MIN_MS: u64 = 10_000;
+/// The longest backoff between two repairs of one process.
 const REPAIR_BACKOFF_MAX_MS: u64 = 3_600_000;
 /// How long a removed member waits before it rejoins, so that the operator can stop the process.
 const REJOIN_DELAY_MS: u64 = 60_000;
@@ -91,9 +93,10 @@ pub(crate) struct Agent<'a, M> {
     /// Whether the member table has had this process's peer URL at some time since the member
     /// started.
     pub has_own_url: bool,
-    /// The member was a voter with a leader in its last round.
+    /// Whether the member was a voter and had a leader in the last round of the membership loop.
     pub had_quorum: bool,
-    /// This process has joined a cluster, or has been in touch with a leader.
+    /// Whether this process has joined a cluster, or has been in touch with a leader, since it
+    /// started.
     pub has_taken_part: bool,
     /// When the last repair was allowed to begin, and the backoff after it.
     last_repair: Option<(u64, u64)>,
@@ -228,7 +231,8 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// The process is only waiting for the operator to run `cluster init`.
+    /// Creates the reason for a process that is only waiting for the operator to run `cluster
+    /// init`.
     pub fn for_init(has_password_file: bool) -> Self {
         let kind = ReasonKind::AwaitsInit;
         let mut reason = kind.prefix().to_owned();

@@ -201,7 +201,8 @@ impl IdentityCheck<'_> {
                  other members, or keep their URLs in its list"
             )));
         }
-        // The lists may have changed on all members before the first one restarts.
+        // Allow the start if a voter of the member's cluster lists this process. The auto-join
+        // lists may have changed on all members before the first member restarts.
         if self.survey.managed_voters(us.cluster).any(|(_, status, _)| self.is_listed_by(status)) {
             return Ok(());
         }
@@ -334,8 +335,9 @@ impl IdentityCheck<'_> {
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), Objection> {
         let entries = self.survey.list.entries();
         let silent = self.unreported();
-        // The count also includes restores by older releases and by `etcdutl`. Unlike a recovery, a
-        // restore leaves no removed members.
+        // A recovery is recognized by removed members as well, because the database's count of
+        // recoveries also includes restores by older releases and by `etcdutl`. A restore leaves no
+        // removed members.
         let was_recovered = stored.member.was_recovered() && !stored.removed.is_empty();
         let has_majority = entries.len() - silent.len() >= majority(entries.len());
         // A member at a new URL must hear from all listed members.

@@ -168,7 +168,8 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// A linearizable member list of this cluster.
+    /// Fetches a linearizable member list of `cluster` through one of the voters `via`. On failure,
+    /// the returned reason names any voters that are down or have lost their data.
     pub async fn roster(&self, survey: &Survey, cluster: u64, via: &[Row]) -> Result<Roster, Wait> {
         let error = match via {
             [] => CallError::Other("no voter answers".into()),

@@ -152,7 +152,8 @@ fn explain(
     }
 }
 
-/// Returns `true` if both have the same member IDs with the same peer URLs, in any order.
+/// Returns `true` if the member rows `a` and `b` have the same member IDs with the same peer URLs,
+/// in any order.
 fn same<'a>(a: impl Iterator<Item = &'a Row>, b: impl Iterator<Item = &'a Row>) -> bool {
     let key = |row: &'a Row| (row.id, &row.peer_urls);
     let mut a: Vec<_> = a.map(key).collect();

@@ -112,7 +112,7 @@ pub enum Command {
 pub enum Start {
     /// The member starts from its existing data directory.
     Stored,
-    /// On an empty directory, as a learner that a cluster has just added.
+    /// The member starts on an empty data directory, as a learner that a cluster has just added.
     Joined(Added),
 }
 
@@ -172,7 +172,7 @@ pub trait Machine {
     /// Sleeps for `ms` milliseconds. Returns early when an operator command arrives, and may return
     /// early when the running member stops.
     async fn pause(&self, ms: u64) -> Option<Command>;
-    /// Answers the last command.
+    /// Sends `result` to the operator whose command `pause` has last returned.
     fn answer(&self, result: Result<(), CommandError>);
 
     /// Asks these peer URLs for their status, all at once. The answers have the same order.

@@ -212,7 +212,8 @@ impl<M: Machine> Agent<'_, M> {
     }
 }
 
-/// Whether another cluster has at least as many of the listed members as this member's.
+/// Whether the members in the auto-join list are split among clusters, and another cluster has at
+/// least as many of them as the cluster of `us`.
 fn is_stray(survey: &Survey, us: &MemberStatus) -> bool {
     let clusters = survey.clusters();
     let ours = clusters.get(&us.cluster).map_or(0, Vec::len);

@@ -27,7 +27,7 @@ pub enum ProbeResult {
 }
 
 impl ProbeResult {
-    /// The status page, if there is one.
+    /// Returns the status that the peer has reported, or `None` if the peer is silent or runs etcd.
     pub fn status(&self) -> Option<&Status> {
         if let Self::Etch(status) = self { Some(status) } else { None }
     }
@@ -44,7 +44,8 @@ impl ProbeResult {
         }
     }
 
-    /// The running member, if there is a status page.
+    /// Returns the status of the peer's running member, or `None` if the peer is silent, runs etcd
+    /// or runs no member.
     pub(crate) fn member(&self) -> Option<&MemberStatus> {
         self.status()?.member.as_ref()
     }
@@ -69,7 +70,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Probes the list and `more`, and then the other URLs in the member tables that have come back.
+    /// Probes the peer URLs in `list` and `more`. Then probes any further peer URLs in the member
+    /// tables that those peers have returned.
     pub async fn take(
         list: List,
         more: &[String],
@@ -161,7 +163,8 @@ impl Survey {
         tables.filter(move |(id, _)| *id == cluster).flat_map(|(_, rows)| rows)
     }
 
-    /// The URL at which this member runs or starts, according to a status page.
+    /// Returns the peer URL of the etch process that reports that it runs or is starting the member
+    /// `id` of `cluster`.
     pub(crate) fn find(&self, cluster: u64, id: u64) -> Option<&str> {
         let has_it = |status: &Status| {
             let starts = status.stored.as_ref().filter(|_| status.state == crate::State::Starting);
@@ -191,7 +194,7 @@ impl Survey {
             || row.peer_urls.iter().filter_map(|url| self.answers.get(url)).any(may_be_it)
     }
 
-    /// Whether this member runs, and has found damage in its database.
+    /// Whether the member of `row` is running, and has reported damage in its database.
     pub(crate) fn is_damaged(&self, row: &Row) -> bool {
         self.running().any(|(.., member)| member.id == row.id && member.damage().is_some())
     }

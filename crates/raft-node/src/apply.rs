@@ -62,7 +62,8 @@ impl<T: Caller> Node<T> {
         self.view.set_committed(self.raft.committed());
     }
 
-    /// Hands out the next job, if there is work and no job runs.
+    /// Adds the next job on the replicated state (applying entries, a compaction step or installing
+    /// a snapshot) to `out`, if there is work and no job is running.
     pub(crate) fn start_job(&mut self, out: &mut Output<T>) {
         if self.applier.state().is_none() {
             return;
@@ -95,7 +96,8 @@ impl<T: Caller> Node<T> {
         (may_step && !self.applier.is_stalled()).then_some(self.applier.compaction_due_ms())
     }
 
-    /// Takes the state back from the job that is done, and acts on its outcome.
+    /// Takes the replicated state back from the finished job, if there is such a job, and acts on
+    /// the job's outcome.
     pub(crate) fn finish_job(&mut self, out: &mut Output<T>) {
         let Some(FinishedJob { index, term, committed, outcome }) = self.applier.finish_job()
         else {
@@ -141,7 +143,8 @@ impl<T: Caller> Node<T> {
             let now_ms = self.now_ms;
             self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));
         }
-        // Any other member may apply an entry, and show it to a client, before this one does.
+        // Reads may skip the read index only if no other member, present or removed, can have
+        // applied a later entry and shown it to a client.
         let mut is_furthest = self.membership.is_furthest(index);
         mutant!(SoleVoterBesideLearner, is_furthest = self.membership.is_sole_voter());
         self.view.set_sole_leader(has_begun_term && is_furthest);

@@ -11,7 +11,8 @@ use crate::output::{Commit, Note, Output, SaveSnapshot, SendSnapshot};
 use crate::tuning::TREE_COMMIT_BYTES;
 
 impl<T: Caller> Node<T> {
-    /// Stages a commit of everything applied so far, if one is due.
+    /// Prepares a B+tree commit of everything applied so far, if a commit is due. `release_commit`
+    /// later passes the commit to the driver.
     pub(crate) fn commit_if_due(&mut self) {
         let Some(state) = self.applier.state() else { return };
         let index = state.index();

@@ -83,12 +83,14 @@ impl Raft {
             heartbeat_tick: 1,
             applied,
             max_size_per_msg: config.append_bytes_max(),
-            // The `flow` module manages the real send window, and frees this single slot.
+            // Limit raft-rs to one append in flight. The `flow` module enforces the real limit, in
+            // bytes, and frees this single slot whenever another append may be sent.
             max_inflight_msgs: 1,
             check_quorum: true,
             pre_vote: config.pre_vote,
             max_committed_size_per_ready: JOB_BYTES_MAX,
-            // The node enforces its own limit, but without any limit raft-rs does not count the bytes.
+            // The node enforces its own limit on uncommitted entries. Set a huge limit here,
+            // because without any limit raft-rs does not count their bytes.
             max_uncommitted_size: u64::MAX - 1,
             ..raft::Config::default()
         };
@@ -144,8 +146,9 @@ impl Raft {
         self.node.raft.election_elapsed += 1;
     }
 
-    /// raft-rs draws a random election timeout at each change of term or role. This replaces it by a hash of the seed,
-    /// the term and the role, so that one seed gives one history. Only a tick reads the timeout.
+    /// Replaces raft-rs's random election timeout with a value derived from the seed, the term and
+    /// the role, so that a run can be reproduced from its seed. raft-rs draws a new timeout at each
+    /// change of term or role, but only a tick reads the timeout.
     fn seed_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let mut hash = self.seed ^ raft.id.rotate_left(17) ^ raft.term.rotate_left(40);
@@ -217,7 +220,8 @@ impl Raft {
             .unwrap_or_else(|e| panic!("raft refuses a validated configuration change: {e}"))
     }
 
-    /// All outputs up to this [`Ready::number`] are durable.
+    /// Tells raft that the entries and hard states of all `Ready`s up to this [`Ready::number`] are
+    /// durable.
     pub fn persisted(&mut self, number: u64) {
         self.with_flow(|node| node.on_persist_ready(number));
     }
@@ -287,7 +291,8 @@ impl Raft {
         taken
     }
 
-    /// Takes the selected messages ahead of the next [`Ready`], which may have to wait for the WAL.
+    /// Removes and returns raft's outgoing messages that `select` accepts, so that they can be sent
+    /// before the next [`Ready`], which may have to wait for the WAL.
     pub fn take_messages(
         &mut self,
         mut select: impl FnMut(&Message) -> bool,
@@ -396,7 +401,8 @@ impl Raft {
         self.node.raft.prs().iter().map(|(id, progress)| Replica::of(*id, progress))
     }
 
-    /// Whether half an election timeout has passed since the last quorum check reset [`Replica::is_active`].
+    /// Whether [`Replica::is_active`] is meaningful. Each quorum check resets that flag, so this
+    /// returns true only once the followers have had half an election timeout to respond again.
     pub fn knows_active_replicas(&self) -> bool {
         let raft = &self.node.raft;
         raft.election_elapsed * 2 >= raft.election_timeout()

@@ -50,7 +50,8 @@ impl PeerHash {
     }
 }
 
-/// A member's id and its hash; none if it is down, behind, or has compacted that revision.
+/// A member's id and the hash of its keys. The hash is `None` if the member is down, is behind, or
+/// has compacted the requested revision.
 pub type MemberHash = (u64, Option<PeerHash>);
 
 /// For the initial corruption check, returns the members whose keys differ from ours.
@@ -82,7 +83,8 @@ impl Witnesses {
         members.iter().filter(counts).count() > self.voters.len() / 2
     }
 
-    /// Returns the members outside the majority group, or `[0]` if no group is a majority.
+    /// Returns the members whose hash differs from the majority's, or `[0]` if no hash has a
+    /// majority. `groups` holds the member ids for each hash.
     fn minority<K>(&self, groups: BTreeMap<K, Vec<u64>>) -> Vec<u64> {
         let (right, wrong): (Vec<_>, Vec<_>) =
             groups.into_values().partition(|g| self.are_majority(g));
@@ -119,7 +121,7 @@ pub fn unchecked(store: &Store, checked: i64) -> Vec<HashKv> {
     store.hashes().into_iter().rev().filter(|hash| hash.hash_revision > checked).collect()
 }
 
-/// The result of a comparison.
+/// The result of comparing the hash of one compaction with the other members' hashes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CompactionCheck {
     /// All members have the same hash.
@@ -155,7 +157,8 @@ pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[MemberHash]) -> 
 pub struct Revisions {
     /// The revision at the start of the process.
     pub start: i64,
-    /// Before the other member made a linearizable read: the revision at which both hashes are taken.
+    /// This member's revision before the other member made a linearizable read. Both members hash
+    /// their keys at this revision.
     pub before: i64,
     /// The revision after the other member's response and a local linearizable read.
     pub after: i64,

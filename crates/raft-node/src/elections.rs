@@ -92,17 +92,20 @@ impl<T: Caller> Node<T> {
         self.raft.forget_leader();
     }
 
-    /// Campaigns if this member's slot in a fast election has come.
+    /// Campaigns if it is this member's turn in a fast election. In a fast election the voters
+    /// campaign one after another as soon as the leader's process has ended.
     pub(crate) fn campaign_fast(&mut self) {
         let has_leader = self.raft.leader() != 0;
         let is_due = self.fast_election.poll(self.now_ms, self.raft.term(), has_leader);
-        // This member may have been removed meanwhile.
+        // Check `is_voter`, because this member may have been removed since the fast election
+        // began.
         if is_due && self.may_campaign() && self.raft.is_voter() {
             self.campaign();
         }
     }
 
-    /// Marks this member's vote requests in a fast election.
+    /// Sets `FAST_CONTEXT` on `message` if it is a vote request in a fast election (an election
+    /// that does not wait for the election timeout), so that other voters may grant the vote early.
     pub(crate) fn mark_fast_election(&self, message: &mut Message) {
         let is_fast = self.fast_election.is_fast_term(message.term);
         if is_fast && is_vote_request(message) && message.context.is_empty() {
@@ -110,7 +113,9 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Whether to ignore a vote request because its sender would not extend leases for a fast election.
+    /// Whether to ignore a vote request that arrives before the old leader's election timeout has
+    /// passed, from a candidate outside the running fast election. Such a candidate would not
+    /// extend the leases for long enough after an early win.
     pub(crate) fn is_premature_vote(&self, request: &Message) -> bool {
         self.fast_election.withholds_votes(self.now_ms)
             && is_vote_request(request)
@@ -118,7 +123,9 @@ impl<T: Caller> Node<T> {
             && request.context != TRANSFER_CONTEXT
     }
 
-    /// Notices a split vote. The candidate with the older log yields, or with equal logs the one with the lower id.
+    /// Delays this member's next campaign if `request` shows a split vote and its sender is the
+    /// better candidate. The candidate with the older log yields, or with equal logs the candidate
+    /// with the lower id.
     pub(crate) fn yield_if_split(&mut self, request: &Message) {
         let ours = (self.raft.last_term(), self.raft.last_index(), self.config.id);
         let is_split = self.raft.role() == Role::Candidate && request.term == self.raft.term();

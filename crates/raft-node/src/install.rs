@@ -110,7 +110,8 @@ impl<T: Caller> Node<T> {
         self.installing.as_mut()?.incoming.take()
     }
 
-    /// Handles the result of the job that installs the database.
+    /// Finishes installing the leader's snapshot after the job has replaced the database: adopts
+    /// the snapshot's index and membership. Stops the node if the job has failed.
     pub(crate) fn installed(&mut self, replaced: io::Result<Replaced>, out: &mut Output<T>) {
         match replaced {
             Ok(replaced) => out.replaced = Some(replaced),

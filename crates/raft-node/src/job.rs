@@ -20,7 +20,8 @@ use crate::tuning::{
     QUICK_JOB_WORK_MAX,
 };
 
-/// The state, with the work to do on it. The driver calls [`Job::run`], and gives the result to
+/// A unit of work, such as applying entries, together with the replicated state that the work
+/// changes. The driver calls [`Job::run`], and gives the result to
 /// [`Node::job_done`](crate::Node::job_done).
 pub struct Job {
     pub(crate) state: Box<State>,
@@ -38,10 +39,11 @@ pub(crate) enum Task {
     Install(Box<Incoming>),
 }
 
-/// A job that has run.
+/// The result of `Job::run`: the replicated state, which goes back to the node, and the outcome of
+/// the work.
 pub struct Done {
     pub(crate) state: Box<State>,
-    /// The index of the commit whose changes were freed.
+    /// The applied index of the finished B+tree commit whose in-memory changes the job has freed.
     pub(crate) committed: Option<u64>,
     pub(crate) outcome: Option<Outcome>,
 }

@@ -32,7 +32,7 @@ pub struct SnapshotPoint {
 /// Entries are appended before they are durable. Raft tracks which entries are durable, and counts
 /// this member towards a quorum only for those.
 pub struct Log {
-    /// Entry `offset + 1 + i` lies at `i`.
+    /// The log entries. The entry at position `i` has the raft index `offset + 1 + i`.
     entries: VecDeque<Entry>,
     /// Index and term of the last dropped entry.
     offset: u64,
@@ -115,7 +115,7 @@ impl Log {
         }
     }
 
-    /// The entries up to this index.
+    /// Iterates over the entries in memory up to and including `index`.
     pub fn until(&self, index: u64) -> impl DoubleEndedIterator<Item = &Entry> {
         let count = index.saturating_sub(self.offset) as usize;
         self.entries.range(..count.min(self.entries.len()))

@@ -102,7 +102,8 @@ impl<T: Caller> Node<T> {
         self.resignation = Some(Resignation { removal, answer: None });
     }
 
-    /// Answers a change of the membership, unless it has removed this leader.
+    /// Replies to the caller of an applied membership change. If the change has removed this
+    /// leader, the reply is held back until `finish_resignation` sends it.
     fn answer_change(&mut self, caller: T, reply: Reply, out: &mut Output<T>) {
         match &mut self.resignation {
             Some(Resignation { answer: answer @ None, .. }) => *answer = Some((caller, reply)),
@@ -110,7 +111,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// A removed leader has got a response to a heartbeat.
+    /// Handles a heartbeat response on a leader that has been removed. Counts the sender as knowing
+    /// of the removal, and answers the removal request once a majority knows.
     pub(crate) fn heartbeat_answered(&mut self, response: &Message) {
         if let Some(resignation) = &mut self.resignation
             && response.context == REMOVED_CONTEXT
@@ -153,7 +155,8 @@ pub(crate) fn last_removal<'e>(
     Some(changes.rfind(|entry| ConfChange::decode(&entry.data[..]).is_ok_and(removes))?.index)
 }
 
-/// The note for an accepted change, from the member's records before and after it.
+/// Builds the log event for an accepted membership change, from the member's records before and
+/// after the change.
 fn member_note(before: Option<Member>, after: Option<Member>) -> Option<Note> {
     let change = match (&before, &after) {
         (None, _) => MemberChange::Added,

@@ -28,17 +28,20 @@ impl MemoryShares {
         self.share(8).min(256 << 20)
     }
 
-    /// Bytes of a leader's uncommitted entries, or of the appends that a follower queues while its B+tree is behind.
+    /// Returns the byte limit for a leader's uncommitted entries, and for the appends that a
+    /// follower queues while its B+tree is behind.
     pub(crate) fn uncommitted(self) -> usize {
         self.share(16)
     }
 
-    /// Bytes of the newest applied entries, which stay for followers.
+    /// Returns the byte limit for the newest applied entries, which stay in memory for slow
+    /// followers.
     pub(crate) fn newest_entries(self) -> usize {
         self.share(16).min(64 << 20)
     }
 
-    /// Bytes of the log while a member catches up: [`Config::log_bytes`](crate::Config::log_bytes).
+    /// Returns the byte limit for the in-memory log while a member catches up:
+    /// [`Config::log_bytes`](crate::Config::log_bytes).
     pub fn catch_up(self) -> usize {
         self.share(4)
     }
@@ -50,7 +53,7 @@ impl MemoryShares {
     }
 }
 
-/// The entries whose data recovery has dropped.
+/// Describes the applied WAL entries whose data was discarded at startup to save memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
     /// The index of the last entry whose data was dropped. The in-memory log must begin after this
@@ -66,10 +69,11 @@ pub(crate) struct Loader {
     pub dropped: Dropped,
     /// The applied index that is stored in the B+tree.
     applied: u64,
-    /// Bytes of data that are held, and their limit.
+    /// The total size of the data in `entries`. While it exceeds `limit`, the data of the oldest
+    /// applied requests is dropped.
     bytes: usize,
     limit: usize,
-    /// The first entry whose data may be dropped next.
+    /// The position in `entries` of the next entry whose data may be dropped.
     next: usize,
 }
 
@@ -96,7 +100,8 @@ impl Entries for Loader {
             && old.index() <= self.applied
         {
             self.next += 1;
-            // Recovery still reads changes of the membership, and requests in etcd 3.5's format.
+            // Keep the data of membership changes and of requests in etcd 3.5's format, because
+            // recovery still reads that data.
             if old.r#type() == EntryType::EntryNormal
                 && let Some(data) = old.data.take_if(|data| !is_old_request(data))
             {

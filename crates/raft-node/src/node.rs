@@ -53,7 +53,8 @@ pub struct Node<T> {
     pub(crate) leadership: Leadership,
     pub(crate) resignation: Option<Resignation<T>>,
     pub(crate) connections: Connections,
-    /// Appends that have come in since the last turn.
+    /// Received `MsgAppend` messages that raft has not processed yet. They are processed in log
+    /// order, and stay queued while too many changes wait for the B+tree.
     pub(crate) appends: Vec<Message>,
 
     // The log, the state and the B+tree.

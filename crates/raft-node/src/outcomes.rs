@@ -101,7 +101,8 @@ impl<T: Caller> Node<T> {
         out.replies.extend(waiting.map(|caller| (caller, Err(Error::NoSpace))));
     }
 
-    /// The compaction to this revision is complete.
+    /// Logs that the compaction to `revision` is complete, and makes the callers of physical
+    /// compactions wait for the next B+tree commit.
     pub(crate) fn compacted(&mut self, revision: i64, out: &mut Output<T>) {
         out.notes.push(Note::Compacted(revision));
         // The deletions are in the next commit, not in one that is running. Callers of physical

@@ -38,8 +38,8 @@ impl LogWrite {
     }
 }
 
-/// One commit of the B+tree: changes, with the applied index that they go up to. Only one commit
-/// runs at a time.
+/// One commit of the B+tree: a batch of changes, with the applied index that they go up to. Only
+/// one commit runs at a time.
 #[derive(Debug)]
 pub struct Commit {
     /// The changes.
@@ -166,7 +166,8 @@ pub struct Output<T> {
     pub log: Vec<LogWrite>,
     /// Raft messages, each for the member in its `to` field.
     pub messages: Vec<raftpb::Message>,
-    /// Messages for replicas and for the source, each with its link, in order.
+    /// Messages for read replicas, and for this replica's source, in order. Each has the number of
+    /// the connection (link) on which to send it.
     pub links: Vec<(u64, replica::Message)>,
     /// Replies to callers.
     pub replies: Vec<(T, Result<Reply, Error>)>,
@@ -177,7 +178,8 @@ pub struct Output<T> {
     pub commit: Option<Commit>,
     /// How many requests of a kind were applied, and whether with success.
     pub applied: Vec<(RequestKind, bool, u64)>,
-    /// The node's own requests that were applied, with their latency in milliseconds.
+    /// The requests that the node itself has proposed, such as revocations of expired leases, and
+    /// that are now applied. Each has its latency in milliseconds.
     pub own: Vec<(RequestKind, u64)>,
     /// The store that the leader's snapshot has replaced. Dropping it takes long and belongs on a
     /// background thread.

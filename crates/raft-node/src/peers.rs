@@ -38,7 +38,8 @@ impl<T: Caller> Node<T> {
                 let id = wire::read_id(&message);
                 self.reads.push_peer(PeerRead { from, id });
             }
-            // The sender retries with the current leader.
+            // Drop a read-index request if this member does not lead. The sender retries with the
+            // current leader.
             MessageType::MsgReadIndex => {}
             MessageType::MsgPropose => self.take_proposals(message, self.now_ms),
             _ if self.is_premature_vote(&message) => {}
@@ -112,14 +113,15 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// A message that a leader sent after its own removal would make this member follow it again, and wait for the
-    /// election timeout.
+    /// Whether `message` comes from a removed leader while a fast election is replacing that
+    /// leader. Such a message must be dropped, or this member would follow the old leader again and
+    /// wait for the election timeout.
     fn is_from_removed_leader(&self, message: &Message) -> bool {
         self.fast_election.is_running() && self.state.members().is_removed(message.from)
     }
 
-    /// A heartbeat's commit index is at most what this member has acknowledged. If the log is shorter, entries were
-    /// lost.
+    /// Fails with `LogLost` if the heartbeat's commit index is beyond the end of the local log.
+    /// That index is at most what this member has acknowledged, so a shorter log has lost entries.
     fn check_log(&self, heartbeat: &Message) -> Result<(), Refusal> {
         let last = self.raft.last_index();
         if heartbeat.term >= self.raft.term() && heartbeat.commit > last {
@@ -137,7 +139,9 @@ impl<T: Caller> Node<T> {
         self.step_raft(append);
     }
 
-    /// Lets a learner on a new disk catch up. A late rejection only makes the leader repeat some entries.
+    /// If a learner has rejected an append, makes the leader resend entries from the end of the
+    /// learner's log. This lets a learner that has lost its log catch up. A late rejection only
+    /// makes the leader repeat some entries.
     fn rewind_learner(&mut self, answer: &Message) {
         let is_ours = self.raft.is_leader() && answer.term == self.raft.term();
         if is_ours && answer.reject && self.membership.learners().contains(&answer.from) {
@@ -204,12 +208,13 @@ impl<T: Caller> Node<T> {
         });
     }
 
-    /// Reports that a message to this member could not be sent.
+    /// Tells raft that a message to the peer `member` could not be sent.
     pub fn unreachable(&mut self, member: u64) {
         self.raft.report_unreachable(member);
     }
 
-    /// Reports the end of a snapshot transfer to this member.
+    /// Records that a snapshot transfer to the peer `member` has ended. A failed transfer is
+    /// retried, with a backoff.
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
         if delivered {
             self.snapshot_backoff.remove(member);
@@ -249,7 +254,8 @@ impl<T: Caller> Node<T> {
         self.connected_since(member).is_some()
     }
 
-    /// Whether the connections that a proposal needs have existed since this time.
+    /// Whether this member has been connected since `since_ms` to the leader or, if this member
+    /// leads, to a majority of the voters.
     pub(crate) fn was_connected_since(&self, since_ms: u64) -> bool {
         let to = |member| self.connected_since(member).is_some_and(|since| since <= since_ms);
         if !self.raft.is_leader() {

@@ -17,7 +17,7 @@ struct Ids {
     next: u64,
 }
 
-/// The counter's bits in an id.
+/// The number of low bits in a request id that hold the counter.
 const COUNTER_BITS: u32 = 48;
 
 impl Ids {
@@ -40,7 +40,7 @@ struct Waiting<T> {
     bytes: usize,
 }
 
-/// The waiting callers, in the order of their ids. `T` is opaque here.
+/// The callers that wait for their proposals to be applied, in the order of their request ids.
 pub struct Pending<T> {
     ids: Ids,
     /// The counter part of the request id that belongs to `slots[0]`.
@@ -104,7 +104,7 @@ impl<T> Pending<T> {
         id
     }
 
-    /// The id given out last.
+    /// Returns the request id that `register` has assigned most recently.
     pub fn last_id(&self) -> u64 {
         self.ids.at(self.ids.next.wrapping_sub(1))
     }

@@ -124,8 +124,8 @@ impl<T: Caller> Node<T> {
         let mut entries = Vec::with_capacity(self.proposals.len());
         let mut bytes = 0;
         let mut last_id = None;
-        // Raft would drop a change of the membership while the previous one is not applied here, although a follower
-        // may have answered that one already.
+        // A leader holds back a membership change until it has applied the previous change, because
+        // raft would drop the new change. A follower may already have answered the previous change.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
         let may_leave = |entry: &Entry| !awaits_apply || entry.entry_type == EntryType::EntryNormal;
         let bytes_max =
@@ -279,7 +279,8 @@ impl<T: Caller> Node<T> {
         let factor = if urgent { 2 } else { 1 };
         let full = self.pending.len() >= factor * PENDING_PROPOSALS_MAX
             || self.pending.bytes() >= factor * self.memory.proposals();
-        // Only `tail_bytes` refuses requests. A burst exceeds a low memory limit even on a healthy disk, and then
+        // A backlog of changes for the B+tree refuses requests only above `tail_bytes`, not at the
+        // memory limit. A burst exceeds a low memory limit even on a healthy disk, and then
         // proposals just wait.
         if full || (!urgent && self.applier.backlog().bytes > self.config.tail_bytes) {
             return Err(Error::TooManyRequests);

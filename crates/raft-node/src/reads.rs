@@ -51,7 +51,7 @@ struct Reader<T> {
 pub enum Requester {
     /// Another member, by its id.
     Member(u64),
-    /// A replica, by its link.
+    /// A read replica, identified by the number of its connection.
     Replica(u64),
 }
 
@@ -70,7 +70,8 @@ struct Round<T> {
     peers: VecDeque<PeerRead>,
 }
 
-/// Readers in the three stages of a read-index round.
+/// The pending linearizable reads. A read waits for a read-index round to begin, then for the
+/// round's response, and then until the read index is applied.
 pub struct Reads<T> {
     /// Readers that wait for the next round.
     waiting: Vec<Reader<T>>,
@@ -87,9 +88,9 @@ pub struct Reads<T> {
     pub slow: u64,
     /// The number of read-index rounds that failed because the leader changed.
     pub failed: u64,
-    /// When it was last reported that readers wait.
+    /// When the log last reported that reads are waiting for a read index.
     reported_ms: u64,
-    /// When a timeout was last counted.
+    /// When a read-index timeout was last counted in `slow`.
     timed_out_ms: u64,
 }
 
@@ -130,7 +131,8 @@ impl<T> Reads<T> {
         self.unconfirmed().find(|reader| reader.lease.is_some()).map(|reader| reader.deadline_ms)
     }
 
-    /// Queues the request of another member.
+    /// Queues a read-index request of another member or a read replica. Above `PEER_READS_MAX`, the
+    /// oldest requests are dropped.
     pub fn push_peer(&mut self, peer: PeerRead) {
         self.peers.push_back(peer);
         while self.peers.len() > PEER_READS_MAX {
@@ -138,7 +140,8 @@ impl<T> Reads<T> {
         }
     }
 
-    /// Drops the requests of other members after a loss of leadership. They retry with the next leader.
+    /// Drops the read-index requests of other members and replicas after a loss of leadership. The
+    /// senders retry with the next leader.
     pub fn forget_peers(&mut self) {
         self.peers.clear();
         for round in &mut self.rounds {
@@ -147,7 +150,7 @@ impl<T> Reads<T> {
         self.end_if_empty();
     }
 
-    /// Drops the requests that came over a link which is closed.
+    /// Drops the read-index requests of the read replica whose connection `link` has closed.
     pub fn forget_replica(&mut self, link: u64) {
         let in_rounds = self.rounds.iter_mut().map(|round| &mut round.peers);
         for peers in in_rounds.chain([&mut self.peers]) {
@@ -161,7 +164,8 @@ impl<T> Reads<T> {
         while self.rounds.pop_front_if(is_empty).is_some() {}
     }
 
-    /// Begins a round if one is due. `ask` sends the request and returns its id.
+    /// Begins a read-index round for the waiting reads, if a round is due. `ask` sends the
+    /// read-index request and returns its id.
     pub fn ask(&mut self, now_ms: u64, ask: impl FnOnce() -> u64) {
         mutant!(
             ReadIndexNotRetried,

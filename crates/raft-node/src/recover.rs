@@ -124,7 +124,7 @@ pub struct MemberParts {
     pub snapshot_index: u64,
     /// The commit index that the WAL records.
     pub(crate) durable_commit: u64,
-    /// The entries of `log` that have no data.
+    /// The applied entries of `log` whose data was discarded while loading, to save memory.
     pub(crate) dropped: Dropped,
     /// The memory that the process may use.
     pub(crate) memory: MemoryShares,
@@ -274,7 +274,8 @@ impl Recovery {
         is_left.then_some(file)
     }
 
-    /// A missing B+tree can be rebuilt only from a WAL that begins at the first entry.
+    /// Fails unless the missing database file can be rebuilt from the WAL. That is possible only if
+    /// the WAL has no raft snapshot, and so begins at the first entry.
     fn check_database_may_be_gone(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         // A database in a directory that cannot be read is not gone.
         if let Err(error) = disk.open(&self.db(), Open::Read)
@@ -349,7 +350,7 @@ impl Recovery {
         let term = u64::from(commit > 0);
         let founded = || raftpb::HardState::of(term, 0, commit);
         let batch = wal::Batch { entries: first.clone(), hard_state: (commit > 0).then(founded) };
-        // Only a blank WAL gets here.
+        // Any existing WAL is blank at this point, so removing it loses nothing.
         wal::remove(disk.as_ref(), &self.wal_dir)?;
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
@@ -579,7 +580,7 @@ impl Recovery {
         found: &wal::Recovered,
         state: &State,
     ) -> Option<Configuration> {
-        // etcd 3.4 stores it only in the snapshot's file.
+        // etcd 3.4 stores raft's configuration only in the `.snap` file, and not in the WAL.
         let in_file = || {
             let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
             files.find(std::slice::from_ref(at)).ok()?.snapshot?.metadata?.conf_state

@@ -133,7 +133,8 @@ impl<T: Caller> Node<T> {
         self.checkpoint_leases();
     }
 
-    /// The node proposes as root, the only user that may revoke every lease.
+    /// Returns the request header for the node's own lease revocations. With auth enabled the
+    /// header names root, the only user that may revoke every lease.
     fn own_header(&self) -> Header<'static> {
         let auth = self.state.auth();
         mutant!(AnonymousRevoke, return Header::default());

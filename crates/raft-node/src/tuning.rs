@@ -28,9 +28,10 @@ pub const APPENDS_PER_PEER_QUEUE: u64 = 64;
 
 // Applying and committing.
 
-/// The limits on the entries that one job applies. Their callers are answered only when the job
-/// ends.
+/// The size limit of the entries that one job applies to the state. Their callers are
+/// answered only when the job ends.
 pub const JOB_BYTES_MAX: u64 = 4 << 20;
+/// The maximum number of entries that one job applies.
 pub const JOB_ENTRIES_MAX: usize = 4096;
 /// A job ends early after the entry with which it has done this much work, in bytes copied or their equivalent in keys.
 /// That takes about 10 ms.
@@ -60,8 +61,10 @@ pub const RETENTION_LAG_FACTOR: u64 = 10;
 pub const RETENTION_SILENCE_MAX_MS: u64 = 30_000;
 /// The log that is kept for a member after a snapshot, even if the database is smaller.
 pub const RETENTION_BYTES_MIN: usize = 512 << 20;
-/// The delay after the second failed snapshot in a row. It doubles with each further one.
+/// The delay before a snapshot is sent again after the second failed transfer in a row. The delay
+/// doubles with each further failure.
 pub const SNAPSHOT_BACKOFF_MIN_MS: u64 = 500;
+/// The longest delay before a failed snapshot transfer is retried.
 pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;
 
 // Elections.
@@ -85,15 +88,18 @@ pub const PEER_READS_MAX: usize = 4096;
 
 // Replicas.
 
-/// Entries are kept this long for a replica whose link has closed, and after a start.
+/// How long a source keeps log entries in memory for a read replica whose connection has closed.
+/// The same time applies after the source has started.
 pub const FEED_RETENTION_MS: u64 = 10_000;
 /// A replica sends no proposals while this many bytes of proposals are unacknowledged. Further
 /// proposals wait in its queue, where they are dropped when their calls end, and not in a socket.
 pub const FEED_PROPOSAL_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of a replica's confirmed read indexes that wait to be applied on the source.
 pub const FEED_READS_MAX: usize = 64;
-/// A replica acknowledges new entries once in a tick, or after an eighth of its source's window.
+/// A read replica acknowledges new entries once per tick, or as soon as it has received this many
+/// messages, which is an eighth of its source's send window.
 pub const FEED_ACK_MESSAGES: usize = APPENDS_IN_FLIGHT_MAX / 8;
+/// A read replica also acknowledges new entries as soon as it has received this many bytes.
 pub const FEED_ACK_BYTES: usize = 2 << 20;
 /// Without new entries a replica sends its digest after this many ticks.
 pub const FEED_ACK_TICKS: u64 = 10;
@@ -102,6 +108,7 @@ pub const FEED_CLOCK_TICKS: u64 = 2 * FEED_ACK_TICKS;
 /// A replica's backoff after it has discarded two short-lived database copies in a row. The backoff
 /// doubles with each further copy.
 pub const COPY_BACKOFF_MIN_MS: u64 = 500;
+/// The longest backoff of a read replica before it copies the database again.
 pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
 
 // Timers.
@@ -110,7 +117,8 @@ pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
 /// is noticed at another, so two intervals must fit in the 500 ms within which etcd revokes a
 /// lease.
 pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
-/// Revocations, and checkpoints, in one poll: a thousand a second, as in etcd.
+/// The maximum number of expired leases that the leader revokes in one poll, and likewise of lease
+/// checkpoints. That is a thousand per second, as in etcd.
 pub const LEASES_PER_POLL_MAX: usize = 200;
 /// How often unused tokens are removed, as in etcd.
 pub const TOKEN_POLL_INTERVAL_MS: u64 = 1000;

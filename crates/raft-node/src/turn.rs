@@ -49,7 +49,8 @@ impl<T: Caller> Node<T> {
         self.assert_invariants(out);
     }
 
-    /// A leader without other members has every acknowledged write, so its reads need no read index.
+    /// Answers all waiting linearizable reads if this member is a leader without other members.
+    /// Such a leader has every acknowledged write, so its reads need no read index.
     fn release_unconfirmed_reads(&mut self, out: &mut Output<T>) {
         let mut may_answer = self.is_sole_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());

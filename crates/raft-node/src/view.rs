@@ -32,7 +32,8 @@ pub struct View {
     slow_reads: AtomicU64,
     failed_reads: AtomicU64,
     refused_txns: AtomicU64,
-    /// Under a lock, so that term and index belong to the same entry.
+    /// The term and index of the last entry in the raft log. They share a lock, so that both belong
+    /// to the same entry.
     last_entry: Mutex<(u64, u64)>,
     position: Mutex<Position>,
     sole_leader: AtomicBool,
@@ -76,7 +77,7 @@ impl View {
         applied, set_applied;
         /// How often the leader has changed since the start.
         leader_changes, set_leader_changes;
-        /// Proposals whose callers wait.
+        /// The number of proposals whose callers are waiting for a result.
         pending, set_pending;
         /// Proposals that have failed or timed out since the start.
         failed, set_failed;

@@ -185,7 +185,8 @@ pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Me
     Ok(out)
 }
 
-/// Raft treats a message without a term as local. Only forwarded requests have none.
+/// Checks that a message has a term unless it is a forwarded proposal or read-index request, which
+/// must have none. Raft treats a message without a term as local.
 fn check_term(kind: Kind, term: u64) -> Result<(), Refusal> {
     let forwarded = matches!(kind, Kind::MsgProp | Kind::MsgReadIndex);
     match (forwarded, term) {

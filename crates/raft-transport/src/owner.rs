@@ -38,7 +38,8 @@ pub trait Owner: Send + Sync + 'static {
     /// that member, which makes an etcd shut down permanently.
     fn is_removed(&self, member: u64) -> bool;
 
-    /// A peer says that this member was removed from the cluster. May be called several times.
+    /// Reports that, according to a peer, this member was removed from the cluster. May be called
+    /// several times.
     fn expelled(&self);
 
     /// Installs an incoming snapshot. Completes when raft has the message.

@@ -52,7 +52,8 @@ pub(crate) const POST: &str = "pipeline";
 #[derive(Debug, Default)]
 struct Channel {
     queue: Queue,
-    /// A message was dropped since the queue was last empty.
+    /// Whether a message has been dropped since the queue was last empty, so that only the first
+    /// drop is logged.
     overflowed: bool,
 }
 
@@ -72,7 +73,7 @@ struct Channels {
     messages: Option<Attached>,
     posts: Channel,
     serials: u64,
-    /// The peer was removed, or the transport has stopped.
+    /// Whether the peer was removed or the transport has stopped. No new stream is accepted then.
     is_closed: bool,
 }
 
@@ -294,7 +295,8 @@ impl Peer {
         lock(&self.channels).messages.is_some()
     }
 
-    /// Unregisters a stream; false if it was already replaced or closed.
+    /// Unregisters a raft stream that the peer had opened. Returns false if the stream was already
+    /// replaced or closed.
     pub(crate) fn detach(&self, kind: StreamKind, serial: u64) -> bool {
         let mut channels = lock(&self.channels);
         let is_current = channels.current(kind, serial).is_some();

@@ -37,7 +37,8 @@ impl Queue {
             if kind == MessageType::MsgApp { bounds.append_bytes } else { bounds.total_bytes };
         let is_full = !self.messages.is_empty() && self.bytes + size > max;
         if is_full || self.messages.len() >= bounds.messages {
-            // A newer heartbeat supersedes older ones.
+            // If the queue is full, a new heartbeat may replace an old heartbeat at the front. Any
+            // other message is dropped.
             if kind != MessageType::MsgHeartbeat || !self.drop_old_heartbeat() {
                 return false;
             }

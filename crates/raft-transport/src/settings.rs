@@ -61,7 +61,8 @@ impl Settings {
         Duration::from_secs(1) + self.election_timeout
     }
 
-    /// The interval of a stream's keepalives, well below [`TIMEOUT_MIN`].
+    /// Returns the interval of the keepalive frames on a raft stream, which is well below
+    /// [`TIMEOUT_MIN`].
     pub(crate) fn link_heartbeat(&self) -> Duration {
         TIMEOUT_MIN / 3
     }

@@ -25,7 +25,8 @@ const REDIAL_DELAY: Duration = Duration::from_millis(100);
 /// The limit of an error response's body.
 const REFUSAL_MAX: usize = 64 * 1024;
 
-/// Keeps a stream open. Ends only if we were removed from the cluster.
+/// Opens a raft stream of this `kind` to `peer`, reads its messages, and reconnects whenever the
+/// stream ends. Returns only if the peer says that this member was removed from the cluster.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: StreamKind) {
     // The number of consecutive refused connections since the stream was lost. `None` if the stream
     // was never open, or the end of the peer's process is already reported.

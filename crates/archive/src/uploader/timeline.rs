@@ -79,7 +79,8 @@ impl KnownArchive {
 enum Verdict {
     Same,
     Different,
-    /// The member has to catch up first.
+    /// The comparison must be repeated later, because the member has not caught up or has not yet
+    /// written the entries to its WAL.
     Later,
     /// The member's WAL lacks the entries to compare.
     Unknown,
@@ -94,7 +95,9 @@ pub(super) struct Obstacle {
 }
 
 impl Uploader {
-    /// Sets the current timeline and its end, or none if the member has to wait.
+    /// Finds the archive's timeline that matches this member's log, and makes it the current
+    /// timeline. If none matches, starts a new timeline, or leaves no current timeline while the
+    /// member has to wait.
     pub(super) fn find_timeline(
         &mut self,
         member: &dyn Member,

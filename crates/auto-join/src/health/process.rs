@@ -178,7 +178,7 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
 /// Warns of the repairs of the last day. The cluster is healthy again, but the hardware that caused
 /// the damage may be failing.
 fn recent_repairs(checks: &Checks, now_seconds: u64, out: &mut Judgment) {
-    // The member's clock may be ahead of this clock.
+    // Use the absolute difference, because the member's clock may be ahead of the local clock.
     let is_recent = |at: &&u64| at.abs_diff(now_seconds) < REPAIR_WARNING_SECONDS;
     let recent = || checks.repaired_at.iter().filter(is_recent);
     let Some(last) = recent().max() else { return };

@@ -117,7 +117,8 @@ impl<'a> View<'a> {
         for ((_, id), urls) in urls.iter().filter(|(_, urls)| urls.len() > 1) {
             found.push(format!("Member {id:x} runs more than once: at {}.", urls.join(", ")));
         }
-        // The table of a learner is old while it catches up.
+        // Do not compare the member tables of learners, which are outdated while a learner catches
+        // up.
         let counts =
             |url: &str| self.survey.answers[url].member().is_none_or(MemberStatus::is_voter);
         let ours = tables().filter(|(url, (id, _))| Some(*id) == self.cluster && counts(url));

@@ -66,8 +66,9 @@ impl Compared {
         !self.parts.contains(&Part::Keys)
     }
 
-    /// Whether the voter's data can verify a copy. A copy with other permissions could give access
-    /// that the cluster does not give.
+    /// Whether this result can verify data that came from a snapshot: the voter has the same keys,
+    /// users and roles. A snapshot with other permissions could give access that the cluster does
+    /// not give.
     fn verifies(&self) -> bool {
         self.is_equal() && !self.parts.contains(&Part::Users)
     }
@@ -112,8 +113,9 @@ impl Round {
         self.is_witness(id) && !self.copied.iter().chain(earlier).any(|c| c.may_be_from(id))
     }
 
-    /// Whether all other voters have this member's data, by `is_equal`. No further evidence can exist then, so
-    /// even a snapshot's sender may confirm the snapshot. A cluster of one needs this to grow.
+    /// Whether `is_equal` accepts the comparison result of every other voter. No further evidence
+    /// can exist then, so even a snapshot's sender may confirm the snapshot. A cluster of one needs
+    /// this to grow.
     fn is_unanimous(&self, is_equal: fn(&Compared) -> bool) -> bool {
         let equal = self.results().values().filter(|compared| is_equal(compared)).count();
         !self.voters.is_empty() && equal == self.others()
@@ -224,8 +226,8 @@ pub struct Judge {
 }
 
 impl Judge {
-    /// Creates the judge of a starting member. `was_outvoted` is true if a majority of the voters
-    /// had different data before the restart.
+    /// Creates the comparison state of a starting member. `was_outvoted` is true if a majority of
+    /// the voters had different data before the restart.
     pub fn new(was_outvoted: bool) -> Self {
         let why = "a majority of the voters agreed on other data before its start";
         Self {
@@ -344,8 +346,9 @@ impl Judge {
         self.doubt.is_some()
     }
 
-    /// Whether a majority has this member's keys, and no majority can have other users or leases. Only
-    /// such data gets checksums, or becomes a base of the archive while members differ.
+    /// Whether a majority of the voters have this member's keys, and no majority can have other
+    /// users or leases. Only then does the member add checksums to its data, or upload a base
+    /// snapshot to the backup archive while members differ.
     pub fn has_majority(&self) -> bool {
         self.verdict() == Verdict::Confirmed && !self.is_in_doubt() && !self.may_be_in_minority
     }

@@ -71,7 +71,8 @@ pub struct ComparisonResponse {
     pub is_outvoted: bool,
 }
 
-/// The digests that a member sends, newest first.
+/// Returns the state digests that this member sends to others for comparison: the latest digest,
+/// and then the digest of the last checkpoint, if any.
 pub fn digests_to_compare(digests: &Digests) -> Vec<Digest> {
     [digests.latest()].into_iter().chain(digests.checkpoint()).collect()
 }

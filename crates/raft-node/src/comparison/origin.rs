@@ -20,7 +20,7 @@ pub const OUTVOTED_TEXT: &str = "a majority of the voters had other data than th
 /// The origin of data that came from a snapshot and has not been verified yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
-    /// The index of the newest snapshot.
+    /// The raft index of the newest snapshot that this member has received.
     pub index: u64,
     /// The senders of all snapshots since the last comparison, as raft may not have accepted the
     /// last snapshot. Empty if the marker file cannot be read.
@@ -101,7 +101,8 @@ impl Origin {
         Ok(())
     }
 
-    /// Clears the `copied` marker, unless another snapshot has come since `compared`.
+    /// Removes the `copied` marker file, which marks the data as an unverified snapshot. Does
+    /// nothing if another snapshot has arrived since the snapshot `compared`.
     pub fn clear(&self, compared: &Copied) -> io::Result<()> {
         let _file = lock(&self.file);
         if lock(&self.copied).take_if(|copied| copied == compared).is_none() {

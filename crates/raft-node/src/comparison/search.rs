@@ -9,10 +9,13 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of differing slots that each step subdivides, and so of reported rows.
 const FOLLOWED: usize = 8;
-/// The number of bits by which each search step extends the hash prefix that selects a row's slot.
+/// Each step of the search for differing rows splits a slot (a group of rows with the same hash
+/// prefix) by this many more bits of the hash.
 const STEP_BITS: u32 = 9;
+/// The number of requests that one search for differing rows takes.
 const STEPS: u32 = 3;
-/// The lowest bit of a row's position that selects its slot in the last step.
+/// The lowest bit of a row's 64-bit position hash that the search for differing rows uses. Two rows
+/// whose positions differ only in this bit fall into adjacent slots in the last step.
 const LAST_BIT: u64 = 1 << (64 - FOLLOWED.ilog2() - STEP_BITS * STEPS);
 
 /// A search for the rows that differ between two members.
@@ -33,8 +36,9 @@ fn position_of_key(written: Revision) -> u64 {
         .wrapping_add((written.sub as u64).wrapping_mul(0xc2b2_ae3d_27d4_eb4f))
 }
 
-/// The row that says that a user or role exists comes right before the row with its content. So a
-/// search that reports the content has also checked that both members have the user or role.
+/// Returns the 64-bit position that selects the slot of a user, role or lease row in the search.
+/// The row that records a user's or role's existence comes right before the row with its content.
+/// So a search that reports the content has also checked that both members have the user or role.
 fn position_of_name(name: &RowName) -> u64 {
     match name {
         RowName::RolesOf(_) | RowName::PermissionsOf(_) => name.hash() | LAST_BIT,
@@ -43,7 +47,8 @@ fn position_of_name(name: &RowName) -> u64 {
 }
 
 impl Search {
-    /// A search among all rows.
+    /// Starts a search for the rows that differ between two members. Keys are compared at
+    /// `revision`.
     pub fn new(revision: i64) -> Self {
         Self { revision, step: 0, prefixes: (0..FOLLOWED as u64).collect(), sums: Vec::new() }
     }
@@ -65,7 +70,8 @@ impl Search {
         }
     }
 
-    /// This member's sums of keys for the current step.
+    /// Sums the hashes of this member's keys for each slot of the current search step. A slot is a
+    /// group of rows whose sum is compared with the other member's sum.
     pub fn sum_keys(
         &self,
         store: &Store,
@@ -77,7 +83,9 @@ impl Search {
         })
     }
 
-    /// This member's sums of users, roles and leases for the current step.
+    /// Sums the hashes of `rows` (this member's users, roles and leases) for each slot of the
+    /// current search step. A slot is a group of rows whose sum is compared with the other member's
+    /// sum.
     pub fn sum_names(&self, rows: &[(RowName, u64)]) -> Vec<u32> {
         let mut sums = vec![0; FOLLOWED << STEP_BITS];
         for (name, hash) in rows {
@@ -86,19 +94,22 @@ impl Search {
         sums
     }
 
-    /// Prepares the next request from the requesting member's `sums`.
+    /// Stores this member's sums of row hashes, one for each slot. The result is sent to the other
+    /// member, which returns the slots in which its own sums differ.
     #[must_use]
     pub fn ask(self, sums: Vec<u32>) -> Self {
         Self { sums, ..self }
     }
 
-    /// Returns the first slots in which the responding member's `sums` differ from the request's.
+    /// Compares this member's `sums` of row hashes with the sums that the requesting member has
+    /// sent. Returns the numbers of the first `FOLLOWED` slots whose sums differ.
     pub fn answer(&self, sums: &[u32]) -> Vec<usize> {
         let differing = (0..sums.len()).filter(|slot| sums.get(*slot) != self.sums.get(*slot));
         differing.take(FOLLOWED).collect()
     }
 
-    /// Restricts the search to the `slots` that the other member has reported as different.
+    /// Advances the search to its next step, which examines only the rows in `slots`. These are the
+    /// slots for which the other member has reported a different sum of row hashes.
     pub fn narrow(&mut self, slots: &[usize]) {
         let prefix = |slot: &usize| {
             Some(
@@ -110,7 +121,8 @@ impl Search {
         self.step += 1;
     }
 
-    /// This member's keys that the other lacks, or has with other content.
+    /// Returns up to `FOLLOWED` of this member's keys that the finished search has found to be
+    /// missing or different on the other member.
     pub fn keys(
         &self,
         store: &Store,

@@ -36,12 +36,13 @@ impl Flow {
         Self { queue_bytes, followers: BTreeMap::new() }
     }
 
-    /// Allows each follower its next empty probe.
+    /// Allows one more probe (an append without entries) to each follower. At most one probe is
+    /// sent to a follower per tick.
     pub fn tick(&mut self) {
         self.followers.values_mut().for_each(|follower| follower.is_probed = false);
     }
 
-    /// Adds the appends among these messages to their windows.
+    /// Records each append in `messages` as in flight in the send window of its recipient.
     fn count(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.get_msg_type() == MessageType::MsgAppend) {
             self.followers.entry(message.to).or_default().count(message);
@@ -57,7 +58,8 @@ impl Follower {
         self.window.sent(last.index, size_of::<raftpb::Message>() + entries.sum::<usize>());
     }
 
-    /// Sends appends until the window is full or the log is sent. Returns false if the member is removed.
+    /// Sends appends to the follower `id` until its send window is full or the whole log is sent.
+    /// Returns false if the follower has been removed from the cluster.
     fn fill(&mut self, id: u64, raft: &mut raft::Raft<Log>, queue_bytes: usize) -> bool {
         let last_index = raft.raft_log.last_index();
         loop {

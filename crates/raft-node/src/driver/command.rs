@@ -17,11 +17,12 @@ pub type Callback<T> = Box<dyn FnOnce(T) + Send>;
 
 /// An input of the node. It has no `Debug`, as it can contain password hashes.
 pub enum Command<T> {
-    /// A request for the log: its kind and its encoded body.
+    /// Propose a request to raft, given as its kind and its encoded body.
     Propose(RequestKind, Bytes, T),
     /// Like `Propose`, on behalf of an authenticated user.
     ProposeAs(AuthInfo, RequestKind, Bytes, T),
-    /// A compaction whose caller waits until its work is done.
+    /// Propose a physical compaction, whose caller waits until the old revisions are deleted from
+    /// the B+tree.
     ProposePhysical(Bytes, T),
     /// A change of the membership: its kind, the member's id, and the member as JSON.
     ProposeChange(ConfChangeType, u64, Bytes, T),
@@ -41,9 +42,10 @@ pub enum Command<T> {
     Step(Box<Message>),
     /// The reachable members, each with the time at which its connection was established.
     Connected(Vec<(u64, u64)>),
-    /// Messages to this member were dropped.
+    /// Raft messages to the peer with this id were dropped or could not be sent.
     Unreachable(u64),
-    /// The process of this member has ended.
+    /// The process of the peer with this id seems to have ended. If that peer was the leader, an
+    /// election begins without waiting for the election timeout.
     ProcessEnded(u64),
     /// The transfer of a snapshot has ended. Each one is reported exactly once.
     SnapshotSent {
@@ -60,13 +62,14 @@ pub enum Command<T> {
     Link(u64, Box<replica::Message>),
     /// The replication connection with this link number has closed.
     LinkClosed(u64),
-    /// The lowest version that a member runs, if all have answered.
+    /// The lowest version that any member runs, or `None` if a member has not reported its version.
     LowestVersion(Option<Version>),
     /// Advance raft's election timer by this number of ticks.
     FastForward(u64),
-    /// The log is durable up to and including this write.
+    /// The WAL is durable up to and including the write with this sequence number.
     LogWritten(u64),
-    /// A job is done. The time that it took is only for metrics.
+    /// A job on the replicated state, such as applying entries, has finished. The duration is only
+    /// for metrics.
     JobDone(Box<Done>, Duration),
     /// A commit of the B+tree is durable.
     Committed {
@@ -89,7 +92,8 @@ pub enum TurnResult {
     /// The node has stopped, and all applied changes are in the B+tree, unless damage prevents
     /// that.
     Stopped,
-    /// This leader's message shows that acknowledged entries are missing. The member must end without another output.
+    /// A heartbeat from the leader with this id shows that the local log lacks entries that this
+    /// member has acknowledged. The member must exit without sending or writing anything more.
     LogLost(u64, Refusal),
 }
 

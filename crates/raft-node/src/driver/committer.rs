@@ -41,7 +41,8 @@ pub struct Committer {
 impl Committer {
     /// The steps of a commit, in order. It encodes the snapshots, and does not touch the disk.
     pub fn steps(&self, commit: Commit) -> VecDeque<CommitStep> {
-        // A snapshot stands for the database at its index, so the database must be durable first.
+        // A raft snapshot has no keys of its own and refers to the database at its index, so the
+        // database must be durable first.
         let mut steps = VecDeque::from([CommitStep::Commit(commit.batch)]);
         if let Some(SendSnapshot { to, at }) = commit.send {
             let snapshot = encode(&at);
@@ -69,7 +70,8 @@ impl Committer {
         if Damage::of(&error).is_some() { Ok(Command::CommitMetDamage) } else { Err(error) }
     }
 
-    /// Runs a step. `send` begins a transfer. The last step returns the command for the node.
+    /// Runs one step of a B+tree commit. `send` is called to start sending a snapshot to another
+    /// member. The last step returns the command that reports the commit to the node.
     pub fn run<T>(
         &self,
         step: &mut CommitStep,

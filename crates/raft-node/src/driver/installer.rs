@@ -55,7 +55,8 @@ impl Download {
         })
     }
 
-    /// The file, which the caller fills before the first [step](Installer::step).
+    /// Returns the file to which the caller writes the received database, before the first
+    /// [step](Installer::step) of the installation.
     pub fn file(&self) -> &dyn File {
         self.file.as_ref()
     }

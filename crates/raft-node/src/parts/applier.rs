@@ -75,17 +75,18 @@ impl Applier {
         self.state.as_deref_mut()
     }
 
-    /// Whether a compaction has steps to do, and no job runs.
+    /// Whether a compaction has steps left to run. Always false while a job owns the state.
     pub fn is_compacting(&self) -> bool {
         self.state().is_some_and(State::is_compacting)
     }
 
-    /// Whether the next entry depends on damaged data, and no job runs.
+    /// Whether applying has stopped because the next entry depends on damaged data. Always false
+    /// while a job owns the state.
     pub fn is_stalled(&self) -> bool {
         self.state().is_some_and(|state| state.stall().is_some())
     }
 
-    /// The applied changes that wait for the B+tree.
+    /// Returns the number and size of the applied changes that are not yet committed to the B+tree.
     pub fn tail(&self) -> Backlog {
         let of = |state: &State| Backlog {
             changes: state.pending_changes(),

@@ -16,14 +16,15 @@ pub(crate) struct LeaseChanges {
 }
 
 impl LeaseChanges {
-    /// Forgets the changes up to this applied index.
+    /// Forgets the lease grants and revocations in the entries up to `index`, which are now
+    /// applied.
     pub fn applied(&mut self, index: u64) {
         self.scanned_to = self.scanned_to.max(index);
         self.last.retain(|_, changed_at| *changed_at > index);
     }
 
-    /// Scans the committed entries up to the index `to`. `read` returns the entries with the given
-    /// indexes.
+    /// Records the lease grants and revocations in the committed entries up to the index `to`.
+    /// `read` returns the entries with the given indexes.
     pub fn scan(&mut self, to: u64, read: impl FnOnce(Range<u64>) -> Vec<Entry>) {
         if self.has_scanned(to) {
             return;

@@ -8,7 +8,8 @@ pub(crate) struct Membership {
     /// This member's id.
     us: u64,
     conf_state: ConfState,
-    /// The commit index at the last change of the membership. A removed member may have applied the entries up to it.
+    /// The commit index at the last membership change that was applied while the cluster had other
+    /// members. A removed member may have applied the entries up to this index.
     shared_commit: u64,
 }
 
@@ -44,7 +45,8 @@ impl Membership {
         self.is_alone() && applied >= self.shared_commit
     }
 
-    /// Records the result of a change that was applied while raft's commit index was `committed`.
+    /// Stores raft's configuration after a membership change. `committed` is raft's commit index at
+    /// the time when the change was applied.
     pub fn change(&mut self, conf_state: ConfState, committed: u64) {
         if !self.is_alone() {
             self.shared_commit = committed;

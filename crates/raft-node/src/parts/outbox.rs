@@ -39,7 +39,8 @@ impl<T> Outbox<T> {
         self.notes.push(note);
     }
 
-    /// Adds a message for the read replica or the source behind `link`.
+    /// Queues a message for the replication connection numbered `link`, which leads to a read
+    /// replica or to this replica's source.
     pub fn send_on_link(&mut self, link: u64, message: replica::Message) {
         self.link_messages.push((link, message));
     }

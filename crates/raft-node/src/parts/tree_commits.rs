@@ -18,7 +18,7 @@ pub(crate) struct TreeCommits {
     started: u64,
     /// The commit that waits until the WAL records its index as committed.
     staged: Option<Commit>,
-    /// The end of the commit interval.
+    /// Becomes due when `--backend-batch-interval` has passed since the last commit was staged.
     timer: Timer,
     /// Whether the next commit does not wait for its interval.
     is_requested: bool,
@@ -40,7 +40,7 @@ impl TreeCommits {
         Self { index, snapshot_index, ..Self::default() }
     }
 
-    /// The applied index in the file.
+    /// Returns the applied index that is durably stored in the B+tree.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -113,7 +113,7 @@ impl TreeCommits {
         self.is_requested = true;
     }
 
-    /// Whether a member waits for the database.
+    /// Whether another member waits to be sent the database as a snapshot.
     pub fn has_receivers(&self) -> bool {
         !self.receivers.is_empty()
     }
@@ -122,7 +122,8 @@ impl TreeCommits {
         mem::take(&mut self.receivers)
     }
 
-    /// Stages `commit`, which fulfills all requests so far. The next commit is due at `next_due_ms`.
+    /// Holds `commit` until the WAL records its index as committed, and clears the pending requests
+    /// for a commit and for a raft snapshot. The next commit is due at `next_due_ms`.
     pub fn stage(&mut self, commit: Commit, next_due_ms: u64) {
         self.is_running = true;
         self.started += 1;

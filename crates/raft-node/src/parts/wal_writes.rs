@@ -32,7 +32,7 @@ pub(crate) struct WalWrites {
     unwritten_state: Option<HardState>,
     durable_commit: u64,
     durable_term: u64,
-    /// The index of the last removal of another member that was written.
+    /// The index of the last entry written to the WAL that removes another member.
     last_removal: u64,
     /// Votes and acknowledgements, each with the number of the write that must be durable before
     /// the message is sent.

@@ -14,7 +14,8 @@ pub struct FastElection {
     schedule: Option<Schedule>,
     /// The term whose leader may be elected early.
     term: u64,
-    /// The old leader has stepped down by this time.
+    /// The latest time at which the previous leader may still believe that it leads, and renew
+    /// leases.
     old_leader_until_ms: u64,
 }
 
@@ -71,7 +72,7 @@ impl FastElection {
         true
     }
 
-    /// When to poll next.
+    /// Returns when `poll` must be called next, or `None` if no fast election is running.
     pub fn due_ms(&self) -> Option<u64> {
         self.schedule.map(|schedule| schedule.due_ms.min(schedule.until_ms))
     }

@@ -3,7 +3,8 @@
 
 use crate::tuning::GROUP_COMMIT_WAIT_MAX_MS;
 
-/// The batch that was sent last.
+/// Tracks the last batch of proposals that was given to raft, to decide how long new proposals
+/// wait.
 #[derive(Debug, Default)]
 pub struct GroupCommit {
     sent_ms: u64,
@@ -16,7 +17,8 @@ impl GroupCommit {
         *self = Self { sent_ms: now_ms, last_request };
     }
 
-    /// On a follower, the batch is in flight until this request is answered.
+    /// Returns the id of the last batch's last request that has a caller on this member. On a
+    /// follower, the batch counts as in flight until that request is answered.
     pub fn last_request(&self) -> Option<u64> {
         self.last_request
     }

@@ -10,12 +10,14 @@ pub struct LeaderRemoval {
 }
 
 impl LeaderRemoval {
-    /// The wait ends at `deadline_ms` in any case: the others may be down.
+    /// Starts a removed leader's wait for the other voters to learn of its removal. The wait ends
+    /// at `deadline_ms` at the latest, because the other voters may be down.
     pub fn new(deadline_ms: u64) -> Self {
         Self { informed: Vec::new(), deadline_ms }
     }
 
-    /// A member has acknowledged the last heartbeat.
+    /// Records that `member` has answered the removed leader's last heartbeat, and so knows that
+    /// the removal is committed. Only `voters` are counted.
     pub fn acknowledged(&mut self, member: u64, voters: &[u64]) {
         if voters.contains(&member) && !self.informed.contains(&member) {
             self.informed.push(member);

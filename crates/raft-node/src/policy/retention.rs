@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use crate::consensus::Replica;
 use crate::tuning::{RETENTION_BYTES_MIN, RETENTION_LAG_FACTOR, RETENTION_SILENCE_MAX_MS};
 
-/// The members that are sent a snapshot, or catch up after one.
+/// Decides which applied entries stay in memory. Tracks the members that are receiving a snapshot,
+/// or are catching up after a snapshot.
 #[derive(Debug, Default)]
 pub struct Retention {
     catching_up: BTreeMap<u64, CatchingUp>,
@@ -31,14 +32,15 @@ pub struct Usage {
     /// On a leader, the lowest index that a live follower has acknowledged. See [`slowest`].
     pub slowest: Option<u64>,
     pub bytes: usize,
-    /// The newest entries, which stay for any follower: their number, and their bytes.
+    /// The number of newest applied entries that stay in memory for any follower.
     pub newest_entries: u64,
+    /// The size limit in bytes of those newest entries.
     pub newest_bytes: usize,
     /// The size limit of the log that is kept for lagging members. See [`bytes_max`].
     pub bytes_max: usize,
 }
 
-/// The entries to drop.
+/// The indexes up to which entries are dropped from the in-memory log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cut {
     /// The entries up to this index are always dropped.
@@ -61,7 +63,8 @@ pub fn slowest(followers: impl Iterator<Item = Replica>, is_activity_known: bool
 }
 
 impl Retention {
-    /// A member is sent a snapshot at this index or a later one.
+    /// Starts keeping the log entries after `index` for `member`, which is being sent a snapshot at
+    /// that index or a later index.
     pub fn snapshot_began(&mut self, member: u64, index: u64) {
         self.catching_up.insert(member, CatchingUp { index, deadline_ms: None });
     }
@@ -96,7 +99,8 @@ impl Retention {
             // A member whose next entry has been dropped needs another snapshot anyway.
             is_in_time && member.index >= log.compacted
         });
-        // Giving up the member that is furthest behind leaves room for the others.
+        // If the log is at its size limit, stop keeping entries for the member that is furthest
+        // behind. This leaves room for the other members.
         if is_full && let Some((&id, _)) = self.catching_up.iter().min_by_key(|(_, m)| m.index) {
             self.catching_up.remove(&id);
         }

@@ -39,7 +39,8 @@ impl SlowDisk {
         Self { election_ms, request_timeout_ms, ..Self::default() }
     }
 
-    /// A write was handed to the WAL.
+    /// Starts timing a write that was just passed to the WAL, unless an earlier write is still in
+    /// flight.
     pub fn write_queued(&mut self, now_ms: u64) {
         if !self.is_writing {
             (self.is_writing, self.write_since_ms) = (true, now_ms);
@@ -88,9 +89,10 @@ impl SlowDisk {
         self.is_writing || is_typical && now_ms < self.write_since_ms + writes * self.last_write_ms
     }
 
-    /// A better candidate campaigns in the same term as this member, which pauses longer to let it
-    /// win the next term. If a write takes longer than the spread of the election timeouts,
-    /// randomness alone splits the vote many times.
+    /// Records that this member has split the vote in `term` with a better candidate. This member's
+    /// election timer then pauses longer, so that the other candidate wins the next term. If a WAL
+    /// write takes longer than the spread of the election timeouts, randomness alone would split
+    /// the vote many times.
     pub fn yield_election(&mut self, term: u64) {
         self.yielded_term = Some(term);
     }

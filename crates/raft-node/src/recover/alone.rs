@@ -105,7 +105,8 @@ impl Recovery {
         };
         let mut batch = offline::new_cluster(&copy.snapshot(), &[row], log.last() + 1, term)
             .map_err(at(path))?;
-        // An old member that comes back is told that it was removed.
+        // Record all other members as removed, so that an old member that comes back is told of its
+        // removal.
         let known = table.iter().map(|row| row.id).chain(table.removed());
         let others: Vec<_> =
             known.filter(|id| *id != us).map(|id| (id, Difference::Removed)).collect();

@@ -17,14 +17,18 @@ use crate::restore::parent;
 
 /// The file in `member` that [`Recovery::mark_damaged`] writes.
 pub const REPLACE: &str = "replace";
-/// The file in `member` that a sole voter writes when the leader of another cluster with its id calls it.
+/// The name of the marker file in `member/` that a sole voter writes when it is contacted by the
+/// leader of a diverged cluster with the same cluster id. The marker keeps the data from being
+/// served again.
 pub const DIVERGED: &str = "diverged";
-/// The name suffixes of member directories that were renamed to make room for new data.
+/// The suffix that a member directory gets when it is renamed to make room for new data.
 const OLD: &str = ".old";
+/// The suffix that is used instead of `OLD` if the data is behind the data in `member.old`.
 const PARTIAL: &str = ".partial";
 
 impl Recovery {
-    /// The ids in the WAL. The directory may be damaged: the head of the first or the last segment is enough.
+    /// Reads the member id and the cluster id from the WAL. The directory may be damaged: the
+    /// beginning of the first or the last segment is enough.
     pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
         [u64::MAX, 0].into_iter().find_map(|index| {
             let mut found = None;

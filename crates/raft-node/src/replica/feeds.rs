@@ -18,7 +18,7 @@ use crate::reads::{PeerRead, Requester};
 use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_READS_MAX, FEED_RETENTION_MS};
 use crate::{Caller, convert, wire};
 
-/// The replicas of this node, by link.
+/// The state of the read replicas that follow this node, by connection number (link).
 #[derive(Default)]
 pub(crate) struct Feeds {
     feeds: BTreeMap<u64, Feed>,
@@ -33,8 +33,9 @@ pub(crate) struct Feeds {
 #[derive(Default)]
 struct Feed {
     stage: Stage,
-    /// The last entry that was sent, and the last that was acknowledged.
+    /// The index of the last entry that was sent to the replica.
     sent: u64,
+    /// The index of the last entry that the replica has acknowledged.
     acknowledged: u64,
     window: SendWindow,
     /// The ids and read indexes of the replica's confirmed rounds, which wait until the source has
@@ -142,7 +143,8 @@ impl<T: Caller> Node<T> {
                 mutant!(ReplicaReadsUnconfirmed, self.feeds.confirm(link, &id, applied));
                 self.reads.push_peer(PeerRead { from: Requester::Replica(link), id });
             }
-            // The link has ended, and its driver has yet to close it.
+            // Ignore the message. Its connection has been ended, but the driver has not closed it
+            // yet.
             _ => {}
         }
         Ok(())
@@ -158,7 +160,9 @@ impl<T: Caller> Node<T> {
         let entry = self.raft.entry(index);
         let digest = self.state.digests().at(index);
         let differs = digest.is_some_and(|ours| ours != resume.digest);
-        // A digest can outlast its entry. A replica that differs keeps its data for the operator.
+        // The digest at this index may still be known after the entry has left memory. Prefer
+        // `Differs` to `Behind` then, because a replica that differs keeps its data for the
+        // operator.
         let without_entry = if differs { End::Differs } else { End::Behind };
         let term = match &entry {
             Some(entry) => entry.term,

@@ -41,7 +41,8 @@ struct SourceLink {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
-    /// Entries from the previous source are still being applied.
+    /// The replica is still applying entries from its previous source, and has not yet asked the
+    /// new source to resume.
     #[default]
     Applies,
     Resumes,
@@ -62,7 +63,8 @@ impl Follower {
         self.source.as_ref().is_some_and(|source| source.link == link)
     }
 
-    /// Whether the link takes further proposals.
+    /// Whether the replica may send more proposals to its source. False without a source, and while
+    /// too many bytes of proposals are unacknowledged.
     pub fn has_room(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
     }

@@ -49,7 +49,8 @@ pub enum Message {
     End(End),
 }
 
-/// The last entry of a replica. Index and term do not identify it: a restored cluster uses them again.
+/// Identifies a read replica's last entry, after which the source resumes sending. Index and term
+/// alone are not enough, because a restored cluster uses them again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
     /// The send time, on the replica's clock.
@@ -63,7 +64,7 @@ pub struct Resume {
     pub hash: Option<u64>,
 }
 
-/// How far the state of a replica or of its source has come.
+/// The applied index and the revision of a read replica or of its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// The index of the last applied entry.

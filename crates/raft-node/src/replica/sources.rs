@@ -61,17 +61,19 @@ impl Sources {
         self.seen.insert(source, None);
     }
 
-    /// Notes that a copy of this cluster begins.
+    /// Records that the replica begins to copy its database from the cluster with the id `cluster`.
     pub fn copying(&mut self, cluster: u64) {
         self.cluster = Some(cluster);
     }
 
-    /// Notes that a source has accepted the replica.
+    /// Records that a source has accepted the replica. Sources that lacked the replica's next entry
+    /// may be tried again from now on.
     pub fn following(&mut self) {
         self.ahead.clear();
     }
 
-    /// Notes the end of a link, and returns whether the data must be replaced.
+    /// Records why the connection to `source` has ended, and makes the next source the first to
+    /// try. Returns whether the replica must replace its data.
     pub fn ended(&mut self, source: usize, why: &End) -> bool {
         self.first = source + 1;
         if *why == End::Behind {

@@ -8,12 +8,15 @@ use crate::tuning::FEED_CLOCK_TICKS;
 pub(super) struct Transit {
     /// The lowest of the recent offsets, which counts as no delay.
     offset_ms: Option<i64>,
-    /// The least offset of the current period, and the ticks since its first message.
+    /// The lowest clock offset seen in the current measuring period of `FEED_CLOCK_TICKS`, and the
+    /// ticks since the period's first message.
     period: Option<(i64, u64)>,
 }
 
 impl Transit {
-    /// When a message would have arrived without a delay, such as a pause of this process.
+    /// Returns the local time at which a message sent at `sent_ms`, on the replica's clock, would
+    /// have arrived without a delay such as a pause of this process. Also updates the estimate of
+    /// the clock offset.
     pub fn due_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
         let offset_ms = now_ms.wrapping_sub(sent_ms) as i64;
         let (in_period, _) = self.period.get_or_insert((offset_ms, 0));

@@ -62,7 +62,7 @@ impl Claim {
 }
 
 impl Frontend<'_> {
-    /// Requires any user.
+    /// Fails if auth is enabled and the caller is not an authenticated user.
     pub fn require_user(&self, claim: &Claim) -> Result<(), Error> {
         if !self.auth.is_enabled() || claim.user()?.is_some() {
             return Ok(());
@@ -88,8 +88,9 @@ impl Frontend<'_> {
         check(self.auth.hold(&mut self.permissions.borrow_mut()), who)
     }
 
-    /// Whether this member's permissions allow the step. It is only a prediction for the limits and the access log, and
-    /// refuses nothing: another member may have newer permissions.
+    /// Whether this member's copy of the permissions allows the request, whose next action is
+    /// `step`. The result is only a prediction for the limits and the access log, and refuses
+    /// nothing: another member may have newer permissions.
     #[inline(never)]
     pub fn is_permitted(
         &self,
@@ -147,7 +148,7 @@ impl Frontend<'_> {
                 Err(Error::AuthOldRevision)
             }
             Some(_) => Ok(()),
-            // Auth was enabled in between.
+            // Auth was off when the request arrived, and has been enabled since.
             None if claim.identified_at.is_none() && self.auth.is_enabled() => {
                 Err(Error::UserEmpty)
             }

@@ -32,7 +32,7 @@ pub enum LeaseStep<T> {
     /// The lease has expired: wait until it is revoked (`Lessor::wait_revoked`). An earlier answer would report either
     /// a live lease, or a missing one whose keys still exist.
     WaitForRevocation,
-    /// Propose this, and wait until it is applied.
+    /// Propose this request, given as its kind and encoded body, and wait until it is applied.
     Propose(RequestKind, Bytes),
 }
 

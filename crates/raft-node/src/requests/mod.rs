@@ -203,7 +203,8 @@ impl Frontend<'_> {
         propose(claim, RequestKind::Put, body)
     }
 
-    /// A transaction that only reads does not go through the log.
+    /// Checks a `Txn` request and returns its first step. A read-only transaction is served as a
+    /// read, and does not go through the raft log.
     fn begin_txn(
         &self,
         claim: &Claim,
@@ -265,7 +266,8 @@ impl Frontend<'_> {
         propose(claim, RequestKind::Compaction, body)
     }
 
-    /// A lease without an id gets one here, so that all members apply the same id.
+    /// Checks a `LeaseGrant` request and returns its first step. A lease without an id gets its id
+    /// here, so that all members apply the same id.
     fn begin_grant(
         &self,
         claim: &Claim,
@@ -315,7 +317,8 @@ impl Frontend<'_> {
         self.read_unchanged(claim, || self.store.search(request))
     }
 
-    /// Takes the next step of a search.
+    /// Continues a range request that `search` has not completed, and checks that the permissions
+    /// have not changed meanwhile.
     pub fn resume(&self, claim: &Claim, search: Box<Search>) -> Result<Searched, Status> {
         self.read_unchanged(claim, || search.resume(self.store))
     }

@@ -1,5 +1,5 @@
 //! Builds the directory of a member of a new cluster around an existing database. `etchutl snapshot
-//! restore` and [`Recovery::found`](crate::Recovery::create_cluster) both use it.
+//! restore` and [`Recovery::create_cluster`](crate::Recovery::create_cluster) both use it.
 //!
 //! Everything is built in a work directory, which is renamed to `member` when it is complete.
 

@@ -107,7 +107,8 @@ fn an_empty_database_that_is_in_use_stays() {
     assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
-/// etcd's temporary file is as large as the database.
+/// A start removes the temporary file of an interrupted defragmentation, which is as large as the
+/// database.
 #[test]
 fn i11613_files_of_an_interrupted_defragmentation_are_removed() {
     let world = World::open(MemDisk::new());

@@ -36,7 +36,8 @@ fn database(change: impl FnOnce(&backend::Snapshot, &mut Batch)) -> Vec<u8> {
     read(&disk, DB)
 }
 
-/// The clock is not set, so a restore adds a billion.
+/// Returns the options for restoring the test's snapshot file. Their time is 0, so the restore
+/// raises the revision by a billion.
 fn snapshot_file() -> SnapshotFile {
     SnapshotFile { path: SNAPSHOT.into(), ..SnapshotFile::default() }
 }
@@ -99,7 +100,8 @@ fn a_restored_cluster_has_the_keys_and_no_old_revision() {
     assert_eq!(super::alone::stored_keys(&world), ["key0", "key1", "key2"]);
 }
 
-/// A compaction may have removed the newest rows.
+/// A restore raises the revision from the store's revision, and not from that of the newest key
+/// row, which a compaction may have removed.
 #[test]
 fn the_revision_is_raised_from_that_of_the_store_not_of_its_newest_row() {
     let disk = with_snapshot(&database(|file, batch| {

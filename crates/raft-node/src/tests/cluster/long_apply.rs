@@ -16,7 +16,7 @@ impl Cluster {
         self.exchange(ALL);
     }
 
-    /// These members begin to apply a put of caller 0, and do not finish.
+    /// Proposes a put as caller 0, and makes `members` hang while they apply the put.
     fn stall_apply(&mut self, members: &[usize]) {
         members.iter().for_each(|member| self.members[*member].job_stalls = true);
         self.members[0].put("key", 0);

@@ -50,7 +50,8 @@ impl Cluster {
         cluster
     }
 
-    /// Whether a put is applied that the replica has sent this long ago.
+    /// Delivers a put that the read replica sent `age_ms` ago, and returns whether the cluster
+    /// applies the put.
     fn passes_put(&mut self, age_ms: u64) -> bool {
         let put = PutRequest { key: "key".into(), ..PutRequest::default() }.encode_to_vec();
         let header = Header { id: 1, ..Header::default() };
@@ -198,7 +199,9 @@ fn the_reads_of_a_replica_end_with_its_link() {
     assert!(!source.node.has_read_round());
 }
 
-/// A source admits a replica only after a linearizable read, so a circle closes only if two do that at once.
+/// A replica disconnects from a source whose replication chain includes the replica itself. A
+/// source admits a replica only after a linearizable read, so such a cycle forms only if two
+/// replicas admit each other at once.
 #[test]
 fn a_replica_leaves_a_source_that_follows_it() {
     let mut world = World::replica();

@@ -26,7 +26,7 @@ impl Cluster {
         self.exchange(&[0, 1]);
     }
 
-    /// The last member acknowledges this index.
+    /// Delivers to the leader an acknowledgement of `index` from the last member.
     fn confirm(&mut self, index: u64) {
         self.hear(MessageType::MsgAppResp, index);
     }
