@@ -4,7 +4,7 @@ use etch_net::Resolver;
 
 use crate::error::Result;
 
-/// A host that offers a service.
+/// The target of an SRV record: a host and port, with priority and weight.
 pub use etch_net::Service;
 
 /// A DNS resolver that queries the system's name servers.

@@ -159,7 +159,9 @@ impl Error {
                 ),
                 None => match refusal.code {
                     Code::Unavailable | Code::Internal | Code::Unknown | Code::Canceled => true,
-                    // The response exceeds our receive limit, or needs a damaged value.
+                    // The write may have been applied although its response has failed: the
+                    // response exceeds the client's receive limit, or would contain a value that is
+                    // damaged on the server.
                     Code::OutOfRange | Code::DataLoss => true,
                     // A proxy refuses a large response, after the write, with the same status that
                     // a server uses for a large request. Only the `grpc: ` prefix distinguishes

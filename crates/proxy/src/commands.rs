@@ -51,7 +51,8 @@ fn gateway_flags() -> Vec<Flag> {
     ]
 }
 
-/// Standard error, with a copy of its first line: etcd repeats a usage error at the end, without a newline.
+/// A writer to standard error that keeps a copy of the first line. The copy is needed because etcd
+/// prints a usage error a second time at the end, without a newline.
 #[derive(Default)]
 struct RecordedStderr {
     first: Vec<u8>,

@@ -13,7 +13,8 @@ use rustls::ClientConfig;
 
 use crate::sockets;
 
-/// The timeout of connecting, and of the TLS handshake.
+/// The timeout for connecting to a discovered endpoint to validate its certificate, and for the TLS
+/// handshake.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One of a cluster's endpoints.
@@ -48,17 +49,18 @@ impl Target {
 
 /// The discovery flags.
 pub(crate) struct Discovery<'a> {
-    /// The domain; nothing is looked up where it is empty.
+    /// The DNS domain whose SRV records are looked up. If it is empty, discovery is off.
     pub(crate) domain: &'a str,
-    /// The suffix of the service's name.
+    /// The suffix of the SRV service name, from `--discovery-srv-name`.
     pub(crate) name: &'a str,
     /// Skips the validation of endpoints.
     pub(crate) insecure: bool,
-    /// The CAs of the endpoints' certificates.
+    /// The path of the CA file against which the endpoints' certificates are verified.
     pub(crate) ca_file: &'a str,
 }
 
-/// The validated endpoints in a domain's SRV records.
+/// Looks up the endpoints in a domain's SRV records. Unless `what.insecure` is set, returns only
+/// the endpoints that have a TLS certificate for the domain.
 ///
 /// # Errors
 /// DNS has no records.

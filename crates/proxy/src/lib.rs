@@ -11,7 +11,7 @@ mod sockets;
 
 pub use commands::run;
 
-/// For the fuzz targets.
+/// Exposes internal items to the fuzz targets.
 #[doc(hidden)]
 pub mod fuzzing {
     pub use crate::grpc::namespace::Keys;

@@ -19,8 +19,9 @@ const MIN_CONNECTIONS: usize = 8;
 /// The minimum interval between warnings that a port has reached its connection limit.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// Whether a packet to this address would come to this machine, as far as that can be told: only our own addresses can be
-/// bound, except where the system allows all (`ip_nonlocal_bind`, which hosts with floating addresses have set).
+/// Returns whether `ip` is known to be an address of this machine. The test is to bind to the
+/// address. If the system allows binding to any address (`ip_nonlocal_bind`, used on hosts with
+/// floating addresses), only loopback addresses count.
 pub(crate) fn is_our_own(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     let binds_all = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"))

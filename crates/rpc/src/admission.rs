@@ -20,7 +20,8 @@ use crate::shared::Shared;
 
 /// Requests up to this length are small: they never wait for large ones.
 pub(crate) const SMALL: usize = MAX_FRAME;
-/// Bytes of small requests that a throttled connection admits at a time.
+/// The maximum total bytes of small requests that a connection has in progress while it is
+/// throttled, which happens when many large requests wait for permits.
 const SMALL_BYTES: usize = 4 << 20;
 /// The number of large requests waiting for permits at which a connection is throttled. Each
 /// waiting request buffers up to one initial stream window of data.

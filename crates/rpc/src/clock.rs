@@ -22,7 +22,7 @@ pub(crate) struct Due {
     pub(crate) blocked: Option<Instant>,
     /// The deadline of the graceful shutdown, if one has begun.
     pub(crate) drain_ends: Option<Instant>,
-    /// The next check of call deadlines.
+    /// When to check next for unary calls whose deadline has expired.
     pub(crate) deadline: Option<Instant>,
 }
 
@@ -82,7 +82,8 @@ impl Clock {
 
     fn arm(&mut self, cx: &mut Context<'_>, now: Instant, next: Option<Instant>) {
         let Some(next) = next else { return };
-        // An earlier timer can stay: it fires without effect and is rearmed.
+        // If the timer is already set to an earlier time, leave it. It then fires without effect,
+        // and is set again.
         if self.armed.is_some_and(|armed| armed <= next && armed > now) {
             return;
         }

@@ -18,7 +18,7 @@ pub enum Closed {
     Io(io::Error),
     /// The client pinged too often.
     TooManyPings,
-    /// Too many resets or control frames.
+    /// The client exceeded the rate limit for stream resets, control frames or window updates.
     Flood,
     /// The client did not read what we wrote in the time allowed.
     WriteStall,

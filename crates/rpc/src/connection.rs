@@ -125,7 +125,8 @@ fn has_preface(input: &[u8]) -> Option<bool> {
     }
     let frame = input.get(PREFACE.len()..)?;
     let head = FrameHead::parse(frame)?;
-    // An oversized frame is left for the codec to refuse.
+    // Do not wait for the rest of an oversized frame. Report it as complete, so that the codec
+    // refuses it.
     (head.len > crate::codec::frame::MAX_FRAME || frame.len() >= HEAD + head.len).then_some(true)
 }
 

@@ -85,7 +85,7 @@ impl Deadlines {
         }
     }
 
-    /// The call, unless it has expired.
+    /// Returns the call in `slot`, or `None` if the call has expired and was ended.
     pub(crate) fn get(&mut self, slot: usize) -> Option<&mut Inner> {
         match &mut self.slots[slot] {
             Slot::Open(open) => Some(&mut open.inner),
@@ -101,7 +101,8 @@ impl Deadlines {
         }
     }
 
-    /// Removes the call to answer it, unless it has expired.
+    /// Frees `slot` and returns its call, so that the caller can answer it. Returns `None` if the
+    /// call has expired and was ended.
     pub(crate) fn take(&mut self, slot: usize) -> Option<Inner> {
         self.free.push(slot);
         match std::mem::replace(&mut self.slots[slot], Slot::Free) {

@@ -124,7 +124,8 @@ const MAX_STRIKES: u32 = 2;
 /// A SETTINGS frame counts as one additional control frame for every this many open calls, because
 /// it may change all their windows.
 const STREAMS_PER_SETTING: u32 = 100;
-/// The largest credit of window updates: enough for a GiB in flight.
+/// The maximum number of WINDOW_UPDATE frames that a client can save up as exempt from the rate
+/// limit. This is enough for 1 GiB of data in flight.
 const MAX_EARNED: u64 = 1 << 21;
 
 impl FloodDetector {
@@ -155,7 +156,8 @@ impl FloodDetector {
     ) -> Verdict {
         let mut forgiven = 0;
         for _ in 0..counts.pings {
-            // Go's clients answer received data with a ping, to estimate the bandwidth.
+            // A ping that follows sent data does not count against the rate limit, because Go's
+            // clients answer received data with a ping to estimate the bandwidth.
             forgiven += u32::from(sent.any);
             if self.ping_strikes_out(calls > 0, &mut sent.any, now) {
                 return Verdict::TooManyPings;

@@ -22,7 +22,8 @@ pub(crate) enum ContentType {
 }
 
 impl ContentType {
-    /// `None` when the request is not gRPC.
+    /// Returns the content type for the response to a request with these headers, or `None` if the
+    /// request is not gRPC.
     pub(crate) fn of(headers: &HeaderMap) -> Option<ContentType> {
         let content = ContentType::named(headers)?;
         if !matches!(check_encoding(headers), Ok(true)) {
@@ -90,7 +91,7 @@ pub(crate) fn check_head(
     }
 }
 
-/// Metadata whose name ends in `-bin` has to be base64.
+/// Checks that each metadata value whose name ends in `-bin` is valid base64.
 pub(crate) fn check_metadata(headers: &HeaderMap) -> Result<(), Status> {
     for (name, value) in headers.iter().filter(|(name, _)| name.as_str().ends_with("-bin")) {
         check_binary(value.as_bytes()).map_err(|why| {

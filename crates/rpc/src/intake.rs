@@ -28,7 +28,8 @@ pub(crate) struct Intake<H> {
     waiting: Vec<Option<Call>>,
     /// Calls were dispatched since the last `batch_end`.
     handed_over: bool,
-    /// Consumed bytes that have not been returned to the window.
+    /// The number of consumed request bytes that have not yet been returned to the connection's
+    /// flow-control window.
     used: u32,
 }
 
@@ -106,7 +107,8 @@ impl<H: Handler> Intake<H> {
         self.begin(inner, timeout, ended);
     }
 
-    /// From now on the stream's data is buffered for its reader.
+    /// Switches a stream to buffering its received data for a reader. `ended` says that the request
+    /// has no body.
     fn attach(&mut self, key: Key, ended: bool) {
         self.shared.mux(|mux| {
             mux.attach(key);

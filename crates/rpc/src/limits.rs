@@ -86,7 +86,8 @@ pub struct Limits {
     /// The rate limit for WINDOW_UPDATE frames. The burst is twice the rate. Two frames are exempt
     /// for each new stream, each message sent and each KiB sent.
     pub max_window_updates_per_second: u32,
-    /// How many streams that we closed first are remembered, so that their frames in flight are no error.
+    /// How many streams are remembered that the server has closed before the client did. Frames
+    /// that are still in flight for such a stream are ignored, instead of being protocol errors.
     pub max_ended_early: usize,
 }
 

@@ -12,7 +12,8 @@ use crate::status::{Code, Status};
 /// The length of the gRPC prefix before each message: a compression flag and the message length.
 pub(crate) const PREFIX: usize = 5;
 
-/// The largest message that is compressed.
+/// The size in bytes of the largest response message that is compressed. Larger messages are sent
+/// uncompressed, because compressing them would block the thread.
 const COMPRESSED_BYTES_MAX: usize = 256 * 1024;
 
 /// How many bytes of a lazy message are produced between yields, for an in-process call.
@@ -90,7 +91,7 @@ impl From<Run> for Payload {
     }
 }
 
-/// A builder of a [`Run`].
+/// A builder of a [`Run`], which holds several gRPC messages in one buffer.
 #[derive(Debug, Default)]
 pub struct RunBuf {
     bytes: BytesMut,
@@ -98,7 +99,7 @@ pub struct RunBuf {
 }
 
 impl RunBuf {
-    /// The framing overhead of a message.
+    /// The number of bytes that the gRPC prefix adds to each message.
     pub const LEAST: usize = PREFIX;
 
     /// Creates a builder with room for `n` bytes, including [`RunBuf::LEAST`] for each message.
@@ -146,8 +147,8 @@ impl Payload {
         }
     }
 
-    /// The message as contiguous bytes, copied if needed; `None` for a [`Run`] of several messages
-    /// or a lazy message.
+    /// Returns the message as contiguous bytes, copied if needed. Returns `None` for a [`Run`] of
+    /// messages, and for a message that is produced while it is sent.
     pub fn message(&self) -> Option<Bytes> {
         match &self.0 {
             Kind::One(message) => Some(message.clone()),

@@ -76,7 +76,8 @@ impl Drop for Plain {
 }
 
 impl Plain {
-    /// The request counts as open until this is dropped.
+    /// Registers a new HTTP request that is not gRPC. The connection counts the request as open
+    /// until the returned value is dropped.
     pub(crate) fn new(shared: Rc<Shared>, key: Key) -> Plain {
         shared.page_began();
         Plain { shared, key }
@@ -190,9 +191,10 @@ impl Plain {
     }
 }
 
-/// Why the body was not read.
+/// Why the body of an HTTP request could not be read completely.
 enum BodyError {
-    /// The client has canceled the request.
+    /// The stream was closed or reset before the body was complete, for example because the client
+    /// canceled the request.
     Gone,
     /// The request is refused with this HTTP status.
     Refused(StatusCode),

@@ -109,7 +109,7 @@ impl Responder {
         }
     }
 
-    /// Drops a call that the client has cancelled.
+    /// Drops the call without a response, because its stream was reset.
     pub(crate) fn abandon(mut self) {
         drop(self.take());
     }
@@ -172,7 +172,7 @@ impl Responder {
     pub fn ok(mut self, payload: impl Into<Payload>) {
         match self.take() {
             Some(Recipient::Remote(inner)) => inner.send(payload.into()),
-            // The receiver may have been dropped.
+            // Ignore a failed send: the in-process caller may have stopped waiting.
             Some(Recipient::Local(sender)) => drop(sender.send(Ok(payload.into()))),
             None => {}
         }
@@ -223,7 +223,8 @@ impl Inner {
     }
 
     fn poll_cancelled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // This also completes when the connection closes.
+        // `poll_gone` is ready when the call's stream is reset, and also when the connection
+        // closes.
         self.shared.mux(|mux| mux.poll_gone(self.key, cx))
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Shared {
     partial: Cell<usize>,
     /// A graceful shutdown has begun.
     is_draining: Cell<bool>,
-    /// The connection's task.
+    /// The waker of the task that runs the connection.
     task: RefCell<Option<Waker>>,
     /// The task is running or scheduled, so it needs no wake-up.
     awake: Cell<bool>,
@@ -201,7 +201,8 @@ impl Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // Zero never exceeds the limit.
+        // Release the counted bytes. This cannot fail, because only growth is checked against the
+        // limit.
         let _ = self.set(0);
     }
 }

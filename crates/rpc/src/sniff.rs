@@ -10,7 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::codec::frame::{FrameHead, HEAD, kind};
 
-/// Room for the preface, and the settings and priorities that clients send before their first request.
+/// The size in bytes of the read-ahead buffer. It has room for the HTTP/2 preface, and for the
+/// SETTINGS and PRIORITY frames that clients send before their first request.
 const READ_AHEAD: usize = 512;
 
 /// The connection preface of HTTP/2.

@@ -206,7 +206,8 @@ impl StreamSender {
         }
     }
 
-    /// Marks the response as large, so that small ones have priority.
+    /// Marks this stream's messages as large, so that small responses on the same connection are
+    /// sent first.
     pub fn send_large(&self) {
         if let Destination::Connection(link) = &self.to {
             link.call.shared.mux(|mux| mux.send_large(link.call.key));
@@ -333,7 +334,8 @@ impl StreamTask {
         poll_fn(|cx| self.poll(cx)).await;
     }
 
-    /// Ready when the stream has been reset, or its end has been sent.
+    /// Polls the handler's future and the call's deadline. Ready when the stream has been reset, or
+    /// its final status has been sent.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let call = &self.link.call;
         if self.link.poll_gone(cx).is_ready() {

@@ -99,7 +99,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         }
     }
 
-    /// Returns the buffer to the thread, and keeps only an incomplete frame.
+    /// Returns the shared read buffer to the thread, and keeps a copy of the unconsumed input. Does
+    /// nothing if that input is larger than `COPY_THRESHOLD`.
     pub(crate) fn give_back_input(&mut self) {
         if !self.lent || self.input.len() > COPY_THRESHOLD {
             return;

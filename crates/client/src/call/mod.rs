@@ -209,7 +209,8 @@ impl Core {
 /// An auth token as a gRPC metadata value.
 pub(crate) type Token = MetadataValue<Ascii>;
 
-/// Converts the status of a failed stream or attempt to an error.
+/// Converts the gRPC status of a failed stream or call to an `Error`. A transport failure becomes
+/// `Error::Unknown`.
 pub(crate) fn broken(status: &tonic::Status) -> Error {
     match std::error::Error::source(status) {
         Some(cause) => Error::Unknown(cause.to_string()),

@@ -1,4 +1,5 @@
-//! The auth token. Calls that find it stale at the same time share one new login.
+//! The client's auth token. Calls that are refused for a stale token at the same time share one new
+//! login.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -18,7 +19,7 @@ pub(crate) struct Tokens {
     /// Whether there is a user to log in as.
     renewable: bool,
     current: Mutex<Current>,
-    /// Held while logging in.
+    /// A lock that is held during a login, so that concurrent calls share one login.
     renewing: tokio::sync::Mutex<()>,
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum Attempt {
     NotServing,
     /// The request was sent, and no response arrived.
     Lost(String),
-    /// The server returned an error.
+    /// The server returned an error, or the response exceeds the client's size limit.
     Refused(Error),
 }
 
@@ -238,7 +238,8 @@ impl Core {
             retry.span.record("attempts", retry.attempts + 1);
             let generation = self.tokens.generation();
             let token = self.token_for(options)?;
-            // A timeout during the attempt must assume that the request was sent.
+            // Mark the request as sent before the attempt, so that a timeout during the attempt
+            // reports that a write may have happened.
             let before = retry.sent.swap(true, Ordering::Relaxed);
             let answer =
                 self.attempt(&picked, options, token.as_ref(), call.method, request, limit).await;

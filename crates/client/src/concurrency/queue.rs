@@ -114,7 +114,8 @@ impl KeyChanges {
         KeyChange(self.clone(), key.clone(), |used| used.is_joining = false)
     }
 
-    /// Ends the effect of [`Cleanup::keep`].
+    /// Undoes [`Cleanup::keep`] for `key`, so that the key is deleted again when its last guard is
+    /// dropped.
     pub(super) fn take_back(&self, key: &Bytes) {
         self.update(key, |used| used.kept = None);
     }
@@ -126,7 +127,9 @@ impl Drop for KeyChange {
     }
 }
 
-/// Deletes a key on drop unless it is disarmed, so that a canceled future leaves no key.
+/// A guard for a session's key in the wait queue of a lock or an election. Dropping the guard
+/// deletes the key, so that a canceled future leaves no key behind. The key stays if the guard was
+/// disarmed, or if another call of the session holds the key.
 pub(crate) struct Cleanup {
     client: Client,
     changes: KeyChanges,
@@ -191,7 +194,9 @@ impl Cleanup {
     /// Deletes the key now.
     pub async fn now(self) -> Result<()> {
         let _change = self.changes.begin_delete(&self.key);
-        // If this future is dropped, the still armed `this` is dropped first, and deletes the key in the background.
+        // Declare `this` after `_change`, so that `this` is dropped first if the future is
+        // canceled. Its `Drop` then starts the background delete while `_change` still keeps other
+        // calls from reusing the key.
         let mut this = self;
         let created = this.leave();
         this.changes

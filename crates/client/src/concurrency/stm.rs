@@ -81,13 +81,14 @@ impl StmBuilder {
         self
     }
 
-    /// Reads these keys in one request before the function runs.
+    /// Reads these keys in one request, before the function that is passed to `run` starts.
     pub fn prefetch<K: IntoBytes>(mut self, keys: impl IntoIterator<Item = K>) -> StmBuilder {
         self.prefetch.extend(keys.into_iter().map(IntoBytes::into_bytes));
         self
     }
 
-    /// Fails with [`Error::OutOfOrder`] after this many conflicts.
+    /// Limits the number of attempts. The transaction fails with [`Error::OutOfOrder`] if that many
+    /// attempts have ended in a conflict or read a compacted revision.
     pub fn attempts(mut self, attempts: u32) -> StmBuilder {
         self.attempts = attempts.max(1);
         self
@@ -227,7 +228,8 @@ impl Stm {
                     continue;
                 }
                 let known = state.known.remove(key);
-                // A cached read of another revision cannot be used.
+                // Reuse a value from the previous, conflicting commit only if it was read at this
+                // attempt's revision.
                 match known.filter(|read| state.base == 0 || read.at == state.base) {
                     Some(read) => state.note(key.clone(), read, self.one_revision()),
                     None => wanted.push(key.clone()),

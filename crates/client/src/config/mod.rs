@@ -35,8 +35,9 @@ pub struct Config {
     /// How long a call waits for a connection, and the timeout of each attempt to connect. With zero, only the call's
     /// own timeout applies.
     pub dial_timeout: Duration,
-    /// The idle time before a keepalive ping while calls are open; zero for never. By default, servers disconnect
-    /// clients that ping more often than every 5 s.
+    /// How long a connection with open calls may be idle before the client sends a keepalive ping.
+    /// Zero disables the pings. By default, servers disconnect clients that ping more often than
+    /// every 5 s.
     pub dial_keep_alive_time: Duration,
     /// How long to wait for the ping's acknowledgement before closing the connection.
     pub dial_keep_alive_timeout: Duration,
@@ -58,7 +59,8 @@ pub struct Config {
     pub permit_without_stream: bool,
     /// The maximum number of attempts of a call, including the first.
     pub max_unary_retries: u32,
-    /// How long to wait each time a majority of the endpoints has been tried.
+    /// The pause between retries of a call. The client pauses each time it has tried a majority of
+    /// the endpoints.
     pub backoff_wait_between: Duration,
     /// The random variation of `backoff_wait_between`, as a fraction between 0 and 1.
     pub backoff_jitter_fraction: f64,

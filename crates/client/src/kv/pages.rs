@@ -25,9 +25,10 @@ use crate::error::{Error, Result};
 const FIRST_PAGE_KEYS: i64 = 8;
 /// The factor by which the number of keys may grow from one page to the next.
 const PAGE_GROWTH: i64 = 4;
-/// The intended size of a page.
+/// The size in bytes that the response to one `Range` call should have.
 const PAGE_BYTES: usize = 4 << 20;
-/// The size above which a page with several keys is refused.
+/// The size in bytes above which the client refuses a response with several keys, and asks again
+/// for fewer keys.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 /// The number of remaining keys above which the requested range is narrowed. etcd counts this many
 /// keys in about the time that it needs to read a page.
@@ -80,7 +81,9 @@ struct Pager {
     wanted: Option<i64>,
     /// The number of keys in the whole range, as reported with the first page.
     count: Option<i64>,
-    /// The ends of nested ranges, widest first. The next page is read from the narrowest range.
+    /// The `range_end` of each sub-range to which the read has been narrowed, widest first.
+    /// Narrowing makes the server count fewer keys for each page. The next page is read from the
+    /// last, narrowest sub-range.
     narrowed_ends: Vec<Bytes>,
 }
 
@@ -148,7 +151,8 @@ impl Pager {
     }
 }
 
-/// Returns the end of the shortest prefix of `key` whose range ends before `end`.
+/// Finds the shortest prefix of `key` whose key range ends before `end`, and returns the
+/// `range_end` of that prefix.
 fn narrower_end(key: &[u8], end: &[u8]) -> Option<Bytes> {
     let mut ends = (1..=key.len()).map(|length| prefix_end(&key[..length]));
     ends.find(|candidate| candidate != NO_END && (end == NO_END || &candidate[..] < end))
@@ -178,7 +182,8 @@ mod tests {
     use super::*;
     use crate::kv::{BoxFuture, RangeStream};
 
-    /// Sorted keys without values. Like etcd, it counts the whole requested range for each call.
+    /// A mock `Kv` that holds sorted keys without values. Like etcd, it counts the whole requested
+    /// range for each call.
     struct Counting {
         keys: Vec<Bytes>,
         counted: AtomicUsize,

@@ -33,7 +33,7 @@ impl Slot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports a renewal.
+    /// Stores the response to a successful lease renewal, and wakes the `KeepAlive` handle.
     pub fn alive(&self, response: pb::LeaseKeepAliveResponse) {
         let mut inner = self.lock();
         inner.latest = Some(response);

@@ -163,7 +163,8 @@ impl Keeper {
             return self.lose(id, &Error::LeaseLost(id));
         }
         let Some(kept) = self.kept.get_mut(&id) else { return };
-        // The TTL counts from the request: the server renewed the lease at some time after it.
+        // Count the TTL from when the renewal was sent. The server renewed the lease at some later
+        // time, so the lease cannot expire before this deadline.
         let asked = kept.sent.take().unwrap_or(now);
         let ttl = Duration::from_secs(response.ttl.unsigned_abs().min(MAX_TTL));
         kept.deadline = asked + ttl;
@@ -172,7 +173,8 @@ impl Keeper {
         self.due.remove(&(kept.due, id));
         // Jitter spreads the renewals of leases that were granted together.
         let next = now + (ttl / 3).mul_f64(1.0 - 0.1 * jitter);
-        // After a delayed response or a pause of the process, the deadline may have passed.
+        // Schedule the next check no later than the lease's deadline. After a delayed response or a
+        // pause of the process, that deadline may be near or already past.
         kept.due = next.min(kept.deadline);
         self.due.insert((kept.due, id));
         for slot in kept.slots.iter().filter_map(Weak::upgrade) {
@@ -196,10 +198,12 @@ impl Keeper {
     }
 }
 
-/// How much earlier a lease is renewed to join a batch.
+/// A lease is renewed up to this much before it is due, so that its renewal is sent together with
+/// others.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
-/// etcd's largest TTL, so that adding it to a time cannot overflow.
+/// etcd's largest lease TTL, in seconds. TTLs in responses are capped at this value, so that adding
+/// one to an `Instant` cannot overflow.
 const MAX_TTL: u64 = 9_000_000_000;
 
 #[cfg(test)]

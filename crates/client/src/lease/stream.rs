@@ -117,7 +117,8 @@ impl Task {
             if self.keeper.is_empty() && self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
-            // Leases also expire while the stream is down.
+            // Run the lease timer in every state of the stream, because leases also expire while
+            // the stream is closed.
             let due = until(self.keeper.next());
             tokio::select! {
                 biased;

@@ -74,7 +74,8 @@ impl Cache {
         }
     }
 
-    /// Evicts the keys that our own write touches, and returns them with their ownership keys' revisions.
+    /// Evicts the cached keys that this client is about to write. Returns each key with the create
+    /// revision of its ownership key, which marks this client as the owner.
     pub fn take(&self, footprint: &Footprint) -> Vec<(Bytes, i64)> {
         let mut inner = self.lock();
         let touched = inner.owned.extract_if(.., |key, _| footprint.touches(key));

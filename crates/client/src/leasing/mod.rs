@@ -81,13 +81,15 @@ struct Shared {
     cache: Cache,
 }
 
-/// A session, and a watch for requests to release keys.
+/// The session whose lease holds this client's ownership keys, and a watch on which other clients
+/// ask this client to release a key.
 struct OwnerSession {
     session: Session,
     revocations: crate::WatchStream,
 }
 
-/// Handles requests to release keys, and replaces a lost session.
+/// The leasing layer's background task. It releases the owned keys that other clients want to
+/// write, and creates a new session if the session is lost.
 async fn keep(shared: std::sync::Weak<Shared>, mut owning: OwnerSession) {
     loop {
         loop {
@@ -176,7 +178,8 @@ impl Shared {
         Ok(range)
     }
 
-    /// Writes once none of the written keys has an owner.
+    /// Runs a write transaction as soon as no client owns any of the written keys. Asks the current
+    /// owners to release those keys first.
     async fn write(
         &self,
         options: CallOptions,

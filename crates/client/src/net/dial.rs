@@ -35,7 +35,8 @@ pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 pub(crate) struct Connection {
     pub sender: Sender,
     pub driver: Driver,
-    /// Whether the server has turned a first connection away, so that other endpoints are better.
+    /// Whether the server closed a first connection attempt, as an etch member without a quorum
+    /// does. The balancer then prefers other endpoints.
     pub is_last_resort: bool,
 }
 
@@ -93,8 +94,9 @@ impl Dialer {
         if !matches!(DialFault::of(&error), DialFault::Other | DialFault::ClosedAfterHandshake) {
             return Err(error);
         }
-        // An etch member that has had no quorum since its start closes the connection of a client
-        // that waits for its settings. It still gives its status or a snapshot to one that does not.
+        // An etch member that has had no quorum since its start closes the connection if the client
+        // waits for the server's SETTINGS. It still serves its status or a snapshot to a client
+        // that sends a request first, so try again that way.
         let again = async { self.greet(address, self.stream(address, HTTP_2).await?, true).await };
         again.await.or(Err(error))
     }
@@ -122,7 +124,8 @@ impl Dialer {
                 .keep_alive_while_idle(self.keep_alive_while_idle);
         }
         let (mut sender, mut driver) = builder.handshake(io).await.map_err(io::Error::other)?;
-        // Dropping the response would cancel the request before it is sent.
+        // Keep the response future until the handshake ends, because dropping it would cancel the
+        // request before it is sent.
         let _response = is_last_resort.then(|| {
             let mut request = http::Request::new(Body::empty());
             *request.uri_mut() = http::Uri::from_static("http://localhost/livez");
@@ -215,7 +218,7 @@ pub(crate) struct Sniff {
     fault: Arc<OnceLock<DialFault>>,
 }
 
-/// The received part of the first frame's header.
+/// Collects the header of the server's first HTTP/2 frame, to check that it is a SETTINGS frame.
 struct Head {
     bytes: [u8; 9],
     have: usize,

@@ -13,9 +13,11 @@ use tracing::Instrument;
 use super::dial::{Connection, Dialer, Sender, text_of};
 use crate::config::address::Address;
 
-/// The backoff between attempts to connect: first pause, maximum and factor.
+/// The first pause between attempts to connect.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
+/// The longest pause between attempts to connect.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The factor by which the pause grows after each failed attempt.
 const PAUSE_GROWTH: f64 = 1.6;
 /// The jitter of a pause, so that clients do not reconnect together.
 const PAUSE_JITTER: f64 = 0.2;
@@ -35,6 +37,7 @@ pub(crate) struct Endpoint {
     born: Instant,
     /// The time until which the balancer avoids this endpoint, in milliseconds after `born`.
     suspect_until: AtomicU64,
+    /// Whether the server closed a first connection attempt, so that other endpoints are preferred.
     /// See [`Connection::is_last_resort`].
     is_last_resort: AtomicBool,
     /// Whether the endpoint was removed from the client.

@@ -62,7 +62,8 @@ pub async fn get_page(
     tokio::pin!(page);
     tokio::select! {
         page = &mut page => page,
-        // The response may be complete when the connection ends.
+        // If the connection ends first, the response may already be buffered completely, so finish
+        // reading it.
         _ = connection => page.await,
     }
 }

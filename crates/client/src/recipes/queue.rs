@@ -82,7 +82,9 @@ impl PriorityQueue {
     pub async fn enqueue(&self, item: impl IntoBytes, priority: u16) -> Result<()> {
         let item = item.into_bytes();
         let prefix = [&self.prefix[..], format!("{priority:05}").as_bytes()].concat();
-        // Concurrent writers would choose the same sequence number; this key makes all but one retry.
+        // Concurrent writers would choose the same sequence number. Each writer therefore also
+        // updates the key `base`, on condition that it is unchanged, so that all but one must
+        // retry.
         let base = [b"__", &prefix[..]].concat();
         loop {
             let last = self.client.get([&prefix[..], b"/"].concat()).last(SortTarget::Key).await?;

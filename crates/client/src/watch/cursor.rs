@@ -93,8 +93,9 @@ impl Cursor {
 
     /// Advances past a delivered response.
     pub fn advance(&mut self, last: Option<i64>, header_revision: i64) {
-        // The header's revision can be ahead of events that are still to come, so it is used only
-        // for a progress notification.
+        // Resume after the last delivered event. Use the header's revision only for a progress
+        // notification: in a response with events, it can be ahead of events that are still to
+        // come.
         self.next = self.next.max(last.unwrap_or(header_revision) + 1);
         self.delivered = last.map_or(self.delivered, |last| last + 1);
     }

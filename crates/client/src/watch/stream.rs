@@ -28,7 +28,8 @@ pub(super) enum Command {
     Watch(Box<New>),
     /// Cancels a watch, because its reader was dropped.
     Cancel(u64),
-    /// The reader of a paused watch has emptied its buffer.
+    /// Resumes a watch that was paused for a full buffer, because its reader has emptied the
+    /// buffer.
     Unpark(u64),
     Progress,
 }
@@ -329,7 +330,8 @@ impl Task {
         self.renewals = 0;
         let id = response.watch_id;
         let Some(entry) = self.entries.get_mut(&key) else {
-            // The caller has canceled meanwhile.
+            // The watch was canceled while its create request was in flight, so cancel it on the
+            // server too.
             return self.cancel(id);
         };
         let header = response.header.unwrap_or_default();
@@ -357,7 +359,8 @@ impl Task {
         }
     }
 
-    /// Delivers a response, if it fits into the buffer.
+    /// Adds a response to a watch's buffer. If the events do not fit, pauses or ends the watch,
+    /// according to its `Overflow` setting.
     fn deliver(&mut self, key: u64, response: WatchResponse) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let last = response.events.last().map(revision_of);

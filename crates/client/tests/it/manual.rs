@@ -95,8 +95,8 @@ async fn revoke_after(client: &Client, key: &str, value: &str) {
     client.lease_revoke(leased.lease).await.expect("a revocation");
 }
 
-/// Changes the watched keys: first normally, and then in a part of the history that the example
-/// cannot get.
+/// Changes the keys that the example watches: first while the example is connected, and then while
+/// it is disconnected, followed by a compaction of those changes.
 async fn change_and_compact(client: &Client, proxy: &Proxy) {
     await_line("{}").await;
     client.put("shop/config/a", "1").await.expect("a put");

@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::world::ask;
 
-/// The numbers of concurrent clients and of keys.
+/// The number of concurrent clients.
 const CLIENTS: u64 = 6;
+/// The number of keys that the clients choose from.
 const KEYS: u64 = 5;
 /// Time limit of a request.
 const LIMIT: Duration = Duration::from_millis(700);

@@ -21,27 +21,32 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    /// `pipes` is the limit of open pipes.
+    /// Creates the buffer and the pipe pool of one thread. `pipes` is the maximum number of open
+    /// pipes.
     pub(super) fn new(pipes: usize) -> Self {
         Self { pipes: Pipes::new(pipes), buffer: RefCell::default() }
     }
 }
 
-/// A read that fills the buffer switches the flow to `splice`.
+/// The size of the copy buffer in bytes. After a read that fills the buffer, the data is forwarded
+/// with `splice` instead of being copied.
 const BUFFER: usize = 16 * 1024;
-/// Iterations before a flow yields.
+/// The number of read-and-write steps after which a `Flow` yields to other tasks.
 const ROUNDS: u32 = 16;
-/// Smaller amounts are copied, which is cheaper than `splice`.
+/// If a `splice` moves fewer bytes than this, the flow goes back to copying, which is cheaper for
+/// small amounts.
 const SPLICE_BYTES_MIN: usize = 4 * 1024;
 
-/// One direction. It ends at the sender's EOF, or when a write fails.
+/// Forwards the bytes of one direction of a proxied connection. The flow ends at the sender's EOF,
+/// or when a write fails.
 #[derive(Default)]
 pub(super) struct Flow {
     held: Unwritten,
     /// Whether the last read was large enough for `splice`.
     is_bulk: bool,
     ended: bool,
-    /// The number of bytes received, by which idle connections are found.
+    /// The number of bytes read from the sender so far. At shutdown, the gateway uses this count to
+    /// find idle connections.
     pub(super) moved: u64,
 }
 
@@ -54,7 +59,7 @@ enum Unwritten {
     Pipe(Pipe, usize),
 }
 
-/// The result of one iteration.
+/// The result of one read from the sender: more data may follow, or the sender has reached EOF.
 enum Step {
     More,
     Ended,
@@ -87,7 +92,8 @@ impl Flow {
                 Step::More => {}
                 Step::Ended => {
                     self.ended = true;
-                    // The receiver may have disconnected.
+                    // Pass the EOF on to the receiver. Ignore errors, because the receiver may have
+                    // disconnected.
                     let _ = rustix::net::shutdown(&*to, rustix::net::Shutdown::Write);
                 }
             }

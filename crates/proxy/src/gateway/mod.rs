@@ -27,16 +27,17 @@ use remotes::{RemoteId, Remotes};
 use serving::Serving;
 use worker::{Shared, Worker};
 
-/// The delay for `--retry-delay=0`.
+/// The interval between attempts to reach a failed endpoint if `--retry-delay` is 0.
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The pause after a failed accept, such as for a lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Descriptors for the listener, the log, name lookups and probes of endpoints.
+/// The number of file descriptors reserved for the listener, the log, name lookups and probes of
+/// endpoints.
 const OWN_FILES: usize = 32;
-/// Descriptors of a thread's runtime.
+/// The number of file descriptors reserved for the async runtime of each worker thread.
 const FILES_PER_THREAD: usize = 4;
 
-/// `gateway start`.
+/// Runs the command `gateway start`.
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
     let log = Logger::bootstrap();
     log_info!(log, "Running: ", "args" => crate::commands::shown_args());
@@ -78,7 +79,8 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     .map_err(|error| listening(error.into()))
 }
 
-/// The endpoints from DNS, or else from the flag.
+/// Returns the endpoints that DNS discovery finds or, if it finds none, the endpoints in
+/// `--endpoints`.
 async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure> {
     let discovery = Discovery {
         domain: matches.text("discovery-srv"),
@@ -109,7 +111,8 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
     matches.list("endpoints").iter().map(parse).collect()
 }
 
-/// A gateway that is its own endpoint would forward in a loop.
+/// Validates the listen address. Fails if an endpoint resolves to that address, because the gateway
+/// would then forward connections to itself in a loop.
 fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
     let (host, port) = etch_net::split_host_port(address)
         .ok_or_else(|| refuse(format!("failed to validate listen address: {address}")))?;
@@ -144,7 +147,8 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
 /// Relays connections until a signal arrives. `files` is the limit of open files.
 async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std::io::Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    // A connection takes two descriptors, and so does a pipe. Pipes get a sixteenth of all.
+    // A proxied connection takes two file descriptors, and so does a pipe. Pipes get a sixteenth of
+    // the unreserved descriptors.
     let pairs = files.saturating_sub(OWN_FILES + threads * FILES_PER_THREAD) / 2;
     let pipes = pairs / 16 / threads;
     let limit = ConnectionLimit::new(pairs - pipes * threads);
@@ -216,7 +220,8 @@ async fn try_again(shared: Arc<Shared>, remote_id: RemoteId) {
     }
 }
 
-/// A start error, printed on standard output as in etcd.
+/// Prints a startup error on standard output, as etcd does. Returns a failure that makes the
+/// process exit with status 1.
 fn refuse(text: impl std::fmt::Display) -> Failure {
     println!("{text}");
     Failure::silent(1)

@@ -6,9 +6,10 @@ use std::rc::Rc;
 
 use etch_os::system::splice_pipe;
 
-/// The requested capacity; more saves system calls. The kernel may grant less.
+/// The capacity in bytes that is requested for each pipe. A larger pipe needs fewer system calls.
+/// The kernel may grant less.
 const SIZE: usize = 256 * 1024;
-/// The limit of idle pipes.
+/// The maximum number of unused pipes that a thread keeps open for reuse.
 const IDLE_MAX: usize = 32;
 
 /// A pipe's two ends.
@@ -36,7 +37,8 @@ impl Pipes {
         Self { idle: RefCell::default(), open: Rc::default(), max }
     }
 
-    /// A pipe, or none if no more can be opened.
+    /// Takes an unused pipe from the pool, or opens a new pipe. Returns `None` if no more pipes can
+    /// be opened.
     pub(super) fn take(&self) -> Option<Pipe> {
         if let Some(pipe) = self.idle.borrow_mut().pop() {
             return Some(pipe);
@@ -48,7 +50,7 @@ impl Pipes {
         Some(Pipe { out, into, _counted: Rc::clone(&self.open) })
     }
 
-    /// Gives an empty pipe back.
+    /// Returns an empty pipe to the pool, or closes the pipe if the pool is full.
     pub(super) fn give(&self, pipe: Pipe) {
         let mut kept = self.idle.borrow_mut();
         if kept.len() < IDLE_MAX {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::flow::{Buffers, Flow};
 use super::worker::ConnectionGuard;
 
-/// Both directions of a connection.
+/// A future that forwards bytes in both directions between a client and an endpoint.
 pub(super) struct Relay {
     client: TcpStream,
     server: TcpStream,
@@ -27,7 +27,8 @@ pub(super) struct Relay {
     _one: ConnectionGuard,
 }
 
-/// A relay's activity, for draining.
+/// The activity of one proxied connection. At shutdown, the gateway reads it to find idle
+/// connections.
 #[derive(Default)]
 pub(super) struct Traffic {
     moved: Cell<u64>,
@@ -93,7 +94,7 @@ struct Running {
     abort: AbortHandle,
 }
 
-/// A drain closes connections that were idle for this time.
+/// At shutdown, a connection is closed once it has been idle for this time.
 const DRAIN_IDLE: Duration = Duration::from_millis(250);
 /// After this time, a drain closes all remaining connections. Clients cannot renew their leases
 /// until the next gateway runs, and a service manager starts it only after this one has exited.
@@ -115,7 +116,8 @@ impl Relays {
         self.running.borrow_mut().insert(number, running);
     }
 
-    /// Closes each relay as soon as it is idle.
+    /// Closes the thread's connections at shutdown: each as soon as it has been idle for
+    /// `DRAIN_IDLE`, and all remaining ones after `DRAIN_TIMEOUT`.
     pub(super) async fn drain(&self) {
         let began = Instant::now();
         let mut seen: HashMap<u64, (u64, Instant)> = HashMap::new();

@@ -26,7 +26,7 @@ pub(super) struct RemoteId(usize);
 const UNWEIGHTED_ONE_IN: u32 = 100;
 
 impl Remotes {
-    /// All endpoints begin as active.
+    /// Creates the list of endpoints, with every endpoint marked as active.
     pub(super) fn new(targets: &[Target], random: fastrand::Rng) -> Self {
         let state = State { active: vec![true; targets.len()], turn: 0, random };
         Self { all: targets.to_vec(), state: Mutex::new(state) }
@@ -48,7 +48,9 @@ impl Remotes {
         self.target(remote_id).address()
     }
 
-    /// Picks among the active endpoints of the lowest priority: by weight, or round robin if there are no weights.
+    /// Picks the endpoint for a new connection, among the active endpoints that are not in `except`
+    /// and have the lowest SRV priority value. Picks by SRV weight, or round robin if there are no
+    /// weights.
     pub(super) fn pick(&self, except: &[RemoteId]) -> Option<RemoteId> {
         let state = &mut *self.lock();
         let in_use = || {

@@ -23,7 +23,8 @@ const SILENCE_LIFETIME: Duration = Duration::from_secs(5);
 /// support it, and logs each probe on a TLS port.
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(300);
 
-/// The last response of each endpoint. Clients that arrive together share a probe.
+/// Caches, for each endpoint, whether its last probe showed that it can serve requests. Clients
+/// that connect at the same time share one probe.
 pub(super) struct Serving(BTreeMap<RemoteId, Mutex<LastProbe>>);
 
 struct LastProbe {
@@ -45,7 +46,8 @@ impl Serving {
         known.map(|(remote_id, _)| *remote_id).collect()
     }
 
-    /// Whether an endpoint should get a client.
+    /// Returns whether a new client connection should be forwarded to this endpoint. Probes the
+    /// endpoint if the cached result has expired. A sole endpoint is always used.
     pub(super) async fn check(&self, remote_id: RemoteId, target: &Target) -> bool {
         if self.0.len() == 1 {
             return true;

@@ -21,9 +21,11 @@ use super::serving::Serving;
 use crate::sockets;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long inactive endpoints are tried before a client goes to one that does not serve.
+/// How long the gateway tries the endpoints that are marked as failed, before it forwards a client
+/// to an endpoint that is reachable but cannot serve requests.
 const LAST_RESORT_DELAY: Duration = Duration::from_millis(500);
-/// Connections that wait for their thread; beyond that, accepting waits.
+/// The maximum number of accepted connections that are queued for one worker thread. While the
+/// queue is full, the gateway accepts no further connections.
 const QUEUE_MAX: usize = 1024;
 
 /// The state that all threads share.
@@ -79,12 +81,12 @@ impl Worker {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Hands a connection over.
+    /// Passes an accepted client connection to this worker thread.
     pub(super) async fn send(&self, client: TcpStream, permit: Option<OwnedSemaphorePermit>) {
         let Ok(client) = client.into_std() else { return };
         self.connections.fetch_add(1, Ordering::Relaxed);
         let one = ConnectionGuard { connections: Arc::clone(&self.connections), _permit: permit };
-        // The thread is gone only during shutdown.
+        // Ignore a failed send: the worker thread has exited only if the gateway is shutting down.
         let _ = self.sender.send((client, one)).await;
     }
 
@@ -120,7 +122,8 @@ impl WorkerState {
         self.relays.drain().await;
     }
 
-    /// Connects to an endpoint, and deactivates each one that fails.
+    /// Connects to an endpoint for a new client. Tries the endpoints in turn, and marks each
+    /// unreachable endpoint as inactive.
     async fn reach(&self) -> Option<TcpStream> {
         let Shared { remotes, serving, retry, log } = &*self.shared;
         let mut failed = Vec::new();
@@ -152,7 +155,8 @@ impl WorkerState {
         if let Ok(Some(stream)) = tokio::time::timeout(LAST_RESORT_DELAY, others).await {
             return Some(stream);
         }
-        // Without a quorum no member serves, but each still answers local requests.
+        // As a last resort, use an endpoint whose probe has failed. Without a quorum all probes
+        // fail, but each member still answers requests that need only its local state.
         fastrand::shuffle(&mut unavailable);
         for remote_id in unavailable {
             if let Ok(stream) = self.shared.dial(remote_id).await {
@@ -181,7 +185,8 @@ impl WorkerState {
     }
 }
 
-/// Counts a connection for as long as it lives.
+/// A guard that counts a client connection towards its worker's load and the gateway's connection
+/// limit, until the guard is dropped.
 #[derive(Default)]
 pub(super) struct ConnectionGuard {
     connections: Arc<AtomicUsize>,

@@ -1,5 +1,6 @@
-//! A cache for serializable reads. The key is the request and the client's token, so that permissions hold. Not here:
-//! linearizable reads, which always go to the cluster.
+//! A cache for the responses to serializable reads. The cache key is the request together with the
+//! client's token, so that no client gets a response that was read with another user's permissions.
+//! Linearizable reads always go to the cluster.
 //!
 //! A response is cached when it is requested for the second time, and is served for 1 s. Writes
 //! through this proxy remove the entry immediately. The cache puts no load on the cluster, so it
@@ -22,20 +23,23 @@ use prost::Message as _;
 use super::Shared;
 use super::watch::Caller;
 
-/// The cache's capacity in entries and in bytes. A full cache accepts no new entry until others
-/// have expired.
+/// The maximum number of cache entries. A full cache accepts no new entry until others have
+/// expired.
 const ENTRIES: usize = 2048;
+/// The maximum total size of the cached responses, in bytes.
 const BYTES: usize = 64 << 20;
-/// The largest response and the largest request that are cached.
+/// The size in bytes of the largest response that is cached.
 pub(super) const ANSWER_MAX: usize = 1 << 20;
+/// The size in bytes of the largest request whose response is cached.
 const REQUEST_MAX: usize = 4 << 10;
 /// How long a cached response is served. This bounds how late a client sees a write that bypasses
 /// the proxy, or the loss of a permission.
 const TTL: Duration = Duration::from_secs(1);
-/// The number of first-time requests that are tracked.
+/// The maximum number of requests that are remembered as seen once. A response is cached only when
+/// its request is seen for the second time.
 const CANDIDATES_MAX: usize = 4096;
 
-/// A token and a request.
+/// The key of a cache entry: the client's auth token, if any, and the encoded range request.
 pub(super) type Key = (Option<Bytes>, Bytes);
 
 struct Entry {
@@ -57,7 +61,7 @@ struct Entries {
     once: HashSet<u64>,
 }
 
-/// The cache of all threads.
+/// The cache of responses to serializable reads, shared by all threads of the proxy.
 #[derive(Default)]
 pub(super) struct Cache {
     entries: Mutex<Entries>,
@@ -70,13 +74,15 @@ pub(super) struct Cache {
     pub(super) misses: Counter,
 }
 
-/// The revision in the header with which a response begins, or 0.
+/// Returns the revision in the header of an encoded response, or 0 if the response does not begin
+/// with a header.
 pub(super) fn revision(answer: &[u8]) -> i64 {
     let [0x0a, rest @ ..] = answer else { return 0 };
     pb::ResponseHeader::decode_length_delimited(rest).map_or(0, |header| header.revision)
 }
 
-/// A cheap filter that rules out nearly all linearizable reads without decoding them.
+/// Returns `false` if the encoded range request is too large to cache, or is certainly not
+/// serializable. This cheap check rules out nearly all linearizable reads without decoding them.
 fn may_be_cached(request: &[u8]) -> bool {
     const SERIALIZABLE: [u8; 2] = [0x38, 1];
     request.len() <= REQUEST_MAX && request.windows(2).any(|field| field == SERIALIZABLE)

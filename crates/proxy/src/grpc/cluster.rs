@@ -107,7 +107,8 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     loop {
         let used = read();
         match start(&proxy, used.as_deref().unwrap_or_default()).await {
-            // Restart the tasks when the password file changes.
+            // Keep the registration and sync tasks running until the password file changes. Then
+            // restart them with the new password.
             Ok(_tasks) => {
                 while read().is_none_or(|now| Some(now) == used) {
                     tokio::time::sleep(BACKOFF).await;
@@ -153,7 +154,8 @@ async fn start(proxy: &Rc<Proxy>, password: &str) -> Result<JoinSet<()>, Error> 
     Ok(tasks)
 }
 
-/// Keeps the list of the proxies that are registered.
+/// Watches `--resolver-prefix`, and keeps `Members::registered` equal to the proxies that are
+/// registered there.
 async fn follow(proxy: Arc<Shared>, manager: Manager, log: Logger) {
     loop {
         let mut sets = manager.resolve();
@@ -208,14 +210,15 @@ fn member(name: String, address: String) -> Member {
     Member { name, client_ur_ls: vec![address], ..Member::default() }
 }
 
-/// How a proxy registers.
+/// The key prefix and the lease TTL with which this proxy registers its address in the cluster.
 struct Registration {
     prefix: String,
     /// The lease's TTL in seconds.
     ttl: i64,
 }
 
-/// Keeps this proxy registered.
+/// Registers this proxy's address under `--resolver-prefix`, and registers it again whenever the
+/// lease is lost.
 async fn register(proxy: Arc<Shared>, client: Client, registration: Registration, log: Logger) {
     loop {
         match register_once(&proxy, &client, &registration, &log).await {
@@ -231,7 +234,8 @@ async fn register(proxy: Arc<Shared>, client: Client, registration: Registration
     }
 }
 
-/// Registers, and returns when the lease is lost.
+/// Writes this proxy's address under the resolver prefix with a new lease, and renews the lease.
+/// Returns when the lease is lost.
 async fn register_once(
     proxy: &Shared,
     client: &Client,
@@ -246,7 +250,7 @@ async fn register_once(
     let endpoint = Endpoint { addr: advertised.clone(), metadata };
     manager.add(format!("{}/{advertised}", registration.prefix), endpoint, lease).await?;
     log_info!(log, "registered session with lease", "addr" => advertised, "lease-ttl" => registration.ttl);
-    // The caller registers again, whatever the cause.
+    // Ignore why the lease was lost: the caller registers the proxy again in any case.
     let _ = kept.lost().await;
     Ok(())
 }

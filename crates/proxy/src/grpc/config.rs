@@ -17,7 +17,8 @@ use http::uri::Authority;
 use super::dial::Dialer;
 use crate::discover::{Discovery, discover};
 
-/// gRPC's own limit on a message that a client sends. `--max-send-bytes` can raise it.
+/// gRPC's default size limit for a message from a client. The proxy accepts larger messages if
+/// `--max-send-bytes` is higher.
 const DEFAULT_MESSAGE_BYTES: usize = 4 << 20;
 /// grpc-go's default minimum interval between pings.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
@@ -40,22 +41,24 @@ pub(super) struct UpstreamConfig {
     pub(super) extra_connections: usize,
     /// Counts the running `Defragment` calls: each holds a clone of this `Arc`.
     pub(super) defragmenting: Arc<()>,
-    /// The largest message sent.
+    /// The size in bytes of the largest message that the proxy sends to a member.
     pub(super) max_send: usize,
-    /// The largest message received.
+    /// The size in bytes of the largest message that the proxy accepts from a member.
     pub(super) max_recv: usize,
     /// The interval and timeout of keepalive pings.
     pub(super) keepalive: Option<(Duration, Duration)>,
-    /// How often the interval was doubled, because a member has closed a connection for too many
-    /// pings.
+    /// How many times the keepalive ping interval has been doubled. It doubles whenever a member
+    /// closes a connection because of too many pings.
     pub(super) ping_doublings: AtomicU32,
     /// Whether idle connections are pinged too.
     pub(super) permit_without_stream: bool,
-    /// The interval of the endpoint sync.
+    /// How often the endpoints are replaced with the members' client URLs
+    /// (`--endpoints-auto-sync-interval`), or `None` for never.
     pub(super) sync_every: Option<Duration>,
 }
 
-/// The listener of `--metrics-addr`.
+/// The parsed value of `--metrics-addr`: the address on which to serve metrics, and whether to use
+/// TLS.
 pub(super) struct MetricsPort {
     /// `host:port`, or the path of a Unix socket.
     pub(super) address: String,
@@ -74,7 +77,8 @@ pub(super) struct Config {
     pub(super) data_dir: String,
     pub(super) self_signed_years: u64,
     pub(super) advertised: Option<String>,
-    /// The name and the password file for registration and endpoint sync.
+    /// The user name and the path of the password file with which the proxy logs in to register
+    /// itself and to sync its endpoints.
     pub(super) user: Option<(String, String)>,
     pub(super) serves_json: bool,
     pub(super) cors: Vec<String>,
@@ -89,13 +93,14 @@ pub(super) struct Config {
     pub(super) limits: Limits,
 }
 
-/// A start error, in etcd's format.
+/// Prints a startup error on standard error, as etcd does. Returns a failure that makes the process
+/// exit with status 1.
 pub(super) fn refused(why: impl std::fmt::Display) -> Failure {
     eprintln!("{why}");
     Failure::silent(1)
 }
 
-/// The log that the flags ask for.
+/// Creates a logger that writes JSON to standard error, at debug level if `--debug` is set.
 pub(super) fn log(matches: &Matches) -> Logger {
     let level = if matches.is_on("debug") { Level::Debug } else { Level::Info };
     Logger::new(level, Format::Json, Outputs::stderr())
@@ -187,7 +192,7 @@ fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
     }
 }
 
-/// The first line of a file.
+/// Reads a password from the first line of `file`.
 pub(super) fn password(file: &str) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| anyhow!(etch_gotext::io_error("open", file.as_ref(), &error)))?;
@@ -252,7 +257,8 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
     let url = Url::unchecked(url);
     let unix = url.is_unix();
     let tls = url.is_tls();
-    // As in etcd, the host names the socket. The path does so only without a host.
+    // As in etcd, the host part of a `unix://` URL is the socket's file name. The URL's path is
+    // used only if the host part is empty.
     let address = if unix && url.host.is_empty() { url.path } else { url.host };
     let is_known_scheme = unix || tls || url.scheme == "http";
     if address.is_empty() || !is_known_scheme {

@@ -18,7 +18,8 @@ use crate::sockets;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The path of a listen address that is a Unix socket, and whether it has TLS. `unix:2379` is a host of that name.
+/// If the listen address `text` names a Unix socket, returns the socket's path and whether it uses
+/// TLS. `unix:2379` is not a Unix socket, but port 2379 of a host named `unix`.
 pub(super) fn unix_socket(text: &str) -> Option<(String, bool)> {
     let Address { target, tls, .. } = Address::of_endpoint(text, false).ok()?;
     let is_unix = matches!(target, Target::Unix(_)) && etch_net::split_host_port(text).is_none();

@@ -36,7 +36,7 @@ fn failure(status: Status, deadline: Option<Instant>) -> Status {
 /// The gRPC handler of one client connection.
 pub(super) struct Front {
     pub(super) proxy: Rc<Proxy>,
-    /// Whether the port serves no gRPC.
+    /// Whether the connection is on the metrics port, which serves only HTTP pages and no gRPC.
     pub(super) pages_only: bool,
 }
 
@@ -102,7 +102,8 @@ impl Handler for Front {
             };
             let status = tokio::select! {
                 ended = serving => ended.map_or_else(|status| failure(status, deadline), |()| Status::OK),
-                // Watches end themselves, after their last notifications.
+                // At shutdown, end every stream except watches. A watch stream ends by itself,
+                // after it has sent its last progress notifications.
                 () = proxy.stopped(), if method != Method::Watch => super::stopped(),
             };
             counted.ended(&status);

@@ -26,7 +26,8 @@ use super::threads::Counters;
 use super::upstream::{Health, Link, is_members_fault, stream_status};
 use super::watch::Caller;
 
-/// The limit of a client's outstanding renewals, at which reading stops.
+/// The maximum number of unanswered lease renewals of one client stream. At the limit, the proxy
+/// stops reading requests from that stream.
 const OPEN_MAX: usize = 1024;
 /// The maximum number of unanswered renewals on a shared stream. This many fit into the member's
 /// flow-control window.
@@ -38,10 +39,12 @@ const QUEUED_MAX: Duration = Duration::from_millis(300);
 /// The maximum number of parallel streams. A follower of etcd forwards this many renewals in each
 /// round trip to its leader.
 const WIDTH_MAX: usize = 256;
-/// Parallel streams are closed again at the first idle moment after this time.
+/// How long additional keep-alive streams to the member stay open at least. After this time, the
+/// proxy returns to a single stream as soon as no renewal is pending.
 const WIDTH_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The shared streams of a thread, with their tasks.
+/// A thread's `LeaseKeepAlive` streams to the cluster, each with the task that runs it. Clients
+/// with the same token and require-leader flag share a stream.
 #[derive(Default)]
 pub(super) struct SharedStreams(RefCell<HashMap<Caller, (Rc<SharedStream>, AbortHandle)>>);
 
@@ -107,7 +110,8 @@ impl Queue {
         Some(*lease)
     }
 
-    /// The clients of the renewal that the member has answered or refused.
+    /// Removes the oldest sent renewal, which the member has answered or refused, and returns the
+    /// clients that wait for it.
     fn pop(&mut self) -> Option<impl Iterator<Item = Rc<Client>> + use<>> {
         self.sent.pop_front()?;
         self.popped += 1;
@@ -166,7 +170,8 @@ impl Drop for Subscription<'_> {
     }
 }
 
-/// Serves one client's stream.
+/// Serves one client's `LeaseKeepAlive` stream, by forwarding its renewals over a shared stream to
+/// the cluster.
 pub(super) async fn serve(
     proxy: &Rc<Proxy>,
     call: CallInfo,

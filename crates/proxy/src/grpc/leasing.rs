@@ -17,7 +17,8 @@ use super::config::Config;
 use super::metadata::Forwarded;
 use super::ordering::ATTEMPTS;
 
-/// How long a permission is cached, and the timeout of its next check.
+/// How long a successful read permission check is cached. Also the timeout for repeating the check.
+/// If that check times out, the cached permission is renewed.
 const PERMISSION_AGE: Duration = Duration::from_secs(1);
 const PERMISSIONS_MAX: usize = 1 << 16;
 /// A placeholder token for clients that have none, so that a member never authenticates them by the
@@ -28,7 +29,8 @@ const NO_TOKEN: &str = "none";
 pub(super) struct Leasing {
     pub(super) client: Client,
     kv: Arc<dyn Kv>,
-    /// When a token was last allowed to read a range.
+    /// The cache of read permissions: for each token, key and range end, when the read was last
+    /// allowed.
     allowed: Mutex<HashMap<[Vec<u8>; 3], Instant>>,
 }
 
@@ -84,7 +86,8 @@ impl Leasing {
         Ok(())
     }
 
-    /// Serves a call through the layer; `None` if the layer does not handle it.
+    /// Serves a unary call through the leasing layer. Returns `None` if the leasing layer does not
+    /// handle the method.
     pub(super) async fn unary(
         &self,
         proxy: &Proxy,
@@ -159,7 +162,8 @@ async fn answered<Q: Message + Default + Name, A: Message>(
     Ok(answer.encode_to_vec().into())
 }
 
-/// The client's token, require-leader flag and remaining timeout.
+/// Builds the options for a call to the cluster from the client's token, require-leader flag and
+/// remaining timeout.
 fn options(call: &CallInfo, token: Option<&str>) -> CallOptions {
     let mut options = CallOptions::default();
     if let Some(token) = token {

@@ -26,9 +26,11 @@ use crate::sockets::{self, ConnectionLimit};
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The timeout for a client's first bytes, which show its protocol.
 const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
-/// Descriptors for certificates, name lookups and listeners.
+/// The number of file descriptors reserved for certificate files, name lookups, listeners and
+/// fetching members' HTTP pages.
 const OWN_FILES: usize = 32 + PAGES_AT_ONCE;
-/// Descriptors for a thread's runtime and its connections to the cluster.
+/// The number of file descriptors reserved for each thread's runtime and its connections to the
+/// cluster.
 pub(super) const FILES_PER_THREAD: usize = 12;
 
 /// The settings of a port.
@@ -36,7 +38,7 @@ pub(super) const FILES_PER_THREAD: usize = 12;
 pub(super) struct Port {
     /// If set, the port accepts only TLS.
     pub(super) tls: Option<Arc<Acceptor>>,
-    /// Whether gRPC is not served.
+    /// Whether this is the metrics port, which serves only HTTP pages and no gRPC.
     pub(super) pages_only: bool,
 }
 
@@ -52,7 +54,7 @@ impl Port {
 
 pub(super) enum Listener {
     Tcp(TcpListener),
-    /// The socket's file is removed on drop.
+    /// A listener on a Unix socket. The socket's file is removed on drop.
     Unix {
         listener: UnixListener,
         _file: UnixSocket,
@@ -64,7 +66,7 @@ enum Socket {
     Unix(std::os::unix::net::UnixStream),
 }
 
-/// A connection on its way to a thread.
+/// An accepted client connection, as it is passed to the thread that will serve it.
 pub(super) struct Accepted {
     accepted_socket: Socket,
     port: Port,
@@ -111,7 +113,8 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
                     {
                         let port = port.clone();
                         let load = Arc::clone(&thread.load);
-                        // Threads end only with the process.
+                        // The send cannot fail, because the receiving thread runs until the process
+                        // exits.
                         let _ = thread.inbox.send(Accepted { accepted_socket, port, permit, load });
                     }
                 }
@@ -184,7 +187,8 @@ async fn serve_protocol<IO>(
 ) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    // A failed connection affects only its client.
+    // If the protocol cannot be detected, close the connection without an error: only this client
+    // is affected.
     let sniffed = tokio::select! {
         sniffed = sniff(io, SNIFF_TIMEOUT) => sniffed,
         () = proxy.stopped() => return,

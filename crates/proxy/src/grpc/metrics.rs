@@ -7,7 +7,7 @@ use etch_tls::{Acceptor, AuthorityUse, Expiry};
 use super::Proxy;
 use super::threads::Counters;
 
-/// The page in Prometheus' text format.
+/// Renders the proxy's own metrics in Prometheus' text format.
 pub(super) fn text(proxy: &Proxy) -> String {
     let mut out = String::new();
     let mut one = |name: &str, kind: &str, help: &str, value: f64| {

@@ -69,7 +69,8 @@ struct Shared {
     config: Config,
     /// The cluster's current endpoints. The list is never empty.
     endpoints: channel::Sender<Vec<Address>>,
-    /// Chooses the endpoint whose metrics are shown.
+    /// A random number, fixed at startup, that selects the endpoint whose metrics the proxy serves
+    /// at `/metrics`.
     random_index: usize,
     pages: Semaphore,
     /// The TLS acceptor for client connections.
@@ -80,7 +81,8 @@ struct Shared {
     members: Members,
     keys: Keys,
     leasing: Option<Leasing>,
-    /// Set by `--experimental-serializable-ordering`.
+    /// Tracks the highest revision returned to clients, so that no read returns an older one.
+    /// `None` unless `--experimental-serializable-ordering` is set.
     order: Option<Order>,
     json: Arc<Common>,
     threads: Vec<Thread>,
@@ -121,8 +123,9 @@ impl Proxy {
         }
     }
 
-    /// Keeps a client of the proxy's own on the healthy endpoints, or on all endpoints if none is
-    /// healthy. The client's watches and renewals leave an endpoint that is removed.
+    /// Keeps the endpoints of `client`, an `etch_client` that the proxy itself uses, equal to the
+    /// healthy endpoints, or to all endpoints if none is healthy. The client moves its watches and
+    /// lease renewals off an endpoint that is removed.
     async fn steer(self: Rc<Self>, client: Client) {
         let mut healthy = Vec::new();
         loop {
@@ -149,7 +152,8 @@ fn url(address: &Address) -> String {
     format!("{scheme}{}://{}", if address.tls { "s" } else { "" }, address.target)
 }
 
-/// How streams end when the proxy stops. Clients then resume elsewhere.
+/// Returns the status with which client streams end when the proxy stops. The code `Unavailable`
+/// makes clients resume on another endpoint.
 fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
@@ -163,7 +167,7 @@ fn status(error: &etch_client::Error) -> Status {
     Status::new(error.code(), text)
 }
 
-/// `grpc-proxy start`.
+/// Runs the command `grpc-proxy start`.
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
     let log = config::log(matches);
     log_info!(log, "Running: ", "args" => crate::commands::shown_args());
@@ -187,7 +191,8 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
         // Connecting can take long if the cluster is down, so let a signal interrupt it.
         _ = signals.next() => return Ok(()),
     };
-    // Threads get at most a tenth of the descriptors.
+    // Limit the number of threads, so that their reserved file descriptors are at most a tenth of
+    // the process's limit.
     let count = config.threads.min(files / listen::FILES_PER_THREAD / 10).max(1);
     let (threads, inboxes) = (0..count).map(|_| Thread::new()).unzip();
     let shared = Arc::new(Shared {

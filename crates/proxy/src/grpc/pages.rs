@@ -27,8 +27,9 @@ use super::forward::Front;
 use super::watch::Watches;
 use super::{Proxy, metadata, relay, upstream};
 
-/// Content types.
+/// The content type of metrics in Prometheus' text format.
 const METRICS: &str = "text/plain; version=0.0.4";
+/// The content type of plain text pages.
 const PLAIN: &str = "text/plain; charset=utf-8";
 /// The timeout of the health check's read.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ pub(super) async fn serve<IO>(
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
-    // A failed connection affects only its client.
+    // Ignore connection errors, because they affect only this client.
     tokio::select! {
         _ = connection.as_mut() => return,
         () = stopped => connection.as_mut().graceful_shutdown(),
@@ -93,7 +94,8 @@ pub(super) async fn answer(
     if front.pages_only || !(is_json || head.uri.path() == "/version") {
         return respond(proxy, &head).await.map(whole);
     }
-    // The member list names the address that the client has used.
+    // Pass the `Host` header on as gRPC metadata, so that `MemberList` can return the address that
+    // the client has used.
     if let Some(host) = head.headers.get(header::HOST).cloned() {
         head.headers.insert("grpc-metadata-host", host);
     }
@@ -114,7 +116,8 @@ pub(super) async fn answer(
     response
 }
 
-/// The value of `Access-Control-Allow-Origin`, by a member's rules.
+/// Returns the value of `Access-Control-Allow-Origin` for a request, by the same rules as a member,
+/// or `None` if `--cors` does not allow the request's origin.
 fn allowed_origin(cors: &[String], head: &Parts) -> Option<HeaderValue> {
     if cors.is_empty() || cors.iter().any(|allowed| allowed == "*") {
         return Some(HeaderValue::from_static("*"));
@@ -186,7 +189,7 @@ async fn version(proxy: &Proxy) -> Option<Bytes> {
     Some(serde_json::json!({ "etcdserver": server, "etcdcluster": cluster }).to_string().into())
 }
 
-/// A page below `/debug/pprof/`.
+/// Serves a profiling page under `/debug/pprof/`.
 async fn profile(uri: Uri) -> Response<Bytes> {
     let made = tokio::task::spawn_blocking(move || profile::answer(uri.path(), uri.query()));
     let Ok(made) = made.await else {
@@ -228,7 +231,8 @@ fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> 
     }
 }
 
-/// The proxy is healthy if a read succeeds or is denied.
+/// Checks the proxy's health by reading a key from the cluster. A read that is denied for lack of a
+/// token or permission counts as healthy.
 async fn check_health(proxy: &Proxy) -> Result<(), Unhealthy> {
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     let metadata = metadata::for_checks();
@@ -255,7 +259,8 @@ async fn can_watch(proxy: &Proxy) -> Result<(), Unhealthy> {
     }
 }
 
-/// With authentication on, a healthy cluster refuses a call without a token.
+/// Returns whether the error message `text` reports a missing token or permission. With
+/// authentication on, this is how a healthy cluster answers a health check.
 fn is_denied(text: &str) -> bool {
     matches!(Error::from_message(text), Some(Error::PermissionDenied | Error::UserEmpty))
 }

@@ -12,7 +12,8 @@ use super::Shared;
 
 /// The timeout of the whole request.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Pages that are fetched at a time, each on a connection of its own.
+/// The maximum number of concurrent HTTP requests for members' metrics and version pages. Each
+/// request uses a connection of its own.
 pub(super) const PAGES_AT_ONCE: usize = 8;
 
 /// Fetches `path` from the member at `address`, and returns the response body.

@@ -1,5 +1,6 @@
-//! The threads of the proxy. Each serves its clients' connections with connections of its own to the cluster. The first
-//! also accepts, and runs the shared watches.
+//! The threads of the proxy. Each thread serves its share of the client connections, and has its
+//! own connections to the cluster. The first thread also accepts new connections, and runs the
+//! watches that clients share.
 
 use std::io;
 use std::rc::Rc;

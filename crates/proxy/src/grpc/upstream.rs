@@ -32,19 +32,20 @@ pub(super) use link::Link;
 
 /// How long calls and watches stay on a member without a leader. An election is no reason to move.
 pub(super) const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
-/// How often a call is sent again to a healthy member if it has crossed a GOAWAY.
+/// The maximum number of times that a call is resent to a healthy member because the member has not
+/// processed it, as when the call was sent just before a GOAWAY arrived.
 pub(super) const RESENDS_MAX: usize = 8;
-/// How long a call waits for an endpoint.
+/// How long a call waits for a connection to any endpoint before it fails with `Unavailable`.
 const WAIT: Duration = Duration::from_secs(10);
-/// How long shared streams stay on a link that has ended, for the last responses of a stopping
-/// member.
+/// How long the shared watch and keep-alive streams stay on a link that has ended, so that they
+/// receive the last responses of a stopping member.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// The links of one thread.
+/// One thread's links (connections to an endpoint) to the cluster. Chooses the link for each call.
 pub(super) struct Upstream {
     config: Arc<UpstreamConfig>,
     log: Logger,
-    /// Sorted by address, so that all threads agree on the first.
+    /// The links, sorted by address so that the same endpoint comes first on all threads.
     links: RefCell<Vec<Rc<Link>>>,
     turn: Cell<usize>,
     changed: Rc<Notify>,
@@ -70,7 +71,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The message, or the beginning of a large one.
+/// Returns the encoded response message or, for a large response that is streamed, its first bytes.
 pub(super) fn front(answer: &UnaryResponse) -> &Bytes {
     let (UnaryResponse::Whole(bytes) | UnaryResponse::Large(bytes, _)) = answer;
     bytes
@@ -127,7 +128,8 @@ impl Upstream {
     /// Any other call is retried only if it certainly was not processed.
     pub(super) async fn unary(&self, request: Request<'_>) -> Result<UnaryResponse, Status> {
         self.check(request.message)?;
-        // Clients compare a member's counters between responses, so the same member is asked each time.
+        // `Top` returns one member's traffic counters, and clients compare them between responses.
+        // So always send it to the same member.
         let first = if request.method == Method::Top { 0 } else { self.next_turn() };
         let mut tried = 0;
         loop {
@@ -142,7 +144,8 @@ impl Upstream {
         }
     }
 
-    /// Sends a `Lock`, `Campaign` or `Defragment`, which not every interruption may cancel.
+    /// Sends a `Lock`, `Campaign` or `Defragment` call. These calls can wait for a long time, and
+    /// unlike other calls they are not always interrupted when their member becomes unhealthy.
     ///
     /// A defragmentation concerns one member, so it stays there. The other two calls fail with
     /// `Unavailable` only if their member has no leader: any other member deletes the key of a
@@ -174,7 +177,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the error unless a call that has failed `tried` times may go to the next endpoint.
+    /// Decides whether to retry a call that has failed `tried` times. Returns `Ok` if the call may
+    /// be sent to the next endpoint, and otherwise the status for the client.
     pub(super) fn allow_retry(
         &self,
         link: &Link,
@@ -210,7 +214,8 @@ impl Upstream {
         )))
     }
 
-    /// Checks the size limit for sending.
+    /// Fails with `ResourceExhausted` if a request for the cluster is larger than
+    /// `--max-send-bytes`.
     pub(super) fn check(&self, message: &Bytes) -> Result<(), Status> {
         let len = message.len();
         let max = self.config.max_send;
@@ -225,7 +230,8 @@ impl Upstream {
         self.turn.replace(self.turn.get().wrapping_add(1))
     }
 
-    /// The next link in the round robin; waits for one.
+    /// Returns the next usable link in round-robin order. If there is none, waits up to `WAIT` for
+    /// one.
     pub(super) async fn link(&self) -> Result<Rc<Link>, Status> {
         self.pick(self.next_turn()).await
     }
@@ -255,12 +261,12 @@ impl Upstream {
         self.connected(0).is_some()
     }
 
-    /// The number of endpoints that answer all calls.
+    /// Returns the number of healthy endpoints, as defined by `Link::is_healthy`.
     pub(super) fn healthy(&self) -> usize {
         self.links.borrow().iter().filter(|link| link.is_healthy()).count()
     }
 
-    /// Waits until the endpoints that answer all calls differ from `known`, and returns them.
+    /// Waits until the list of healthy endpoints differs from `known`, and returns the new list.
     pub(super) async fn healthy_other_than(&self, known: &[Address]) -> Vec<Address> {
         let addresses = || -> Vec<Address> {
             let links = self.links.borrow();
@@ -276,7 +282,8 @@ impl Upstream {
         }
     }
 
-    /// Whether `link` is worse than `tolerated`, and another link is healthy and better.
+    /// Returns whether the health of `link` is worse than `tolerated`, while another link is
+    /// healthy and in better health than `link`.
     fn is_overtaken(&self, link: &Link, tolerated: Health) -> bool {
         let is_better = |other: &Rc<Link>| other.is_healthy() && other.health() < link.health();
         link.health() > tolerated && self.links.borrow().iter().any(is_better)

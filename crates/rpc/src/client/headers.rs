@@ -11,13 +11,15 @@ use crate::codec::hpack::encode::string;
 use crate::codec::hpack::table::{Field, Name};
 use crate::status::{Code, Status};
 
-/// The largest header block of a response.
+/// The maximum size in bytes of a response's header block.
 pub(super) const BLOCK_MAX: usize = 1 << 20;
-/// The HPACK encoding of `:method: POST`. The next three constants each start a literal field whose
-/// name is in the static table.
+/// The HPACK encoding of `:method: POST`.
 const POST: u8 = 0x83;
+/// The HPACK prefix of a literal `:authority` field.
 const AUTHORITY: u8 = 1;
+/// The HPACK prefix of a literal `:path` field.
 const PATH: u8 = 4;
+/// The HPACK prefix of a literal `content-type` field.
 const CONTENT_TYPE: [u8; 2] = [0x0f, 0x10];
 const GRPC: &str = "application/grpc";
 const TIMEOUT: &str = "grpc-timeout";
@@ -176,7 +178,8 @@ fn end(fields: &[Field]) -> Option<End> {
     };
     let why = format!("unexpected HTTP status code received from server: {http}");
     Some(Err(match code {
-        // A load balancer's timeout or size limit, or its failure to reach the server.
+        // These HTTP statuses usually come from a load balancer that has timed out, hit a size
+        // limit or failed to reach the server. The server may have processed the call.
         Code::Unavailable | Code::Unknown => Failed::Aborted(Status::new(code, why)),
         _ => Failed::Refused(Status::new(code, why)),
     }))

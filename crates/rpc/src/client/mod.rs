@@ -56,7 +56,7 @@ pub enum Failed {
     /// [`Channel::interrupt_marked`] has ended the wait. The call runs until it is dropped, and can
     /// be read again.
     Interrupted,
-    /// The server answered with an error.
+    /// The server answered with an error, or its response is malformed or too large.
     Refused(Status),
 }
 
@@ -219,7 +219,8 @@ impl Channel {
         self.0.borrow().activity
     }
 
-    /// Records how much each running call has received, for [`Channel::interrupt_marked`].
+    /// Records how many response bytes each running call has received so far. A later
+    /// [`Channel::interrupt_marked`] interrupts the calls that have received nothing since.
     pub fn mark_calls(&self) {
         self.0.borrow_mut().running().for_each(|stream| stream.mark = Some(stream.received()));
     }

@@ -20,9 +20,11 @@ use crate::payload::Chunk;
 use crate::sniff::PREFACE;
 use crate::status::{Code, Status};
 
-/// The initial receive window of a stream. The window grows up to `WINDOW_MAX` with the number of
-/// bytes that the stream's reader has consumed.
+/// The initial receive window of a stream, in bytes. The window grows with the number of bytes that
+/// the stream's reader has consumed.
 const WINDOW_MIN: usize = 256 << 10;
+/// The size in bytes up to which a stream's receive window grows, unless a single message needs
+/// more.
 const WINDOW_MAX: usize = 1 << 20;
 /// No further HEADERS or DATA frames are encoded while this many bytes are waiting to be written to
 /// the socket.
@@ -48,7 +50,8 @@ pub(super) struct Stream {
     pub(super) inbox: BytesMut,
     pub(super) taken: usize,
     pub(super) reader: Option<Waker>,
-    /// The value of `received` when the calls were last marked.
+    /// The number of response bytes that had arrived at the last `Channel::mark_calls`. It shows
+    /// whether the call has received anything since.
     pub(super) mark: Option<usize>,
     pub(super) is_interrupted: bool,
     pub(super) end: Option<Result<(), Failed>>,
@@ -300,7 +303,8 @@ impl State {
 
     /// Stops accepting calls, and fails the calls that are unsent or have a stream ID above `last`.
     pub(super) fn refuse_after(&mut self, last: u32, why: RetireReason) {
-        // Keep the first failure. It explains the later ones.
+        // Record why the connection accepts no more calls, but do not overwrite an earlier failure:
+        // the first failure is the cause of later ones.
         if self.spent.as_ref().is_none_or(RetireReason::is_graceful) {
             self.spent = Some(why);
         }

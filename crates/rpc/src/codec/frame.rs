@@ -128,10 +128,10 @@ impl fmt::Debug for Reason {
     }
 }
 
-/// A connection error that the client has caused.
+/// An HTTP/2 connection error that the other side has caused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolError {
-    /// The code that was sent to the client.
+    /// The HTTP/2 error code that is sent to the other side in a GOAWAY frame.
     pub reason: Reason,
     /// What was wrong.
     pub text: &'static str,
@@ -145,7 +145,7 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// Shorthand for a connection error.
+/// Returns an HTTP/2 connection error, which ends the whole connection, as `Err`.
 pub(crate) fn fatal<T>(reason: Reason, text: &'static str) -> Result<T, ProtocolError> {
     Err(ProtocolError { reason, text })
 }

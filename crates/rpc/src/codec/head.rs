@@ -160,7 +160,8 @@ pub(crate) fn take_timeout(fields: &mut Vec<Field>) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Cached header sets per connection. Most clients have one or two.
+/// The maximum number of parsed header sets that a connection caches. Most clients use only one or
+/// two.
 const KEPT: usize = 4;
 /// The size in bytes of the largest header block that is cached.
 const MAX_BLOCK: usize = 512;

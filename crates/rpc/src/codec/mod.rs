@@ -62,9 +62,10 @@ const ALIVE_PING: [u8; 8] = *b"at home?";
 pub(crate) struct Mux {
     limits: Rc<Limits>,
     pub(crate) out: Output,
-    /// Received frames, for flood detection.
+    /// The numbers of frames received since the last flood check, by type.
     pub(crate) counts: Counts,
-    /// Sent data, for flood detection.
+    /// How much was sent since the last flood check. Sent data entitles the client to more pings
+    /// and window updates.
     pub(crate) sent: Sent,
     /// Set when a small message is queued. The connection clears this flag before each write.
     pub(crate) has_sent_small: bool,
@@ -93,7 +94,8 @@ pub(crate) struct Mux {
     unreleased: u32,
     /// Whether the client's first SETTINGS frame has arrived.
     has_settings: bool,
-    /// The initial window of streams is lowered: see [`Mux::throttle`].
+    /// Whether the initial flow-control window of all streams is lowered, because many large
+    /// requests are waiting. See [`Mux::throttle`].
     is_throttled: bool,
     /// The number of streams that we have reset because of the client's protocol errors.
     errors: usize,

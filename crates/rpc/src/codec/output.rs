@@ -20,8 +20,9 @@ thread_local! {
     static POOL: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
 }
 const POOLED: usize = 16;
-/// The initial capacity of a buffer, and the largest that is pooled.
+/// The initial capacity of an output buffer, in bytes.
 const CAPACITY: usize = 16 * 1024;
+/// The largest capacity with which an output buffer is returned to the pool.
 const POOLED_CAPACITY_MAX: usize = 128 * 1024;
 
 /// The queue of bytes that have yet to be written to the socket.

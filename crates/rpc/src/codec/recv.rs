@@ -51,7 +51,8 @@ impl Mux {
         Ok(())
     }
 
-    /// SETTINGS must come first, and no frame may interrupt a header block.
+    /// Checks the order of frames: SETTINGS must come first, and no other frame may interrupt a
+    /// header block.
     fn check_order(&mut self, head: &FrameHead) -> Done {
         if !self.has_settings {
             if head.kind != kind::SETTINGS || head.has(flag::ACK) {
@@ -97,7 +98,8 @@ impl Mux {
                 fatal(Reason::PROTOCOL_ERROR, "a malformed GOAWAY")
             }
             kind::PUSH_PROMISE => fatal(Reason::PROTOCOL_ERROR, "clients push nothing"),
-            // A client's GOAWAY forbids us to open streams, which we never do.
+            // Ignore unknown frames and GOAWAY. A client's GOAWAY only forbids the server to open
+            // streams, which it never does.
             _ => Ok(()),
         }
     }
@@ -350,7 +352,8 @@ impl Mux {
             _ => Reason::FRAME_SIZE_ERROR,
         };
         if self.not_idle(head.stream).is_err() {
-            // There is no stream to reset.
+            // The client has not opened this stream, so it cannot be reset. End the connection
+            // instead.
             return fatal(wrong, "a malformed PRIORITY");
         }
         self.stream_error(head.stream, wrong, events)

@@ -41,7 +41,8 @@ enum Visit {
 }
 
 impl Mux {
-    /// Sends a unary response at once if it is small and the windows allow it; otherwise returns it.
+    /// Sends a unary response at once if it is in memory, fits into one frame, and flow control
+    /// allows it. Otherwise returns the payload as `Err`, for the caller to queue.
     pub(crate) fn answer(
         &mut self,
         key: Key,
@@ -212,7 +213,8 @@ impl Mux {
         Poll::Pending
     }
 
-    /// From now on the stream's data is buffered for a reader, not emitted as events.
+    /// Switches a stream to buffering: its received data is from now on kept for a reader, instead
+    /// of being emitted as events.
     pub(crate) fn attach(&mut self, key: Key) {
         if let Some(stream) = self.streams.get(key) {
             stream.attached = true;
@@ -226,7 +228,8 @@ impl Mux {
     pub(crate) fn put_unread(&mut self, key: Key, data: Bytes, ended: bool) {
         let stream = self.streams.get(key).filter(|stream| stream.attached);
         let Some(more) = stream.and_then(|stream| stream.more.as_mut()) else {
-            // The stream has no reader.
+            // The stream has no reader, so discard the data and return its bytes to the
+            // connection's receive window.
             return self.release(data.len() as u32);
         };
         more.put_unread(data, ended);
@@ -387,7 +390,8 @@ impl Mux {
         self.ended(key);
     }
 
-    /// Closes a stream after our side has ended. Further data from the client is discarded.
+    /// Removes a stream after the server has sent END_STREAM. If the client has not ended its side,
+    /// resets the stream and discards further data.
     fn ended(&mut self, key: Key) {
         self.sent.any = true;
         if let Some(Stream { recv_ended: false, .. }) = self.remove(key) {

@@ -34,7 +34,7 @@ pub(crate) struct Stream {
     pub(crate) opened: bool,
     /// Whether the stream is in one of the round-robin send queues.
     pub(crate) in_ring: bool,
-    /// Bytes that we may send.
+    /// The stream's flow-control window for sending: how many more bytes the server may send.
     pub(crate) send_window: i64,
     /// Bytes that the client may send while the connection is not throttled.
     pub(crate) recv_window: i64,
@@ -46,7 +46,7 @@ pub(crate) struct Stream {
     pub(crate) unreleased: u32,
     /// Bytes still to come, if the request has a `content-length`.
     pub(crate) length: Option<u64>,
-    /// Allocated only for streams that need buffers.
+    /// The stream's send and receive buffers. They are allocated only when the stream needs them.
     pub(crate) more: Option<Box<Buffers>>,
 }
 
@@ -172,7 +172,8 @@ impl Hasher for NumberHasher {
     }
 }
 
-/// The most free slots that are kept when no stream is open.
+/// When the last stream closes, the stream table's memory is freed if the table has more than this
+/// many slots.
 const KEPT: usize = 256;
 
 /// The streams that are open.
@@ -241,8 +242,8 @@ impl Streams {
     }
 }
 
-/// The last streams that we have ended before the client did. Frames for them can still arrive and
-/// are no errors.
+/// The IDs of the most recent streams that the server has ended before the client did. Frames for
+/// these streams can still arrive, and are not protocol errors.
 pub(crate) struct EndedEarly {
     ids: HashSet<u32, ByNumber>,
     order: VecDeque<u32>,

@@ -100,7 +100,7 @@ fn half_a_request_ends_at_its_deadline() {
         }
         settle().await;
         assert_eq!(served.server.stats.calls_in_flight.get(), 0);
-        // Late data is ignored.
+        // Data for a call that has expired is ignored, and the connection still serves new calls.
         io.write_all(&raw(0, 1, 1, b"e")).await.expect("rest");
         io.write_all(&call_frames(201, "Echo", b"z", true)).await.expect("call");
         while !next_frame(&mut io).await.expect("not cut").ends_stream() {}

@@ -107,7 +107,8 @@ fn the_largest_message_may_be_very_large() {
     });
 }
 
-/// All input arrives at once, so no later event wakes the connection.
+/// A request that is longer than `read_per_turn` is read completely, although all its bytes arrive
+/// at once and no later event wakes the connection.
 #[test]
 fn a_message_longer_than_a_turn_reads_arrives() {
     run(async {

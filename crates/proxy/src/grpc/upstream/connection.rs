@@ -12,12 +12,14 @@ use tokio::time::sleep;
 
 use crate::grpc::config::UpstreamConfig;
 
-/// A connection that owes a response is dead if it shows no activity for this time.
+/// A connection counts as dead if it shows no activity for this time while the proxy waits for the
+/// response to a health check or a ping.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// How often a connection that owes a response is checked for activity.
+/// How often a connection is checked for activity while the proxy waits for the response to a
+/// health check or a ping.
 const SILENCE_STEP: Duration = Duration::from_millis(250);
-/// The interval of pings on a connection that accepts no more calls, and so no status requests.
-/// etcd allows a ping every 5 s.
+/// The interval of pings on a connection that accepts no new calls, and therefore gets no health
+/// checks. etcd allows a ping every 5 s.
 const DRAINING_PING_INTERVAL: Duration = Duration::from_secs(6);
 const NO_PONG: &str = "no answer to a ping in time";
 
@@ -71,7 +73,8 @@ impl Connection {
 /// Completes when the connection has shown no activity for `limit`. A response that waits behind
 /// other data is late, but the connection is alive.
 pub(super) async fn silence(channel: &Channel, limit: Duration) {
-    // Count steps instead of reading the clock, so that a pause of this process is no silence.
+    // Count the sleeps instead of reading the clock, so that a pause of this process does not count
+    // as inactivity of the connection.
     let mut silent = Duration::ZERO;
     while silent < limit {
         let before = channel.activity();
@@ -100,8 +103,8 @@ async fn ping_as_configured(channel: &Channel, config: &UpstreamConfig) {
     }
 }
 
-/// Returns when a connection that only finishes its calls does not answer a ping. After a load
-/// balancer's GOAWAY, watches can stay on such a connection for days.
+/// Pings a connection once it accepts no new calls, and returns when a ping is not answered. After
+/// a load balancer's GOAWAY, watches can stay on such a connection for days.
 async fn ping_while_draining(channel: &Channel) {
     channel.spent().await;
     loop {

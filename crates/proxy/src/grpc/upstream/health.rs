@@ -23,9 +23,10 @@ use super::link::Link;
 use super::{Request, front, is_members_fault, is_no_leader, start};
 use crate::grpc::metadata;
 
-/// A member that takes longer than this to reach the leader's commit index lags.
+/// A member counts as lagging if the linearizable read of a health check takes longer than this.
 const LAG_MAX: Duration = Duration::from_secs(2);
-/// The longest delay of a health check that other data on its connection can explain.
+/// How long a member counts as `Busy` while its health check is late. Other data on the connection
+/// can explain such a delay. After this time, the member counts as `Lagging`.
 const BUSY_MAX: Duration = Duration::from_secs(20);
 
 /// How well a member serves, from best to worst.
@@ -42,7 +43,7 @@ pub(in crate::grpc) enum Health {
     Leaderless,
 }
 
-/// Which member a link leads to, by the headers of its responses.
+/// Which member is behind an endpoint, according to the member IDs in its response headers.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Identity {
     /// No response with a header has arrived yet.
@@ -174,7 +175,8 @@ impl Link {
 
     async fn until_dead(&self, channel: &Channel) {
         silence(channel, SILENCE_MAX).await;
-        // etcd does not answer before it has defragmented its database.
+        // etcd answers no health check while it defragments its database. So do not count the
+        // connection as dead while a `Defragment` call through this proxy is running.
         while Arc::strong_count(&self.config.defragmenting) > 1 {
             self.worsen(Health::Lagging);
             silence(channel, SILENCE_MAX).await;
@@ -187,7 +189,8 @@ impl Link {
         if let Ok(checked) = timeout(LAG_MAX, &mut read).await {
             return checked;
         }
-        // The read is late. If a later request overtakes it, the connection is not the cause.
+        // The linearizable read is late, so send another status request. If that is answered first,
+        // the connection is not congested, and the member itself lags.
         tokio::select! {
             biased;
             checked = read => checked,

@@ -22,14 +22,16 @@ use super::{FAILOVER_DELAY, Upstream};
 
 /// The minimum and maximum backoff between connection attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// The intervals of health checks for a serving member and for any other.
+/// The interval of health checks for a member that is serving.
 const CHECK_SERVING: Duration = Duration::from_secs(1);
+/// The interval of health checks for a member that is not serving.
 const CHECK_OTHER: Duration = Duration::from_millis(500);
 /// The interval of redialing while no member serves. Behind a load balancer, a new connection may
 /// reach another member.
 const REDIAL: Duration = Duration::from_secs(2);
-/// How long calls wait on a member that lags. Such a member still answers, and a write that leaves
-/// fails. With the 2 s that detect the lag, this is a member's own timeout for requests.
+/// How long calls wait on a lagging member before they are interrupted. The wait is long because
+/// such a member still answers, and an interrupted write fails. Together with the 2 s needed to
+/// detect the lag, this equals a member's own request timeout.
 const LAG_PATIENCE: Duration = Duration::from_secs(5);
 const SILENT: &str = "the member has sent nothing for 4 s after a status request";
 
@@ -107,7 +109,8 @@ impl Upstream {
                 && let Ok(link) = self.dial(address).await
                 && link.check().await.is_ok()
             {
-                // If the cluster has just recovered, the old connection is as good.
+                // Wait for one more health check. If the whole cluster has just recovered, the old
+                // connection becomes healthy too, and need not be replaced.
                 sleep(CHECK_SERVING).await;
                 if is_stuck() {
                     return link;
@@ -126,7 +129,8 @@ impl Upstream {
         Ok(Link::new(address.clone(), main, Arc::clone(&self.config), Rc::clone(&self.changed)))
     }
 
-    /// Uses a link until it ends, and returns why. Sets `was_used` when the link gets calls.
+    /// Runs the health checks of a link and replaces its connections after a GOAWAY, until the link
+    /// ends. Returns why it has ended. Sets `was_used` once the link is made available for calls.
     pub(super) async fn supervise(
         self: &Rc<Self>,
         link: Rc<Link>,

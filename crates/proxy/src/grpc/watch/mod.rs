@@ -30,30 +30,34 @@ pub(super) use engine::{Caller, Counts};
 use engine::{Delivery, Engine, Id};
 pub(super) use session::run;
 
-/// Bytes that wait for a client before its watchers fall behind.
+/// The maximum bytes of responses that are queued for one client. At the limit, the client's
+/// watchers stop getting live events, and catch up later.
 const QUEUE_BYTES: usize = 4 << 20;
 /// The maximum size of a watch request. Every member accepts this size; a larger request could end
 /// a stream that other clients share.
 const REQUEST_BYTES_MAX: usize = 500 << 10;
-/// Requests that are passed to the engine at once.
+/// The maximum number of a client's watch requests that are passed to the engine in one batch.
 const REQUESTS_AT_ONCE: usize = 64;
 /// The timeout for reading the cluster's revision. On a timeout, the revision of the member that
 /// serves the watches is used.
 const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
-/// Messages up to this length are copied into shared buffers of about `RUN_BYTES` each.
+/// Watch responses of up to this many bytes are copied together into one buffer. Larger responses
+/// are sent without a copy.
 const COPY_BYTES_MAX: usize = 4 << 10;
+/// The maximum size in bytes of a buffer into which small watch responses are copied.
 const RUN_BYTES: usize = 60 << 10;
-/// The protobuf field number of `watch_id`, and the field's maximum encoded length.
+/// The protobuf field number of `watch_id` in a watch response.
 const ID_FIELD: u32 = 2;
+/// The maximum encoded length of the `watch_id` field, in bytes.
 const ID_BYTES: usize = 11;
 
-/// The watches of all threads.
+/// The watch engine behind a lock, shared by the client watch streams of all threads.
 pub(super) struct Hub {
     engine: Mutex<Engine>,
     has_commands: Notify,
     /// Whether the watches are on a member that has a leader.
     is_current: AtomicBool,
-    /// Events that were sent to clients.
+    /// The number of watch events that were sent to clients.
     pub(super) events: Counter,
 }
 
@@ -101,7 +105,8 @@ impl Hub {
     }
 }
 
-/// A stream in the engine, closed on drop.
+/// The handle of one client's watch stream in the engine. Dropping the handle removes the stream
+/// and its watchers.
 pub(super) struct Watches {
     hub: Arc<Hub>,
     id: Id,
@@ -148,7 +153,9 @@ impl Watches {
                     range = Some((create.key.clone(), create.range_end.clone()));
                 }
             }
-            // The client's last write can have gone through a member that is ahead of the one with the watches.
+            // The member that serves the watches may be behind the member that took the client's
+            // last write, or behind other healthy members. If so, read the cluster's current
+            // revision first, as a lower bound (`floor`) for the revisions in the responses.
             let is_behind =
                 proxy.shared.cache.written() > self.hub.with(|engine| engine.revision());
             let creates =

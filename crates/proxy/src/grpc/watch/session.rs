@@ -133,11 +133,12 @@ async fn run_stream(
     (id, status)
 }
 
-/// A watch stream to the member. It is opened again if it crosses a GOAWAY, so that the other
-/// streams need not move.
+/// A watch stream to the member. If a GOAWAY keeps the member from processing the stream, the
+/// stream is opened again, so that the other streams need not move to another member.
 struct WatchStream {
     call: RefCell<Option<Rc<Call>>>,
-    /// All requests so far, until the member's first response.
+    /// A copy of the requests sent so far, for resending if the stream is opened again. `None`
+    /// after the member's first response.
     unanswered: RefCell<Option<Vec<Bytes>>>,
 }
 

@@ -66,7 +66,7 @@ impl Decoder {
         self.table.generation()
     }
 
-    /// Reads a whole block, adding to `fields`.
+    /// Decodes a complete HPACK header block, and appends its fields to `fields`.
     pub(crate) fn decode(&mut self, block: &[u8], fields: &mut Fields) -> Result<(), Broken> {
         let mut rest = block;
         let mut begun = false;

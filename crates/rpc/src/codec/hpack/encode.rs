@@ -25,10 +25,14 @@ pub(crate) struct Encoder {
     confirm: Option<u32>,
     size: u32,
     entries: u8,
-    /// The position of this header in the order of insertion into the dynamic table, from 1, or 0
-    /// if it is not inserted yet. The next two fields work the same way.
+    /// The position of `content-type` in the order of insertion into the client's dynamic table,
+    /// from 1, or 0 if it is not inserted yet.
     content_type: u8,
+    /// The position of `grpc-status: 0` in the order of insertion into the client's dynamic table,
+    /// from 1, or 0 if it is not inserted yet.
     good: u8,
+    /// The position of the empty `grpc-message` in the order of insertion into the client's dynamic
+    /// table, from 1, or 0 if it is not inserted yet.
     no_message: u8,
 }
 

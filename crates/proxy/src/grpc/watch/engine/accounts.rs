@@ -40,7 +40,8 @@ pub(super) struct Account {
     /// The unanswered permission probes, in the order sent, because a rejection has no watch ID. A
     /// probe without a client request recreates a guard watch, or keeps the stream alive.
     probes: VecDeque<(Id, Option<Request>)>,
-    /// The number of probes without a client request.
+    /// The number of unanswered permission probes that the proxy has sent on its own, and not for a
+    /// client request.
     restoring: usize,
     guards: BTreeMap<Id, Guard>,
     by_range: BTreeMap<Range, Id>,
@@ -122,8 +123,9 @@ impl Engine {
         account.guards.insert(watch, guard);
     }
 
-    /// Handles a client's watch request, by first sending a probe to the member. The response's
-    /// revision is at least `floor`, which the cluster must have reached.
+    /// Handles a client's watch request. First sends the member a probe (a watch without events),
+    /// which checks the permission and returns the current revision. The revision in the response
+    /// to the client is at least `floor`, which the cluster must have reached.
     pub(crate) fn request(&mut self, id: Id, union: RequestUnion, floor: i64) {
         let client = linked(&mut self.clients, id);
         let range = match &union {
@@ -149,7 +151,8 @@ impl Engine {
         watch_id
     }
 
-    /// A response on an account's control stream.
+    /// Handles a member's response on the control stream of account `id`. This stream carries the
+    /// watches that check the permissions of the account's token.
     pub(super) fn receive_control(&mut self, id: Id, response: WatchResponse) {
         if self.unchecked.contains(&id) {
             self.checked_at = self.ticks;
@@ -193,7 +196,9 @@ impl Engine {
         }
     }
 
-    /// Carries out a request whose probe got this response. Returns the watcher that it has created.
+    /// Executes a client's create, cancel or progress request, after the member has answered the
+    /// request's permission probe with `response`. Returns the ID of the new watcher if one was
+    /// created.
     fn execute(&mut self, request: &Request, mut response: WatchResponse) -> Option<WatchId> {
         let id = request.client;
         let client = self.clients.get_mut(&id).filter(|client| client.ended.is_none())?;
@@ -287,7 +292,8 @@ impl Engine {
         }
     }
 
-    /// Sends a request on an account's control stream that the member answers.
+    /// Keeps an account's control stream from being closed as idle, by sending a request that the
+    /// member will answer.
     fn keep_alive(&mut self, id: Id) {
         let account = linked(&mut self.accounts, id);
         if !account.guards.is_empty() {

@@ -9,16 +9,20 @@ use prost::Message as _;
 
 use super::WatchId;
 
-/// The approximate size of a queued delivery without its messages.
+/// The approximate memory in bytes that a `Delivery` takes in a client's queue, not counting its
+/// encoded messages.
 const OVERHEAD: usize = 128;
 
-/// All fragments of a response, without a watch ID.
+/// The encoded fragments of one watch response. They have no watch ID, so that many watchers can
+/// share them.
 pub(crate) struct Batch {
     pub(crate) parts: Vec<Bytes>,
     pub(crate) events: usize,
-    /// The revisions of the first event, of the last one, and of the header.
+    /// The revision of the first event, or 0 if there is none.
     pub(super) first: i64,
+    /// The revision of the last event, or 0 if there is none.
     pub(super) last: i64,
+    /// The revision in the response header.
     pub(super) revision: i64,
 }
 
@@ -29,7 +33,8 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// A response without events.
+    /// Creates a delivery of a response without events, such as `created` or `canceled`, for the
+    /// watcher `id`.
     pub(super) fn control(id: WatchId, response: WatchResponse) -> Self {
         Self { batch: Batch::encode(vec![response]), ids: [id].into() }
     }
@@ -42,7 +47,8 @@ impl Delivery {
 }
 
 impl Batch {
-    /// The events from revision `from` to `to` in these fragments, if there are any.
+    /// Encodes the events of revisions `from..=to` in the response fragments `parts` as a batch.
+    /// Returns `None` if there are no such events.
     pub(super) fn new(mut parts: Vec<WatchResponse>, from: i64, to: i64) -> Option<Arc<Self>> {
         parts.retain_mut(|part| {
             part.events.retain(|event| (from..=to).contains(&revision(event)));

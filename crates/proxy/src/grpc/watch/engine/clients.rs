@@ -10,11 +10,12 @@ use etch_api::{Code, Error, Status};
 use super::progress::Progress;
 use super::{Caller, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
 
-/// The limit of a client's outstanding probes, at which reading stops.
+/// The maximum number of a client's watch requests that may wait for the member's permission check.
+/// At the limit, the proxy stops reading requests from that client.
 const PROBES_MAX: usize = 64;
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// One stream of a client.
+/// The state of one client's watch stream: its watchers and its queue of responses.
 #[derive(Default)]
 pub(super) struct Client {
     pub(super) account: Id,
@@ -26,7 +27,8 @@ pub(super) struct Client {
     pub(super) is_stalled: bool,
     /// The upstream stream on which new catch-up watches are created, if it is still open.
     pub(super) history: Id,
-    /// Watchers that a compaction has ended keep their IDs until they are canceled.
+    /// The IDs of the watchers that a compaction has ended. Each ID stays in use until the client
+    /// cancels the watcher.
     compacted: BTreeSet<WatchId>,
     next_id: WatchId,
     pub(super) probes: usize,
@@ -72,8 +74,9 @@ pub(super) enum Verdict {
 }
 
 impl From<WatchResponse> for Verdict {
-    /// An expired token ends the stream with `Unavailable`, so that the client resumes with a new
-    /// token.
+    /// Converts the member's cancellation of a watch. If a new watch was refused for an invalid or
+    /// outdated token, the client's stream ends with `Unavailable`, so that the client resumes with
+    /// a new token. Otherwise only the watcher is canceled.
     fn from(response: WatchResponse) -> Self {
         match Error::within(&response.cancel_reason) {
             Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision))
@@ -152,7 +155,7 @@ impl Client {
 }
 
 impl Engine {
-    /// A client opens a stream.
+    /// Registers a client's new watch stream, and returns its ID.
     pub(crate) fn open(&mut self, caller: Caller) -> Id {
         let id = self.new_id();
         let account = self.join_account(caller, id);
@@ -160,7 +163,7 @@ impl Engine {
         id
     }
 
-    /// A client's stream is gone.
+    /// Removes a client's watch stream and all its watchers, after the stream has closed.
     pub(crate) fn close(&mut self, id: Id) {
         self.end(id, &Status::OK);
         self.clients.remove(&id);
@@ -250,7 +253,8 @@ impl Engine {
         Some(watch_id)
     }
 
-    /// A client cancels a watcher.
+    /// Removes a watcher at its client's request, and queues the `canceled` response. Ignores an
+    /// unknown watcher.
     pub(super) fn cancel(&mut self, id: Id, watcher: WatchId, header: ResponseHeader) {
         let was_running = self.remove(id, watcher);
         let client = linked(&mut self.clients, id);
@@ -260,7 +264,8 @@ impl Engine {
         }
     }
 
-    /// Ends a watcher as the member has decided.
+    /// Cancels a watcher, or ends its client's whole stream, because the member has refused or
+    /// canceled the upstream watch. `verdict` says which.
     pub(super) fn reject(&mut self, id: Id, watcher: WatchId, verdict: &Verdict) {
         match verdict {
             Verdict::Failed(status) => self.end(id, status),
@@ -273,7 +278,8 @@ impl Engine {
         }
     }
 
-    /// Ends a client's stream after what is queued.
+    /// Removes a client's watchers, and ends its stream with `status` once the queued responses are
+    /// sent.
     pub(crate) fn end(&mut self, id: Id, status: &Status) {
         let client = linked(&mut self.clients, id);
         if client.ended.is_some() {

@@ -47,7 +47,7 @@ pub(super) struct Feed {
     pub(super) highest: i64,
 }
 
-/// The watchers of one client in a feed.
+/// The watchers of one client that subscribe to one feed (a shared upstream watch).
 #[derive(Default)]
 pub(super) struct Subscriber {
     all: BTreeSet<WatchId>,
@@ -107,7 +107,8 @@ impl Subscriber {
 }
 
 impl Engine {
-    /// Adds a watcher to the feed for its request, and returns the feed.
+    /// Subscribes a watcher to the feed (shared upstream watch) with the range and options of
+    /// `request`, and returns the feed's ID. Creates the feed if necessary.
     pub(super) fn subscribe(
         &mut self,
         client: Id,
@@ -135,8 +136,9 @@ impl Engine {
         id
     }
 
-    /// Splits the feeds that accounts may not share, or merges those that they may share again.
-    /// Returns the new feeds, which the caller must attach.
+    /// Regroups the feeds (shared upstream watches) after `has_several_members` has changed. With
+    /// several members, each account (token) gets feeds of its own; with one member, accounts share
+    /// feeds again. Returns the new feeds, which the caller must attach.
     pub(super) fn regroup_feeds(&mut self) -> BTreeSet<Id> {
         let is_private = self.has_several_members;
         let is_outdated = |topic: &Topic| topic.has_token && topic.account.is_some() != is_private;
@@ -185,7 +187,8 @@ impl Engine {
         range
     }
 
-    /// Creates a feed's watch with the newest token, which is the least likely to have expired.
+    /// Creates the upstream watch of a feed. Uses the token of the newest subscribed account, which
+    /// is the least likely to have expired.
     pub(super) fn attach(&mut self, id: Id) {
         let Some(feed) = self.feeds.get(&id) else { return };
         let Some(&(sponsor, _)) = feed.subscribers.keys().next_back() else { return };
@@ -215,7 +218,8 @@ impl Engine {
         }
     }
 
-    /// The revision before which a feed has published all events, by its own responses and its stream's progress.
+    /// Returns the next revision that a feed (shared upstream watch) needs: it has published all
+    /// earlier events. Progress responses on the feed's stream also advance this revision.
     pub(super) fn position(&self, id: Id) -> i64 {
         let feed = &self.feeds[&id];
         let Some((stream, watch)) = feed.source else { return feed.next };

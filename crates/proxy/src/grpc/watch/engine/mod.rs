@@ -48,21 +48,23 @@ const KEEP_ALIVE_TICKS: u64 = 200;
 /// The ID in responses that belong to no watcher.
 const NO_WATCHER: i64 = -1;
 
-/// Names a client, an account, a feed, a stream or a watch on the member. Never reused.
+/// The engine's ID for a client stream, an account, a feed, an upstream stream or an upstream
+/// watch. IDs are never reused.
 pub(super) type Id = i64;
 /// The ID by which a client knows its watcher.
 type WatchId = i64;
 /// A key and a range end.
 type Range = (Bytes, Bytes);
 
-/// The identity with which a stream is opened.
+/// The auth token and the require-leader flag with which a stream is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Caller {
     pub(crate) token: Option<Bytes>,
     pub(crate) requires_leader: bool,
 }
 
-/// A command for the driver about the member's streams. Order matters.
+/// An instruction to open, send on or close a watch stream to the member. The task that drives the
+/// engine must execute the commands in order.
 #[derive(Debug)]
 pub(super) enum Command {
     Open(Id, Caller),
@@ -70,7 +72,8 @@ pub(super) enum Command {
     Close(Id),
 }
 
-/// Counts for the metrics.
+/// The numbers of client watchers, of the upstream watches that serve them, and of the streams that
+/// carry those watches, for the metrics.
 pub(crate) struct Counts {
     pub(crate) watchers: usize,
     pub(crate) watches: usize,
@@ -91,12 +94,13 @@ pub(super) struct Engine {
     /// The size of a client's queue, in bytes, at which its watchers stop getting live events and
     /// must catch up later.
     queue_bytes: usize,
-    /// The header with the highest revision.
+    /// The response header with the highest revision that a member has sent so far.
     head: ResponseHeader,
     continuity: Continuity,
     /// The member that has sent the first response since the last reset, or 0.
     first_member: u64,
-    /// Whether another member has responded too, as behind a load balancer of single calls.
+    /// Whether a member other than `first_member` has responded too. This happens behind a load
+    /// balancer that routes each call separately.
     has_several_members: bool,
     /// The member's ID, and the last permission change that it reported on a stream of shared
     /// watches.
@@ -114,7 +118,8 @@ pub(super) struct Engine {
     pub(super) wakers: Vec<Waker>,
 }
 
-/// Whether the member continues the history that clients have seen.
+/// Whether the newly connected member has reached the highest revision that clients have seen. If
+/// it stays behind, the cluster may have been replaced or restored.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Continuity {
     #[default]
@@ -138,7 +143,7 @@ impl Engine {
         self.last_id
     }
 
-    /// The highest revision that the member has named.
+    /// Returns the highest revision seen in the member's response headers.
     pub(super) fn revision(&self) -> i64 {
         self.head.revision
     }
@@ -198,9 +203,11 @@ impl Engine {
         self.tick_progress();
     }
 
-    /// Stops sharing feeds between accounts if a second member responds. A guard protects a feed
-    /// only if both are on the same member, because members apply a revocation at different times.
-    /// Every stream responds before its first event, so no event is shared before the detection.
+    /// Records which member has responded. If a second member responds, clients with different
+    /// tokens stop sharing feeds (upstream watches). The watch that checks a token's permissions
+    /// protects a feed only if both are on the same member, because members apply a revocation at
+    /// different times. Every stream responds before its first event, so no event is shared before
+    /// the detection.
     fn observe_member(&mut self, member: u64) {
         if self.first_member == 0 {
             self.first_member = member;

@@ -18,10 +18,11 @@ use super::{
     Command, Continuity, Delivery, Engine, Id, KEEP_ALIVE_TICKS, NO_WATCHER, WatchId, linked,
 };
 
-/// The number of ticks between refreshes of idle shared watches. A refresh keeps the resume revision
-/// recent, so that it is not compacted.
+/// The number of ticks between the progress requests that the proxy sends for idle shared watches.
+/// The responses keep each watch's resume revision recent, so that it is not compacted.
 const REFRESH_TICKS: u64 = 10;
-/// The maximum number of streams in one refresh. With authentication, each token can have a stream.
+/// The maximum number of upstream streams that get a periodic progress request at one time. With
+/// authentication, each token can have a stream.
 const REFRESH_STREAMS_MAX: usize = 32;
 /// How many ticks a progress round may hold a client's events back before the round is restarted.
 const ROUND_TICKS: u64 = 10;
@@ -36,7 +37,7 @@ pub(super) struct Progress {
     /// the latest request.
     requests: usize,
     floor: i64,
-    /// The revision of the last response.
+    /// The revision in the last response to one of this client's progress requests.
     announced: i64,
     pub(super) round: Option<Round>,
 }
@@ -45,7 +46,7 @@ pub(super) struct Round {
     requests: usize,
     revision: i64,
     began: u64,
-    /// The streams that have yet to report the revision.
+    /// The upstream streams that have not yet reported progress up to `revision`.
     streams: BTreeSet<Id>,
     pub(super) held: Vec<Delivery>,
 }
@@ -95,7 +96,9 @@ impl Engine {
         self.begin_round(id);
     }
 
-    /// Begins a round if requests wait for one, and all watchers of the client get their feed's events.
+    /// Starts a progress round for a client with pending progress requests, unless one of its
+    /// watchers is still catching up. The round picks a revision, and holds the client's events
+    /// back until all its upstream streams have reported that revision.
     pub(super) fn begin_round(&mut self, id: Id) {
         let client = linked(&mut self.clients, id);
         let progress = &mut client.progress;
@@ -144,7 +147,8 @@ impl Engine {
         }
     }
 
-    /// The member has sent all events up to a revision, for the confirmed watches of a stream.
+    /// Handles a progress response on upstream stream `id`. The response means that the member has
+    /// sent all events up to `revision` for the stream's confirmed watches.
     pub(super) fn progressed(&mut self, id: Id, revision: i64) {
         if self.distrusts_progress {
             return;
@@ -239,7 +243,8 @@ impl Engine {
         due.into_iter().for_each(|stream| self.ask(stream));
     }
 
-    /// Passes the member's periodic notification on to the watchers that want it.
+    /// Forwards the member's periodic progress notification for a shared watch to the watchers that
+    /// have set `progress_notify`.
     pub(super) fn feed_notified(&mut self, id: Id, revision: i64) {
         let feed = linked(&mut self.feeds, id);
         feed.next = feed.next.max(revision + 1);

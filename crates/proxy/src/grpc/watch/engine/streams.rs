@@ -37,13 +37,15 @@ pub(super) struct Stream {
     /// The unanswered create requests, in the order sent, because a rejection has no watch ID.
     opening: VecDeque<Id>,
     create_bytes: usize,
-    /// The number of progress responses, and the revision of the last.
+    /// The number of progress responses received on this stream.
     pub(super) answers: u64,
+    /// The revision of the last progress response on this stream.
     pub(super) through: i64,
-    /// The tick of the last progress request, and whether no response has come since.
+    /// The tick at which the last progress request was sent on this stream.
     pub(super) asked_at: Option<u64>,
+    /// Whether a progress request on this stream awaits its response.
     pub(super) is_asking: bool,
-    /// Clients that wait for progress.
+    /// The IDs of the clients that wait for a progress response on this stream.
     pub(super) waiters: BTreeSet<Id>,
 }
 
@@ -86,7 +88,9 @@ impl Engine {
         owner: i64,
         create: WatchCreateRequest,
     ) -> (Id, Id) {
-        // The response to an earlier progress request would seem to cover the history that this watch has yet to read.
+        // A watch with a start revision must not use a stream on which progress was requested. The
+        // response to that request would seem to cover past events that the watch has yet to
+        // receive.
         let fits = |stream: &Stream| {
             (create.start_revision == 0 || stream.asked_at.is_none())
                 && stream.create_bytes < CREATE_BYTES_MAX
@@ -176,7 +180,9 @@ impl Engine {
         }
     }
 
-    /// The member has ended a stream for a reason that concerns its caller. Otherwise see [`Engine::reset`].
+    /// Handles an upstream stream that the member has ended with an error that another member would
+    /// not fix, such as an invalid token. Ends the affected clients with `status`. For failures of
+    /// the member itself, see [`Engine::reset`].
     pub(crate) fn refused(&mut self, id: Id, status: &Status) {
         let Some(stream) = self.streams.get(&id) else { return };
         match stream.role {

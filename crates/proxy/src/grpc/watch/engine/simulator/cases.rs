@@ -10,7 +10,8 @@ fn watch_from_now(world: &mut World, token: &'static str) -> Id {
     id
 }
 
-/// Clients with watchers that have seen revisions up to 20 or so, and a new connection.
+/// Returns a simulation in which two clients have watched about 20 writes, and the proxy has just
+/// connected to another member.
 fn reconnected() -> World {
     let mut world = World::new(1);
     watch_from_now(&mut world, "good");

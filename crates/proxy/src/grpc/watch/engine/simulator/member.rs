@@ -33,7 +33,8 @@ pub(super) struct Stream {
     /// the watch.
     pub(super) watches: BTreeMap<i64, (WatchCreateRequest, i64)>,
     generation: Option<usize>,
-    /// etcd merges these two queues at random, and keeps events back until their watch's creation is sent.
+    /// The queued responses without events, such as `created`. etcd merges this queue with `events`
+    /// in random order, and holds a watch's events back until its `created` response is sent.
     control: VecDeque<WatchResponse>,
     events: VecDeque<WatchResponse>,
     early: Vec<WatchResponse>,

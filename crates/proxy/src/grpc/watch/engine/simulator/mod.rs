@@ -27,7 +27,7 @@ use member::{Cluster, Stream};
 const STEPS: usize = 1500;
 const RANGES: [(&str, &str); 4] = [("a", "z"), ("a", "z"), ("b", ""), ("quiet", "")];
 
-/// Polls only after it was woken, so that a lost wake-up shows.
+/// A simulated task. It polls only after it was woken, so that a lost wake-up makes the test fail.
 #[derive(Default)]
 struct Task(Arc<Asleep>);
 
@@ -159,7 +159,8 @@ impl World {
         self.engine.close(id);
     }
 
-    /// Returns the watch's place in the history.
+    /// Makes client `id` request a random watch, and returns the watch's index in
+    /// `history.watches`.
     fn create(&mut self, id: Id) -> usize {
         let rng = &mut self.rng;
         let revision = self.cluster.model.revision();
@@ -345,7 +346,8 @@ impl World {
         }
     }
 
-    /// Each client that reads is told the newest revision, whatever the others do.
+    /// Requests progress for all clients, and asserts that each client that is reading gets the
+    /// newest revision, even if other clients are paused.
     fn check_progress(&mut self) {
         self.settle();
         self.clients
@@ -367,7 +369,8 @@ impl World {
         }
     }
 
-    /// Returns the number of events that were checked.
+    /// Lets all clients catch up, runs the final checks, and returns the number of events that were
+    /// checked.
     fn finish(mut self) -> usize {
         self.check_progress();
         self.clients.values_mut().for_each(|client| client.is_paused = false);
