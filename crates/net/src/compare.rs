@@ -74,7 +74,7 @@ fn sorted(mut addresses: Vec<Normalized>) -> Vec<Normalized> {
     addresses
 }
 
-/// Whether both lists are equal without resolving any names.
+/// Whether two lists have the same URLs in any order, without resolving host names.
 pub fn same_texts(a: &[Url], b: &[Url]) -> bool {
     let normal = |urls: &[Url]| sorted(urls.iter().map(normal).collect());
     a.len() == b.len() && normal(a) == normal(b)
@@ -150,13 +150,15 @@ impl<L: Lookup> UrlResolver<L> {
         Err(anyhow!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
     }
 
-    /// Sleeps until the next attempt; false once the deadline has passed.
+    /// Sleeps for `LOOKUP_RETRY_INTERVAL` before a failed DNS lookup is retried. Returns false if the deadline for
+    /// retries has passed.
     pub async fn wait(&self) -> bool {
         sleep(LOOKUP_RETRY_INTERVAL).await;
         Instant::now() < self.until
     }
 
-    /// Whether both lists name the same addresses; if not, the error says how they differ.
+    /// Checks that two lists of URLs refer to the same addresses, resolving host names if the URLs differ as text. The
+    /// error says how the lists differ, or which name does not resolve.
     pub async fn same(&self, a: &[Url], b: &[Url]) -> anyhow::Result<()> {
         if a.len() != b.len() {
             bail!("len({}) != len({})", quoted(a), quoted(b));

@@ -93,7 +93,7 @@ impl NameServer {
     }
 }
 
-/// Decodes a message, if it answers this query.
+/// Decodes a DNS message. Returns `None` if the message is malformed or is not the response to `query`.
 fn answer_to(query: &Message, bytes: &[u8]) -> Option<Message> {
     Message::from_vec(bytes).ok().filter(|answer| {
         answer.message_type == MessageType::Response

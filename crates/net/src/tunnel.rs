@@ -45,7 +45,8 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// The proxy for an endpoint, if there is one.
+    /// Returns the proxy that `HTTPS_PROXY` sets for an endpoint, or `None` if the variable is unset, the host is
+    /// local, or `NO_PROXY` matches. `env` looks up environment variables.
     pub(crate) fn choose(
         host: &str,
         port: u16,

@@ -26,7 +26,8 @@ use crate::san;
 pub enum SanCheck {
     /// No check, as on etcd's client ports.
     Skip,
-    /// Checked if the certificate has IP or DNS SANs, as on etcd's peer and metrics ports.
+    /// The client's source address must match its certificate if the certificate has IP or DNS SANs, as on etcd's peer
+    /// and metrics ports.
     Demand,
 }
 
@@ -113,7 +114,8 @@ impl Acceptor {
         let loaded = self.current();
         let config = Arc::clone(&loaded.config);
         let mut accept = pin!(with_anchor(start.into_stream(config)));
-        // The first poll computes the signature; the rest is cheap in comparison.
+        // The first poll of the handshake computes the server's signature, which is the expensive step. Only that poll
+        // waits for its turn in the limiter.
         let first = async || poll_fn(|cx| Poll::Ready(accept.as_mut().poll(cx))).await;
         let (done, anchor) = match limiter.take_turn(first).await {
             Poll::Ready(done) => done,

@@ -32,7 +32,7 @@ pub(crate) struct Loaded {
     pub config: Arc<ServerConfig>,
     /// The certificate that the port presents.
     pub own: Option<Anchor>,
-    /// The CAs of client certificates; empty if none are requested.
+    /// The CAs that client certificates are verified against. Empty if the port requests no client certificates.
     trusted: Arc<Trusted>,
     expiries: Vec<Expiry>,
 }

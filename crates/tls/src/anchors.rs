@@ -101,7 +101,7 @@ impl Connections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a connection until the result is dropped.
+    /// Counts one open connection for the trust anchor `anchor`, until the returned guard is dropped.
     fn add(self: &Arc<Self>, anchor: Anchor) -> Counted {
         let mut open = self.open();
         // Connections with the same trust anchor share one allocation of the `Anchor`.

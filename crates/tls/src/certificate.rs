@@ -19,12 +19,12 @@ pub(crate) enum X509Error {
     AlgorithmMismatch,
     #[error("x509: certificate contains duplicate extensions")]
     DuplicateExtension,
-    /// Holds the extension's object identifier.
+    /// An extension of the certificate cannot be parsed. Holds the extension's object identifier.
     #[error("x509: malformed extension {0}")]
     MalformedExtension(String),
     #[error("x509: cannot parse IP address of length {0}")]
     AddressLength(usize),
-    /// Holds the serial number in hexadecimal.
+    /// The certificate is in the revocation list. Holds its serial number in hexadecimal.
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
 }
@@ -83,7 +83,7 @@ pub(crate) enum Authority {
     Yes,
     /// The certificate is not a CA, or its key usage forbids signing certificates.
     No,
-    /// Not stated: certificates before version 3 have no extensions.
+    /// The certificate does not say whether it is a CA, because certificates before X.509 version 3 have no extensions.
     Unknown,
 }
 

@@ -57,7 +57,8 @@ impl Paths {
         Self { ca: path(CA_CERT), cert: own("crt"), key: own("key") }
     }
 
-    /// The first of `kinds` that has a certificate or key in `dir`.
+    /// Returns the first of `kinds` (member or user) that has a certificate or key file in `dir`, with the paths of its
+    /// files. Fails if there is none.
     pub fn find(dir: &Path, kinds: &[Kind]) -> anyhow::Result<(Kind, Self)> {
         fs::metadata(dir.join(".")).map_err(|e| anyhow!(etch_gotext::io_error("open", dir, &e)))?;
         let exists = |path: &str| fs::symlink_metadata(path).is_ok();

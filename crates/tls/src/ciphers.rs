@@ -5,8 +5,9 @@ use anyhow::anyhow;
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-/// Go's names with the matching rustls suites. `None` marks an insecure suite: static RSA, CBC, RC4, 3DES. As in Go,
-/// the suites of TLS 1.3 are always enabled, whether or not they are listed.
+/// Go's names of cipher suites, each with the matching TLS 1.2 suite of rustls. The first three are the TLS 1.3 suites.
+/// They have `None` because, as in Go, they are always enabled, whether or not they are configured. Any other `None`
+/// marks an insecure suite that rustls does not support: static RSA, CBC, RC4, 3DES.
 const NAMES: &[(&str, Option<CipherSuite>)] = &[
     ("TLS_AES_128_GCM_SHA256", None),
     ("TLS_AES_256_GCM_SHA384", None),

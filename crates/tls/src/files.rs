@@ -29,8 +29,9 @@ pub struct Named<'t> {
 pub(crate) struct Stamp {
     size: u64,
     modified: Option<SystemTime>,
-    /// The device and inode numbers; the next field is the inode's change time.
+    /// The file's device and inode numbers.
     inode: (u64, u64),
+    /// The inode's change time (`ctime`), or the modification time on systems other than Unix.
     changed: SystemTime,
 }
 

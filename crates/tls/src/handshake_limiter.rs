@@ -74,7 +74,8 @@ impl HandshakeLimiter {
     /// Runs the expensive step of a handshake. The thread's other tasks run between any two such steps, however many
     /// handshakes wait.
     pub(crate) async fn take_turn<T>(&self, step: impl AsyncFnOnce() -> T) -> T {
-        // The semaphore is never closed; if it were, there would be nothing to wait for.
+        // Acquiring a permit fails only if the semaphore is closed, which never happens. The result is therefore held
+        // without being checked.
         let turn = self.turn.acquire().await;
         let done = step().await;
         tokio::task::yield_now().await;

@@ -21,7 +21,9 @@ impl<T> Default for LastGood<T> {
 }
 
 impl<T: Clone> LastGood<T> {
-    /// Returns `read`, or the last valid value if `read` is an error. `tell` is called when the error changes.
+    /// Returns the newly read value, or the last valid value if `read` is an error. Returns the error only if there has
+    /// never been a valid value. When falling back, calls `tell` with the error message, unless the previous read
+    /// failed with the same message.
     pub fn or_last<E: Display>(&self, read: Result<T, E>, tell: impl FnOnce(&str)) -> Result<T, E> {
         let (last, why) = {
             let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

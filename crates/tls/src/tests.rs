@@ -277,7 +277,7 @@ async fn names_that_are_allowed() {
     }
 }
 
-/// The rejection of a client that sends these bytes and closes.
+/// Sends `bytes` to the acceptor as a client, closes the connection, and returns the acceptor's rejection.
 async fn says(acceptor: &Acceptor, bytes: &[u8]) -> Refused {
     let (mut near, far) = tokio::io::duplex(1 << 16);
     near.write_all(bytes).await.expect("written");

@@ -125,7 +125,7 @@ impl ClientCertVerifier for Clients {
 /// Verifies server certificates.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    /// `None` turns verification off.
+    /// The certificates that a server's chain must lead to. `None` turns verification off.
     trusted: Option<Arc<Trusted>>,
     allowed: Allowed,
     provider: Arc<CryptoProvider>,

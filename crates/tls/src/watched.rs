@@ -70,7 +70,8 @@ impl<T> Watched<T> {
         Ok(Watched { paths, state })
     }
 
-    /// The current value, reloaded first if a file has changed. Otherwise it costs one `stat` per file.
+    /// Returns the current value, which `load` rebuilds first if a file has changed, and any event to log about the
+    /// reload. Usually this costs only one `stat` per file.
     pub(crate) fn current(
         &self,
         load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,

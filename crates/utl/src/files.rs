@@ -113,7 +113,7 @@ pub fn open_to_write(path: &Path, matches: &Matches) -> Result<Arc<Bolt>, Failur
 struct Wait {
     since: Instant,
     limit: Option<Duration>,
-    /// A line for standard error, and after how long it is written.
+    /// How long to wait before telling the user that the database is locked, and the notice to print on standard error.
     note: Option<(Duration, String)>,
 }
 

@@ -91,7 +91,7 @@ pub fn log_after(wal_dir: &Path, applied: u64) -> anyhow::Result<wal::Recovered>
 fn entries_before_damage(wal_dir: &Path, applied: u64) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut commit = 0;
-    // The caller reports the damage at which this ends.
+    // Reading stops with an error at the damaged record. Ignore that error, because the caller reports the damage.
     let _ = wal::records(files::disk().as_ref(), wal_dir, applied, |_, kind, data| {
         if kind == RecordKind::State {
             commit = HardState::decode(data).map_or(commit, |state| state.commit());
@@ -108,7 +108,8 @@ fn entries_before_damage(wal_dir: &Path, applied: u64) -> Vec<Entry> {
     entries
 }
 
-/// The settings for applying entries without the member's flags.
+/// Returns the state machine settings for applying WAL entries offline, where the member's flags are unknown. The
+/// number of learners is unlimited.
 pub fn state_config() -> StateConfig {
     StateConfig { max_learners: usize::MAX, ..StateConfig::default() }
 }

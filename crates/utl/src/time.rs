@@ -7,8 +7,9 @@ use time::format_description::well_known::Rfc3339;
 pub const SECOND: i128 = 1_000_000_000;
 /// Go's zero `time.Time`, which is the start of the year 1.
 pub const ZERO: i128 = -62_135_596_800 * SECOND;
-/// The times that RFC 3339 can express: the years 0 to 9999.
+/// The earliest time that RFC 3339 can express: the start of the year 0.
 const FIRST: i128 = -62_167_219_200 * SECOND;
+/// The latest time that RFC 3339 can express: the end of the year 9999.
 const LAST: i128 = 253_402_300_800 * SECOND - 1;
 
 /// Reads a time such as `2016-04-01T09:30:00.25+02:00`.

@@ -264,8 +264,9 @@ fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64
     added.iter().find(|(_, id)| *id == member).map(|(index, _)| *index)
 }
 
-/// Checks the checksum and content of every snapshot file. If `log` is given, also checks that the
-/// WAL's newest snapshot has a file.
+/// Checks the checksum and content of every snapshot file. If `log` is given, also checks that the WAL's newest
+/// snapshot has a file. Also reports damage if the marker file `member/outvoted` exists, which means that a majority of
+/// the voters had other data than this member.
 pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
     let disk = files::disk();
     if files::is_outvoted(dir) {
@@ -350,7 +351,8 @@ fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
     let first = Damage::of(&error);
     findings.add(first.map_or_else(|| format!("tree: {error}"), describe));
     for bucket in Bucket::ALL {
-        // The first finding is enough if the rest cannot be listed.
+        // List all other damaged rows of the bucket. If that fails, ignore the error, because the first damage is
+        // already reported.
         let _ = snapshot.salvage(bucket, &mut |row| {
             if let Some(damage) = row.err().filter(|damage| Some(damage) != first) {
                 findings.add(describe(&damage));

@@ -34,7 +34,7 @@ pub enum Request {
     LeaseTimeToLive(pb::LeaseTimeToLiveRequest),
     /// `Maintenance.Defragment`: changes nothing that a client can see.
     Defragment,
-    /// `Maintenance.HashKV`.
+    /// `Maintenance.HashKV`. Returns a hash of the member's key history.
     HashKv(pb::HashKvRequest),
 }
 
@@ -82,8 +82,8 @@ pub enum Outcome {
     Ok(Response),
     /// The request was rejected with this error message. It had no effect and never will.
     Refused(String),
-    /// The client does not know: it may have had its effect at any time since it was sent, may have it later, or
-    /// never. Time limits, lost connections and errors such as `request timed out` end here.
+    /// The outcome is unknown. The request may have taken effect at any time since it was sent, may take effect later,
+    /// or never. Timeouts, lost connections and errors such as `request timed out` have this outcome.
     Unknown,
 }
 
@@ -203,7 +203,7 @@ pub struct History {
     pub watches: Vec<Watch>,
     /// The observed states of members, ordered by time.
     pub observations: Vec<Observation>,
-    /// The store before the log, unless it was empty.
+    /// The state of the store before the first entry of `log`, or `None` if the store began empty.
     pub base: Option<Base>,
     /// The committed log as it was persisted, from its first entry and without gaps.
     pub log: Vec<LogEntry>,

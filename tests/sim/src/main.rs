@@ -39,7 +39,7 @@ all must come right. Prints what was done, and for a seed that fails, one comman
   --history      print what the clients saw (of one seed)
 ";
 
-/// A simulation makes many small, short-lived allocations.
+/// Uses mimalloc, because a simulation makes many small, short-lived allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -164,7 +164,7 @@ fn tell(report: &Report) {
     println!("run it again: {}", report.options.command());
 }
 
-/// Seeds on as many threads as there are cores.
+/// Runs the requested seeds in parallel, with one thread per core.
 fn many(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(0);

@@ -31,9 +31,9 @@ pub struct Options {
     pub faults: Option<Vec<usize>>,
     /// The clients that do anything, by their numbers; all of them if there is no list.
     pub clients: Option<Vec<usize>>,
-    /// How many members there are; drawn if not given.
+    /// The number of members. If `None`, the number is derived from the seed.
     pub members: Option<usize>,
-    /// How many read replicas there are; drawn if not given.
+    /// The number of read replicas. If `None`, the number is derived from the seed.
     pub replicas: Option<usize>,
     /// Keep a journal of what happens to members.
     pub journal: bool,
@@ -93,7 +93,7 @@ pub struct Delays {
     pub wake: u64,
     /// A write to the page cache, without a sync.
     pub write: u64,
-    /// A flush.
+    /// An fsync of a file.
     pub sync: u64,
     /// A commit of the B+tree.
     pub commit: u64,
@@ -125,7 +125,7 @@ pub enum Order {
 pub struct FaultRates {
     /// The mean time between faults, in nanoseconds.
     pub every: u64,
-    /// Each kind's weight.
+    /// The relative probability of each kind of fault.
     pub weights: Vec<(Kind, u64)>,
 }
 
@@ -138,9 +138,9 @@ pub enum Kind {
     Kill,
     /// The power fails. Each unsynced write is randomly lost, torn or kept.
     PowerLoss,
-    /// The power fails at some call to storage that is yet to come.
+    /// The power fails during a randomly chosen future disk call.
     CrashAtCall,
-    /// The process is killed at some call to storage that is yet to come.
+    /// The process is killed during a randomly chosen future disk call.
     KillAtCall,
     /// The power fails, and again at some call of the recovery that follows.
     CrashInRecovery,
@@ -162,7 +162,7 @@ pub enum Kind {
     ClockJump,
     /// A bit of a file that has a checksum is flipped while the member is down.
     BitFlip,
-    /// A member and some of its clients do not hear one another for a while.
+    /// The links between a member and some of the clients are cut for a while, in one or both directions.
     ClientPartition,
     /// Links between members are cut for a while. The partition may be one-way or partial.
     Partition,
@@ -182,7 +182,7 @@ pub enum Kind {
     LongJob,
     /// The links to a member have little bandwidth for a while.
     SlowLink,
-    /// One member hears no other, and no other hears it.
+    /// All links between one member and the other members are cut for a while, in both directions.
     Isolation,
     /// Data is lost, which only members with `--auto-join` repair.
     Loss(Loss),
@@ -216,9 +216,9 @@ pub enum Loss {
     Disk,
     /// The first machine is wiped and isolated, which could make it create a second cluster.
     IsolatedDisk,
-    /// A bit of the log is flipped, and stays so.
+    /// A bit in a member's WAL is flipped permanently.
     LogBit,
-    /// An older copy takes the place of a disk.
+    /// A member's disk is replaced by an older copy of itself, so the WAL loses its last entries.
     LogEnd,
     /// The disks of a majority of the members, or of all, are wiped.
     Majority,
@@ -279,7 +279,7 @@ pub struct Params {
     pub members: usize,
     /// How many read replicas.
     pub replicas: usize,
-    /// Whether members come and go.
+    /// Whether the simulation adds and removes members.
     pub members_change: bool,
     /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
     pub has_similar_ids: bool,
@@ -287,7 +287,7 @@ pub struct Params {
     pub focus: Option<Focus>,
     /// How messages between members are ordered.
     pub order: Order,
-    /// Whether some members behave as etcd does towards the others.
+    /// Whether some members imitate etcd's raft messages, as in a mixed cluster of etch and etcd.
     pub is_mixed: bool,
     /// The member's settings; `id` and `seed` are set at each start.
     pub node: Config,
@@ -297,7 +297,7 @@ pub struct Params {
     pub backend: backend::Options,
     /// The configuration of the state machine.
     pub state: StateConfig,
-    /// Segments of the log that are kept.
+    /// The number of WAL segment files to keep, as with `--max-wals`.
     pub max_wals: usize,
     /// The number of clients that send unary requests.
     pub clients: usize,
@@ -371,7 +371,8 @@ impl Params {
         *every /= 2;
     }
 
-    /// Repairs take minutes, so these worlds have slower clients and timers.
+    /// Adjusts the parameters for a simulation with `--auto-join`. Repairing a member takes minutes, so clients and
+    /// timers are slower.
     fn for_auto_join(&mut self, members: Option<usize>, rng: &mut Rng) {
         self.members = if members.unwrap_or(rng.pick(&[3, 5])) > 3 { 5 } else { 3 };
         (self.is_mixed, self.has_users, self.has_similar_ids) = (false, false, false);
@@ -422,7 +423,8 @@ impl Params {
                 // trigger an election.
                 (self.node.catchup_entries, self.node.log_bytes) = (5000, Config::LOG_BYTES);
                 self.node.pre_vote = true;
-                // An etcd that leads reverses its appends, and so has to repeat them.
+                // Use no members that imitate etcd. Such a leader sends its appends in reverse order and then has to
+                // resend them, which the check for repeated bytes would count.
                 self.is_mixed = false;
             }
             Focus::Flood => {
@@ -457,7 +459,8 @@ impl Params {
         let (order, is_mixed) =
             rng.pick(&[(Order::Free, false), (Order::Kept, false), (either, true)]);
         let has_checks = (members > 1 || members_change) && Rng::new(options.seed, 7).chance(500);
-        // A hash reads the whole history: checks are frequent where that is short.
+        // A corruption check hashes the whole key history, so run the checks often only if frequent compactions keep
+        // that history short.
         let check_every = if compact_every == 0 { 5 * SECOND } else { compact_every };
         Self {
             members,

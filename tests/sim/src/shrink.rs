@@ -7,7 +7,8 @@ use crate::run::{Report, run};
 /// The maximum number of runs spent on minimizing a failure.
 const RUNS_MAX: usize = 250;
 
-/// The smallest failing variant that was found within some runs; the given one, if none is smaller.
+/// Returns the report of the smallest failing variant of `failing` that is found within `RUNS_MAX` runs. If no smaller
+/// variant fails, runs the original options again.
 pub fn shrink(failing: &Report) -> Report {
     let mut search = Search { runs: 0, best: None };
     let mut options = failing.options.clone();

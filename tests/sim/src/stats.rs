@@ -33,7 +33,7 @@ impl Stats {
         *self.counts.entry(what).or_default() += more;
     }
 
-    /// Adds another's counts.
+    /// Adds all counters of `other` to these statistics.
     pub fn merge(&mut self, other: &Stats) {
         self.worlds += other.worlds;
         for (members, count) in &other.sizes {

@@ -104,7 +104,8 @@ impl InitialCluster {
         self.0.contains_key(name)
     }
 
-    /// Refuses duplicate URLs.
+    /// Fails if a peer URL appears twice in the member list. `what` describes the cluster in the error message, for
+    /// example `initial`.
     pub fn check_urls_differ(&self, what: &str) -> Result<(), ListError> {
         let mut seen = BTreeSet::new();
         match self.0.values().flatten().find(|url| !seen.insert(*url)) {

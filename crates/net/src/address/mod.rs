@@ -58,7 +58,8 @@ pub(crate) fn literal(host: &str, port: u16) -> Option<Result<SocketAddr, Error>
     Some(index.map(|index| SocketAddrV6::new(ip, port, 0, index).into()).ok_or_else(unknown))
 }
 
-/// The index of an interface that is given by name or by index.
+/// Returns the index of the network interface that an IPv6 zone refers to. The zone is an interface name (on Linux
+/// only) or a number.
 fn interface(zone: &str) -> Option<u32> {
     #[cfg(target_os = "linux")]
     if let Ok(socket) = std::os::unix::net::UnixDatagram::unbound()

@@ -125,7 +125,8 @@ impl Logger {
         level >= self.inner.level
     }
 
-    /// Writes a line, for the macros and for forwarding another library's log. `file` is as `file!()` gives it.
+    /// Writes a log line if `level` is enabled. The logging macros call this method, as does code that forwards another
+    /// library's log. `file` is a source path as `file!()` returns it.
     pub fn write(
         &self,
         level: Level,

@@ -51,7 +51,8 @@ pub(super) struct RotatedFile {
     file: File,
     size: u64,
     rules: Rotation,
-    /// The permissions with which a missing file is created. A rotation copies those of the full file instead.
+    /// The permissions with which a missing log file is created. After a rotation, the new file gets the permissions of
+    /// the rotated file instead.
     mode: u32,
     /// The last rotation error that has not been reported yet.
     trouble: Option<io::Error>,

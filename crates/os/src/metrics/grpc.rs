@@ -59,7 +59,7 @@ impl Grpc {
         Grpc { is_sparse: true, ..Grpc::new(false) }
     }
 
-    /// The counters of a member; `extensive` adds histograms of durations.
+    /// Creates the gRPC call counters of a member. `extensive` adds histograms of call durations.
     pub fn new(extensive: bool) -> Grpc {
         let methods = || Method::ALL.iter().map(|_| Counts::default()).collect();
         let mut sorted = Method::ALL.to_vec();
@@ -126,7 +126,7 @@ impl Grpc {
             || method.service().starts_with("etchpb")
     }
 
-    /// Adds the `grpc_server_*` families to a page.
+    /// Adds the `grpc_server_*` metric families to the `/metrics` response `page`.
     pub fn write(&self, page: &mut Page) {
         let total = |method: Method, of: fn(&Counts) -> u64| -> f64 {
             self.shards.iter().map(|shard| of(&shard[method as usize])).sum::<u64>() as f64

@@ -108,7 +108,8 @@ fn number_after(text: &str, key: &str) -> f64 {
         .unwrap_or(0.0)
 }
 
-/// The soft limit with this name; `u64::MAX` if it is unlimited.
+/// Returns the process's soft resource limit with this name in `/proc/self/limits`, or `u64::MAX` if it is unlimited or
+/// cannot be read.
 fn limit(name: &str) -> u64 {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix(name));

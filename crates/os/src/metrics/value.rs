@@ -23,7 +23,8 @@ impl Counter {
         self.0.fetch_add(n, Relaxed);
     }
 
-    /// Sets a count that is kept elsewhere, and copied before each scrape.
+    /// Overwrites the counter with `n`. Use this for a count that is maintained elsewhere and copied here before each
+    /// Prometheus scrape.
     pub fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }

@@ -25,7 +25,7 @@ pub fn set_send_timeout(_: impl AsFd, _: Duration) {}
 /// Does nothing: the system's default threshold for resuming a blocked write applies.
 pub fn limit_unsent(_: impl AsFd) {}
 
-/// Does nothing, since `nice` would slow the whole process.
+/// Does nothing, because on macOS `nice` would lower the priority of the whole process, not only of this thread.
 pub fn lower_thread_priority(_: i32) {}
 
 /// Returns `None`: macOS has no `splice`, so callers copy the data instead.

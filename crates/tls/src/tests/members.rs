@@ -87,7 +87,8 @@ async fn a_member_takes_the_members_that_it_should() {
     for (tls, skip, want) in [
         (with(&["m0", "m1"], &[]), false, "m2"),
         (with(&["m0"], &[]), false, no),
-        // Without a verified chain no name can be relied on.
+        // Allowed names cannot be satisfied when verification is skipped, because the names in an unverified
+        // certificate prove nothing.
         (with(&["m1"], &[]), true, unverified),
         (with(&[], &["10.0.0.1"]), false, "m2"),
         (with(&[], &["m0.example"]), false, no),

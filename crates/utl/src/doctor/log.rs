@@ -42,9 +42,9 @@ pub struct LogSummary {
     versions: Vec<(u64, String)>,
     /// The position of the first entry of each term, and the term.
     terms: Vec<(u64, u64)>,
-    /// The position of the first v2 request. `old_client` is that of the first v2 request from a
-    /// client.
+    /// The position of the first v2 request of any kind, including the requests that members make themselves.
     old: Option<u64>,
+    /// The position of the first v2 request from a client.
     old_client: Option<u64>,
     /// The position of the first v2 write from a client.
     old_write: Option<u64>,

@@ -9,7 +9,7 @@ use crate::exit;
 
 /// Exit status where the worst finding is a warning.
 const WARNINGS: u8 = 2;
-/// Exit status where there is an error.
+/// The exit status of `doctor` if any finding has the severity `Error`.
 const ERRORS: u8 = 3;
 
 /// The result of a `doctor` run.

@@ -92,7 +92,7 @@ impl Settings {
         }
         let list = scan(&text);
         match (list.is_empty(), root.map(|root| matches!(root.value, Value::Null))) {
-            // In an empty file everything has its default.
+            // An empty file is valid: it leaves all settings at their defaults.
             (false, _) | (true, Ok(true)) => Ok(Self { list }),
             (true, Err(why)) => Err(why),
             (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),

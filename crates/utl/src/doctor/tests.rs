@@ -134,7 +134,7 @@ fn a_repair_keeps_all_old_files_and_ends_a_downgrade() {
     fs::write(dir.at("data/member/snap/0000000000000001-0000000000000000.snap"), "damaged")
         .unwrap();
     let old = (content(&dir.at("data/member")), content(&dir.at("log")));
-    // A server that waits for the lock has the old file open.
+    // Keep the old database file open, as a server that is waiting for its lock would.
     let waiting = fs::File::open(dir.at("data/member/snap/db")).unwrap();
     assert_eq!(doctor(&dir, &["--target", "3.5"]), 3, "too new");
     assert_eq!(doctor(&dir, REPAIR), 2, "the lost lease is left");

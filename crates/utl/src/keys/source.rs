@@ -49,7 +49,8 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let newest = wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.into()))?;
     let index = newest.map_or(0, |snapshot| snapshot.index());
     if index > state.index() && snap::was_sent(disk.as_ref(), &snap_dir, index) {
-        // The member has stopped before it installed the leader's database.
+        // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
+        // database instead.
         let sent = snap::Snapshotter::new(Arc::clone(&disk), &snap_dir).db_path(index);
         state = load(
             backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
@@ -117,7 +118,7 @@ impl Backend for ReadOnly {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    /// The size is only used for the quota, which does not apply here.
+    /// Returns 0. The database size is only used for the storage quota, which does not apply to an offline read.
     fn size(&self) -> u64 {
         0
     }

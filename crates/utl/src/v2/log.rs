@@ -18,9 +18,11 @@ const HEADER: usize = 8;
 /// The sector size: the unit that a device writes atomically.
 const SECTOR: usize = 512;
 
-/// Kinds of records.
+/// The WAL record type of a raft entry.
 const ENTRY: u64 = 2;
+/// The WAL record type of a running checksum.
 const CRC: u64 = 4;
+/// The WAL record type that marks a raft snapshot.
 const SNAPSHOT: u64 = 5;
 
 #[derive(Clone, PartialEq, Message)]
@@ -183,7 +185,8 @@ fn step(bytes: &[u8], at: usize, crc: &mut Option<u32>) -> Step {
     Step::Record(record, at + HEADER + len + pad)
 }
 
-/// Whether some sector holds only zeros where a record ought to be: it was never written.
+/// Whether the part of `record` in some disk sector is all zeros, which indicates a torn write. `offset` is the
+/// record's position in its file.
 fn misses_sector(record: &[u8], offset: usize) -> bool {
     let (head, tail) = record.split_at((SECTOR - offset % SECTOR).min(record.len()));
     let is_zero = |part: &[u8]| !part.is_empty() && part.iter().all(|b| *b == 0);

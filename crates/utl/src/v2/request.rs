@@ -10,8 +10,9 @@ use serde::Deserialize;
 use super::store::{Expiry, Previous, Refused, Store};
 use crate::time;
 
-/// The v2 directories that hold the members and the removed members.
+/// The v2 directory that holds the members.
 const MEMBERS: &str = "/0/members";
+/// The v2 directory that holds the IDs of removed members.
 const REMOVED: &str = "/0/removed_members";
 
 /// `etcdserverpb.Request`. All fields are declared, and strings are declared as bytes, because the
@@ -272,7 +273,7 @@ fn raft_attributes(member_context: &MemberContext) -> Vec<u8> {
     serde_json::json!({ "peerURLs": member_context.peer_urls }).to_string().into_bytes()
 }
 
-/// Whether another member has one of these URLs.
+/// Whether a member other than `id` has one of these peer URLs in the v2 store.
 fn is_taken(store: &Store, urls: &[String], id: &str) -> bool {
     let members = store.get(MEMBERS).and_then(|node| node.children.as_ref());
     members.into_iter().flatten().filter(|(name, _)| *name != id).any(|(_, member)| {

@@ -151,7 +151,7 @@ struct Row {
     caught: u64,
     /// The first seed that detected the mutant, and that seed's first violation.
     first: Option<(u64, String)>,
-    /// Seeds that fail without the bug as well: they prove nothing.
+    /// Seeds that also fail with the mutant switched off, and so do not count as detections.
     unsound: Vec<u64>,
 }
 

@@ -13,7 +13,7 @@ pub struct Evidence<'a> {
     /// Pairs of a time and the first log step whose request was not sent before then, as a running
     /// minimum with the latest time first.
     unasked: Vec<(u64, usize)>,
-    /// The step of each operation that was found in the log.
+    /// For each operation of the history, the index of its entry in the replayed log, or `None` if no entry was found.
     pub placed: Vec<Option<usize>>,
     /// Whether a single member served all requests, in which case its local state is never stale.
     pub is_alone: bool,

@@ -89,7 +89,8 @@ fn was_revoked(history: &History, id: i64) -> bool {
     history.operations.iter().any(|op| asked(op) && may(op))
 }
 
-/// A lease that no client revoked ends no sooner than its TTL after its last renewal was sent.
+/// Checks that a lease that no client revoked expired no sooner than its TTL after its last successful renewal was
+/// sent.
 fn early(
     history: &History,
     replay: &Replay,

@@ -27,7 +27,7 @@ fn life(history: &History, member: u64, at: u64) -> Life {
     (member, if alone { 0 } else { history.starts.iter().filter(of).count() })
 }
 
-/// The revision that a member shows never falls from one answer to the next.
+/// Checks that the revision that a member reports never decreases from one response to the next.
 pub fn monotone(history: &History, report: &mut Report) {
     let mut by_life: BTreeMap<Life, Vec<Shown>> = BTreeMap::new();
     for op in &history.operations {

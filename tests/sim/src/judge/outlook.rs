@@ -35,8 +35,8 @@ struct Key {
 pub struct Outlook(BTreeMap<Bytes, Key>);
 
 impl Outlook {
-    /// Derives the required states from observed keys and from the requests whose revisions are
-    /// `known`.
+    /// Derives the states that each key must reach from the keys that clients observed. `known` maps a revision to the
+    /// request that is known to have created the revision.
     pub fn new(
         history: &History,
         sightings: &Sightings,

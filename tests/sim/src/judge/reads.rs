@@ -98,7 +98,7 @@ fn answered(
     compare(op, revision, replay, report);
 }
 
-/// The answer's body against the model's at the header's revision.
+/// Checks that the response to a read equals the model's response at `revision`, the revision in the response header.
 fn compare(op: &Operation, revision: i64, replay: &Replay, report: &mut Report) {
     let model = &replay.model;
     let right = match &op.request {

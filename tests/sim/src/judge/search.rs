@@ -33,7 +33,8 @@ const STEPS_MAX: usize = 20_000;
 /// The number of attempts before the search gives up.
 const ATTEMPTS: u64 = 3;
 
-/// An operation that may have happened.
+/// A write that the search may place at some revision or leave out: a request of unknown outcome, or the revocation or
+/// expiry of a lease.
 struct Fork {
     request: Request,
     sent: u64,
@@ -59,7 +60,7 @@ enum Stuck<'a> {
     Unseen(i64, &'a Operation),
 }
 
-/// The acknowledged operations that show one revision.
+/// The acknowledged operations whose response headers have the same revision.
 #[derive(Default)]
 struct Row<'a> {
     makers: Vec<&'a Operation>,
@@ -87,19 +88,20 @@ struct Search<'a> {
     sightings: Sightings,
     outlook: Outlook,
     model: Model,
-    /// The forks that were taken, in order.
+    /// The indexes in `forks` of the uncertain writes that the current candidate order includes, in that order.
     taken: Vec<usize>,
-    /// How many grants were done.
+    /// The number of lease grants from `grants` that have been applied to the model.
     granted: usize,
     seen: BTreeSet<(u64, u64)>,
     steps: usize,
-    /// Decides about the order in which forks are tried.
+    /// The number of the current search attempt. It selects the order in which the uncertain writes (`forks`) are
+    /// tried.
     attempt: u64,
     /// The highest revision that any candidate order reached, and why that order failed.
     farthest: (i64, String),
 }
 
-/// Searches for an order that explains all answers.
+/// Checks linearizability by searching for an order of the operations that explains all responses.
 pub fn check(history: &History, report: &mut Report) {
     let mut search = Search::new(history);
     for attempt in 0..ATTEMPTS {
@@ -219,7 +221,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Takes the next option of the last branch that has one.
+    /// Backtracks to the most recent choice point with an untried write that fits, and applies that write to the model.
+    /// Returns false if no choice point has such a write.
     fn take_next(&mut self, branches: &mut Vec<Branch>) -> bool {
         while let Some(branch) = branches.last_mut() {
             self.model.back_to(&branch.mark);

@@ -295,7 +295,8 @@ impl Sightings {
         Still { stood: self.unchanged.get(key), watched }
     }
 
-    /// Whether a lease may have ended in a revision: no key was seen under it later.
+    /// Whether `lease` may have ended at `revision`. That is possible only if no key was seen attached to the lease at
+    /// that revision or later.
     pub fn may_end(&self, lease: i64, revision: i64) -> bool {
         self.leased.get(&lease).is_none_or(|until| *until < revision)
     }

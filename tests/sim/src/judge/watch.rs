@@ -62,7 +62,7 @@ struct Judge<'a> {
     range: KeyRange,
     /// The first revision of the watch, known after the `created` response.
     start: Option<i64>,
-    /// The changes that must come, in order.
+    /// The changes from the log that this watch must deliver, in order.
     due: Vec<&'a Change>,
     /// How many changes of `due` were delivered or skipped.
     came: usize,
@@ -260,7 +260,8 @@ impl<'a> Judge<'a> {
         Err((Rule::WatchEvent, format!("{what} came, of which the log knows nothing")))
     }
 
-    /// Skips changes that need not come, up to the first one that must or at which `stop` is true.
+    /// Skips the expected changes that a compaction may have removed by the time `at`. Stops at the first change that
+    /// the watch must deliver, or for which `stop` is true.
     fn skip_gone(&mut self, at: u64, stop: impl Fn(&Change) -> bool) {
         while let Some(due) = self.next_due()
             && !stop(due)
@@ -315,7 +316,8 @@ impl<'a> Judge<'a> {
     }
 
     fn progress(&mut self, at: u64, header: i64) -> Result<(), Broken> {
-        // Go's client resumes after this revision even if it was further, and would get events again.
+        // Go's client resumes a watch after the revision of a progress notification, even if the client has already
+        // seen a higher revision. A notification that goes back would make the client receive events twice.
         let reached = self.highest_header.max(self.resumes_at() - 1);
         if header < reached {
             let why = format!("a notice of progress went back from {reached} to {header}");

@@ -57,7 +57,7 @@ pub fn check(history: &History, replay: &Replay, evidence: &mut Evidence<'_>, re
     real_time(history, replay, evidence, report);
 }
 
-/// The bytes by which equal requests are found.
+/// Returns the kind and encoding of a request, which serve as the key for grouping identical requests.
 fn bytes_of(request: &Request) -> (u8, Vec<u8>) {
     match request {
         Request::Range(r) => (0, r.encode_to_vec()),
@@ -160,7 +160,8 @@ fn assign(
     given
 }
 
-/// Every acknowledged operation must have been given an entry.
+/// Reports each acknowledged write in `same` to which no log entry was assigned. `given` has the assignments, as
+/// `(operation, step)` pairs.
 fn judge(
     history: &History,
     replay: &Replay,
@@ -256,7 +257,8 @@ fn says(history: &History, op: usize, text: &str) -> bool {
     matches!(&history.operations[op].outcome, Outcome::Refused(why) if why == text)
 }
 
-/// The order of the log is that of real time.
+/// Checks that the log order respects real time: each write follows all entries known to be applied before the write
+/// was sent, and was applied while its request was in flight.
 fn real_time(history: &History, replay: &Replay, evidence: &Evidence<'_>, report: &mut Report) {
     for (op, placed) in history.operations.iter().zip(&evidence.placed) {
         let Some(at) = *placed else { continue };

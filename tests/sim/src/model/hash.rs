@@ -60,7 +60,7 @@ fn stored_key(change: &Change) -> Vec<u8> {
     out
 }
 
-/// A change's value on disk: of a deletion, the key alone.
+/// Encodes a change as etcd stores it in the `key` bucket. The value of a deletion contains only the key.
 fn stored_value(change: &Change) -> Vec<u8> {
     let mut kv = change.kv.clone();
     if change.deleted {

@@ -34,7 +34,7 @@ pub struct Change {
     pub sub: i64,
     /// The key-value pair after the change. A deletion has only the key and the mod revision.
     pub kv: KeyValue,
-    /// Whether it was deleted.
+    /// Whether this change deleted the key.
     pub deleted: bool,
     /// The key-value pair before this revision, if the key existed.
     pub previous: Option<KeyValue>,
@@ -46,7 +46,7 @@ impl Change {
         self.kv.mod_revision
     }
 
-    /// Whether the key was not alive before.
+    /// Whether this change is a put in the revision that created the key.
     pub fn is_create(&self) -> bool {
         !self.deleted && self.kv.create_revision == self.kv.mod_revision
     }
@@ -138,7 +138,8 @@ impl Model {
         }
     }
 
-    /// Fills an empty store.
+    /// Fills an empty store with the keys and leases of `base`, and marks the store as compacted at the base's
+    /// revision.
     fn load(&mut self, base: &Base) {
         (self.revision, self.compacted) = (base.revision, base.revision);
         let mut keys = base.keys.clone();
@@ -158,7 +159,7 @@ impl Model {
         self.revision
     }
 
-    /// The revision that it is compacted to, or -1.
+    /// Returns the store's compacted revision, or -1 if the store was never compacted.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }

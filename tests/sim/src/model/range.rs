@@ -32,7 +32,7 @@ impl Model {
         Ok(response)
     }
 
-    /// The response at a revision but for its header.
+    /// Builds the response to a range request from the keys at revision `at`, without a response header.
     pub(super) fn select(&self, request: &pb::RangeRequest, at: i64) -> pb::RangeResponse {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let all = self.range_at(&range, at);
@@ -54,7 +54,8 @@ impl Model {
         pb::RangeResponse { header: None, kvs, more, count }
     }
 
-    /// Whether a comparison holds at a revision: for every key of its range, or for the absence of any.
+    /// Whether a transaction's comparison holds at revision `at` for every key in its range. If the range has no keys,
+    /// the comparison is evaluated for a missing key.
     pub(super) fn holds(&self, compare: &pb::Compare, at: i64) -> bool {
         let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
         let found = self.range_at(&range, at);

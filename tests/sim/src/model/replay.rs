@@ -69,7 +69,8 @@ fn min_ttl(history: &History) -> i64 {
     raised.min().unwrap_or(0)
 }
 
-/// A transaction of the log as its client has sent it.
+/// Returns a logged transaction as its client sent it, without the guard operations that the server may have appended
+/// to its branches.
 fn as_sent(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     for branch in [&mut txn.success, &mut txn.failure] {
         branch.truncate(without_guard(branch).len());

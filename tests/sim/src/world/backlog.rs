@@ -44,7 +44,8 @@ impl World {
         self.is_flooded(member) && !self.clients[0].burst.is_empty()
     }
 
-    /// A commit has ended: checks the file, and gives the client its next burst.
+    /// Called after each backend commit. If this member is being flooded with overwrites, checks that its database has
+    /// not too many compacted versions left, and gives the client its next burst of writes.
     pub(super) fn flood_committed(&mut self, member: usize) {
         if !self.is_flooded(member) {
             return;

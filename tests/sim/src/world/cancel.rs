@@ -27,7 +27,7 @@ pub type Ended = Rc<Cell<bool>>;
 pub struct QueuedPuts(BTreeMap<usize, (Ended, Option<Bytes>)>);
 
 impl QueuedPuts {
-    /// Notes the entries that leave the node.
+    /// Marks as no longer queued each put that the node's output `out` writes to the WAL or sends to another member.
     pub fn note_output(&mut self, out: &Output<Caller>) {
         let sent = out.messages.iter().flat_map(|message| &message.entries);
         let written = out.log.iter().flat_map(|write| &write.batch.entries);
@@ -84,7 +84,8 @@ impl World {
         let Some(process) = &mut self.members[member].process else { return };
         let puts = &mut process.queued_puts;
         if puts.0.get(&operation).is_some_and(|(_, put)| put.is_some()) {
-            // An entry has left once it has its place in the leader's log, even if that is in memory only.
+            // A put no longer counts as queued once it is in the leader's log, even if that part of the log is in
+            // memory only.
             let log = (process.applied + 1..).map_while(|index| process.node.entry(index));
             log.for_each(|entry| puts.note_entry(&entry));
         }

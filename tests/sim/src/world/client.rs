@@ -18,11 +18,11 @@ pub struct Client {
     pub number: u32,
     pub rng: Rng,
     pub waits_for: Option<usize>,
-    /// Leases that it was granted, or may have been.
+    /// The IDs of the most recent leases that this client was granted, or whose grant has an unknown outcome.
     pub leases: Vec<i64>,
     /// Older leases, which the client rarely uses and which will soon expire.
     pub fading: Vec<i64>,
-    /// Modification revisions as last seen.
+    /// The mod revision of each key, as this client last saw it.
     pub seen: BTreeMap<Bytes, i64>,
     /// The newest revision of any answer.
     pub revision: i64,
@@ -70,7 +70,7 @@ impl World {
         self.client_numbers
     }
 
-    /// A client's next request.
+    /// Generates a client's next request, and sends the request to a member or replica.
     pub(super) fn client_acts(&mut self, client: usize) {
         if self.healed
             || self.clients[client].is_passive
@@ -129,7 +129,7 @@ impl World {
         self.targets[operation].member
     }
 
-    /// The client has an answer.
+    /// Ends an operation with the outcome that has reached its client. Does nothing if the operation has already ended.
     pub(super) fn answered(&mut self, operation: usize, outcome: Outcome) {
         if let Some(Open { client, .. }) = self.open.remove(&operation) {
             self.end(client, operation, outcome);

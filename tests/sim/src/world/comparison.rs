@@ -15,7 +15,8 @@ impl Process {
 }
 
 impl World {
-    /// Each member must have the same digest at an index, whether it has applied the entry or loaded it from a file.
+    /// Checks that this member's state digests, from the raft index `from` on, equal those of the first member that
+    /// reached each index. This must hold whether a member has applied the entry or loaded its state from a file.
     pub(super) fn check_digests(&mut self, member: usize, from: u64) {
         let m = &self.members[member];
         let Some(process) = m.process.as_ref().filter(|p| p.has_digest()) else { return };

@@ -19,7 +19,8 @@ pub struct Checks {
     round: Option<Round>,
 }
 
-/// One of our hashes, for which the other members are asked one after the other.
+/// One corruption check in progress: this member's `HashKV` result, and the hashes of the other members, which are
+/// requested one after the other.
 struct Round {
     purpose: Purpose,
     ours: HashKv,
@@ -54,7 +55,8 @@ impl Process {
 }
 
 impl World {
-    /// Hashes what a process has recovered, before it applies anything.
+    /// Starts the initial corruption check, if the checks are enabled. Hashes the store that the process has recovered
+    /// from disk, before the process applies any entry.
     pub(super) fn check_at_start(&mut self, member: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         if self.params.check_every.is_some() {
@@ -72,7 +74,8 @@ impl World {
         self.after(delay, Event::Check { member, epoch: m.epoch });
     }
 
-    /// The next step of a check.
+    /// Runs the next step of a member's corruption check: starts a check, asks one more member for its hash, or
+    /// evaluates the hashes.
     pub(super) fn check(&mut self, member: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(round) = &mut process.checks.round else { return self.begin_check(member) };

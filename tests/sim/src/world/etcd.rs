@@ -23,15 +23,16 @@ pub enum Release {
 /// The state of Go's raft in one process, as far as etch's node does not have it.
 pub struct Etcd {
     release: Release,
-    /// The term of `contexts`: the counter begins again in each term.
+    /// The raft term to which `contexts` belongs. etcd's counter of heartbeat contexts restarts in each term.
     term: u64,
-    /// The node's heartbeat contexts. Other members see their positions, counted from 1.
+    /// The contexts that etch's node has put in its heartbeats. In outgoing heartbeats, each context is replaced by its
+    /// position in this list, counted from 1, because etcd 3.7 sends a counter.
     contexts: Vec<Bytes>,
     /// The request for a read index that has no answer yet.
     read: Option<Message>,
     /// The last answer to an append.
     answer: Option<Message>,
-    /// Messages for the next turn that the node would not send.
+    /// Messages that etcd would send but etch's node does not. They are added to the node's next batch of messages.
     extra: Vec<Message>,
 }
 
@@ -137,7 +138,7 @@ impl Etcd {
 }
 
 impl Release {
-    /// 3.5 writes all fields, and 3.7 leaves out those that are zero.
+    /// Encodes the zero-valued fields of `message` as this etcd release does: 3.5 writes them, and 3.7 leaves them out.
     fn set_zero_fields(self, message: &mut Message, stats: &mut Stats) {
         let Message { term, log_term, index, commit, reject_hint, .. } = message;
         for number in [term, log_term, index, commit, reject_hint] {
@@ -164,7 +165,7 @@ impl Release {
     }
 }
 
-/// Of the answers to appends in one batch, etcd's server sends only the last.
+/// Removes all `MsgAppResp` messages but the last from a batch, as etcd's server does.
 fn keep_last_answer(messages: &mut Vec<Message>, stats: &mut Stats) {
     let is_answer = |message: &Message| message.r#type() == Kind::MsgAppResp;
     let last = messages.iter().rposition(is_answer).unwrap_or(0);
@@ -173,7 +174,8 @@ fn keep_last_answer(messages: &mut Vec<Message>, stats: &mut Stats) {
     }
 }
 
-/// What a leader sends after an answer to a heartbeat, if the follower is probed or has entries in flight.
+/// Returns the empty `MsgApp` that an etcd leader sends after a heartbeat response from the follower `to`, if that
+/// follower is being probed or has entries in flight.
 fn empty_append(status: &RaftStatus, to: u64, log: &Handed) -> Option<Message> {
     let progress = status.progress.iter().find(|progress| progress.id == to)?;
     let index = progress.next - 1;
@@ -226,7 +228,8 @@ fn check(message: &Message) -> Result<(), &'static str> {
 }
 
 impl World {
-    /// Whether a process that starts is an etcd. Drawn at each start, since operators replace the program both ways.
+    /// Decides at random whether a starting process imitates etcd, and which release. The choice is made at each start,
+    /// because operators replace etcd with etch and etch with etcd.
     pub(super) fn draw_etcd(&mut self, member: usize) -> Option<Etcd> {
         let is_alone = self.members.len() == 1 + self.params.replicas;
         if !self.params.is_mixed || is_alone || self.is_replica(member) {

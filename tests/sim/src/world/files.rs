@@ -83,7 +83,8 @@ impl World {
         None
     }
 
-    /// A start must delete leftover received databases: nothing else would.
+    /// Checks that a member that has just started has deleted all received snapshot databases (`*.snap.db`). Nothing
+    /// else would delete them.
     pub(super) fn check_leftovers(&mut self, member: usize) {
         let names = self.members[member].disk.list(SNAP_DIR.as_ref()).unwrap_or_default();
         if let Some(name) = names.iter().find(|name| name.ends_with(".snap.db")) {

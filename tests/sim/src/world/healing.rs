@@ -32,7 +32,7 @@ pub const PROBE_COST: u64 = 512;
 /// The write and the read that must pass at the end.
 #[derive(Debug, Default)]
 pub struct Probe {
-    /// Revision of the write, once it has passed.
+    /// The revision of the probe write, once that write has succeeded.
     written: Option<i64>,
     /// Whether the read after the probe write has completed.
     read: bool,
@@ -50,7 +50,8 @@ pub fn keys_at(store: &Store, revision: i64) -> Option<Vec<KeyValue>> {
 }
 
 impl World {
-    /// The faults end here.
+    /// Ends the phase of faults and load, and wakes all members and stalled watch clients so that the cluster can
+    /// recover.
     pub(super) fn heal(&mut self) {
         self.healed = true;
         self.end_faults();
@@ -188,7 +189,8 @@ impl World {
         if !settled {
             return Some("a member has not applied everything".into());
         }
-        // Once all that is done, the events of the last moment are given time to arrive.
+        // Wait until the longest lease TTL has passed since the last fault, so that the last watch events have time to
+        // arrive.
         let quiet = self.now > self.history.healed_ns.unwrap_or(0) + TTL_MAX as u64 * SECOND;
         if quiet { self.compare_files() } else { Some("there was no time yet".into()) }
     }

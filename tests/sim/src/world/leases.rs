@@ -25,7 +25,7 @@ const SOON: u64 = 5 * MS;
 pub enum Told {
     /// The TTL of the renewed lease, in seconds.
     Renewed(i64),
-    /// How long a lease lives.
+    /// The response to a `LeaseTimeToLive` request.
     Life(Box<pb::LeaseTimeToLiveResponse>),
 }
 
@@ -126,7 +126,8 @@ impl World {
         }
     }
 
-    /// The leader's answer has come to the member that has asked.
+    /// Delivers the leader's response to the member that forwarded a lease request. Postpones the response if that
+    /// member is paused, and drops it if that member has restarted.
     pub(super) fn leader_told(&mut self, member: usize, epoch: u64, operation: usize, told: Told) {
         let m = &self.members[member];
         if m.epoch != epoch {
@@ -160,7 +161,8 @@ impl World {
         self.reply(operation, outcome);
     }
 
-    /// Renewals whose lease is gone by now are tried again.
+    /// Retries the keep-alive requests that were waiting for the revocation of their lease, now that the lease is
+    /// revoked.
     pub(super) fn retry_renewals(&mut self, member: usize) {
         let Some(process) = &self.members[member].process else { return };
         for operation in process.renewals.take() {

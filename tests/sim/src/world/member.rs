@@ -53,7 +53,7 @@ pub enum Caller {
     Leads(usize),
     /// The member itself, which publishes its name and client URLs before it serves.
     Publish,
-    /// Its periodic corruption check.
+    /// The linearizable read of the member's periodic corruption check.
     Check,
     /// The simulated operator, who clears alarms and changes the membership.
     Keeper,
@@ -63,9 +63,9 @@ pub enum Caller {
     Admit(usize),
     /// A replica's periodic read.
     Lag,
-    /// The write that must pass through a replica in the end.
+    /// The proposal that must succeed through each replica after the last fault.
     ReplicaProbe,
-    /// A task, with the place for its reply.
+    /// An async task of the `--auto-join` simulation, with the cell in which the task expects the reply.
     Task(TaskId, Rc<RefCell<Option<Result<Reply, Error>>>>),
 }
 
@@ -164,7 +164,8 @@ pub struct Process {
     pub connected: BTreeMap<u64, u64>,
     /// When the peer connections are polled next.
     pub connected_due: u64,
-    /// The election timer is to be advanced once other members are reached.
+    /// Whether the election timer still has to be fast-forwarded once other members are reachable, as etcd does after a
+    /// start.
     pub may_fast_forward: bool,
     pub began: u64,
     pub serving: bool,
@@ -243,8 +244,9 @@ impl Wake for Waiter {
     }
 }
 
-/// The texts in a startup error that indicate an injected I/O error and a full disk.
+/// The text in a startup error that indicates an injected I/O error.
 const CALL_FAILED: &str = "other error";
+/// The text in a startup error that indicates a full disk.
 const NO_ROOM: &str = "no storage space";
 
 pub const WAL_DIR: &str = "/data/member/wal";
@@ -261,7 +263,7 @@ impl World {
         }
     }
 
-    /// A member with an empty disk; gives its number.
+    /// Adds a member with an empty disk, without starting it. Returns the member's index.
     pub(super) fn push_member(&mut self, mut row: Row, role: Role) -> usize {
         if self.params.has_similar_ids {
             row.id |= 0xffff;
@@ -298,7 +300,7 @@ impl World {
         self.members[member].process.as_ref()
     }
 
-    /// The settings of any data directory.
+    /// Returns the paths and storage settings for opening a data directory, which are the same for all members.
     pub(super) fn directory(&self) -> Recovery {
         Recovery {
             wal: self.params.wal,
@@ -321,7 +323,8 @@ impl World {
         }
     }
 
-    /// A process starts: it recovers what is on the disk, or ends at once.
+    /// Starts a member's process from the data on its disk. A replica looks for a source instead, and with
+    /// `--auto-join` the machine's agent is started. Does nothing if `epoch` is outdated.
     pub(super) fn start(&mut self, member: usize, epoch: u64) {
         let m = &self.members[member];
         if m.epoch == epoch && m.role == Role::Replica {
@@ -580,7 +583,8 @@ impl World {
         self.read_directory(member);
     }
 
-    /// The member's threads and connections end. With `--auto-join` its process outlives that.
+    /// Ends a member's threads and closes its connections. With `--auto-join`, the agent in the same process keeps
+    /// running.
     pub(super) fn end_member(&mut self, member: usize) {
         self.members[member].epoch += 1;
         self.received(member, false);

@@ -85,11 +85,11 @@ enum Event {
     Check { member: usize, epoch: u64 },
     /// A message of raft's arrives.
     Raft { member: usize, message: Box<Message> },
-    /// A member's connections to another one are refused.
+    /// `member` learns that the process of `ended` is gone, because connections to that process are refused.
     ProcessEnded { member: usize, ended: usize },
     /// A member sends the next chunk of a snapshot.
     SendPiece { member: usize, epoch: u64, number: u64 },
-    /// A database arrives.
+    /// A snapshot, with its database file, has been fully transferred to `member`.
     SnapshotArrives { member: usize, arrived: Box<Arrived> },
     /// A background thread runs the next step of installing a received snapshot.
     Receive { member: usize, epoch: u64 },
@@ -97,7 +97,7 @@ enum Event {
     SnapshotAnswered { member: usize, epoch: u64, to: u64, delivered: bool },
     /// The next frame arrives at one end of a replica's link.
     Frame { link: usize, to: usize },
-    /// A replica stops waiting for a source's welcome.
+    /// A replica's timeout expires for the welcome message, with which a source accepts the new connection `link`.
     WelcomeDue { link: usize },
     /// A replica measures its lag.
     Lag { member: usize, epoch: u64 },
@@ -133,7 +133,7 @@ enum Event {
     Requests { stream: usize },
     /// A stream's task is woken.
     Poll { stream: usize },
-    /// The network thread hears the doorbell of the watch streams.
+    /// The member's network thread is notified that watch streams have new events.
     Doorbell { member: usize, epoch: u64 },
     /// The network thread ends a task.
     NetThread { member: usize, epoch: u64 },
@@ -207,9 +207,10 @@ pub struct Outcomes {
     pub journal: Vec<String>,
     /// The statistics of the run.
     pub stats: Stats,
-    /// How many faults the plan has, the ones passed over included.
+    /// The number of faults in the seed's plan, including those that `--faults` excludes or that could not begin.
     pub planned_faults: usize,
-    /// How many clients there were.
+    /// The upper bound (exclusive) of the client numbers that `--clients` can select: the ordinary clients, one number
+    /// reserved for the compacting client, and the watchers.
     pub clients: usize,
 }
 
@@ -248,7 +249,7 @@ struct World {
     compacted: i64,
     /// When a client last read an event of a watch.
     last_event: u64,
-    /// When a member whose quota is spent last made a step of a compaction.
+    /// The time at which a member that is over its storage quota last ran a compaction step.
     last_step_for_room: u64,
     /// Applying entries stalls on all members until this time.
     apply_stalls_until: u64,
@@ -304,7 +305,7 @@ pub fn run(options: &Options) -> Outcomes {
 }
 
 impl World {
-    /// The world of this seed, before its first moment.
+    /// Creates the simulation for the seed in `options`. No event has run yet.
     fn new(options: Options) -> Self {
         let params = Params::draw(&options);
         let seed = options.seed;

@@ -73,7 +73,8 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
 fn duration(kind: Kind, options: &Options, rng: &mut Rng) -> u64 {
     match kind {
         Kind::Isolation => rng.between(3000, 12_000) * MS,
-        // Long enough for the members' decisions, which wait for seconds.
+        // With `--auto-join`, a partition must be able to outlast the timeouts of the members' decisions, which are
+        // several seconds.
         Kind::Partition if options.is_auto_join => rng.between(500, 12_000) * MS,
         _ => rng.pick(&[20, 200, 1000, 4000]) * MS + rng.below(SECOND),
     }
@@ -97,7 +98,8 @@ impl World {
         self.fault(self.faults.len() - 1);
     }
 
-    /// A fault begins, if it can.
+    /// Begins the fault with index `number`, unless the faults have ended or this fault is not possible in the current
+    /// state.
     pub(super) fn fault(&mut self, number: usize) {
         let Fault { kind, member, lasts, mut rng, .. } = self.faults[number].clone();
         if self.healed {
@@ -300,7 +302,8 @@ impl World {
         true
     }
 
-    /// A member and some of its clients do not hear one another, in one direction or both.
+    /// Cuts the links between the member of the fault `number` and a random subset of the clients, in one or both
+    /// directions.
     fn cut_clients(&mut self, number: usize, rng: &mut Rng) {
         let member = Endpoint::Member(self.faults[number].member);
         let clients = (0..self.clients.len()).map(Endpoint::Client);

@@ -25,7 +25,8 @@ pub struct Network {
     /// Links that are cut, from whom to whom. A link may be cut by several faults at once.
     cut: Vec<(Endpoint, Endpoint)>,
     order: Order,
-    /// When the last append, or other message, from one member to another arrives, where their order is kept.
+    /// The arrival time of the latest raft message, by sender, receiver and whether the message is an append. Used to
+    /// deliver messages in order.
     last: BTreeMap<(usize, usize, bool), u64>,
     healed: bool,
     /// A member whose messages are neither lost nor reordered unless a link is cut, as on a connection that holds.
@@ -95,7 +96,8 @@ impl Network {
         self.reliable.is_some_and(|member| [from, to].contains(&Endpoint::Member(member)))
     }
 
-    /// The times at which copies of one of raft's messages arrive, which has left at `sent`.
+    /// Returns the arrival time of each delivered copy of a raft message that was sent at the time `sent`. The result
+    /// is empty if the message is lost.
     pub fn send_raft(&mut self, from: usize, to: usize, is_append: bool, sent: u64) -> Vec<u64> {
         let here = Endpoint::Member(from);
         let there = Endpoint::Member(to);
@@ -117,7 +119,8 @@ impl Network {
         self.rng.delay(mean)
     }
 
-    /// Cuts all links between one of `members` and the others, and returns them.
+    /// Cuts all links between `member` and the other members, in both directions, and returns the cut links. `members`
+    /// is the total number of members.
     pub fn isolate(&mut self, member: usize, members: usize) -> Vec<(Endpoint, Endpoint)> {
         let us = Endpoint::Member(member);
         let others = (0..members).filter(|other| *other != member);

@@ -18,7 +18,7 @@ pub struct Job {
     pub add: Option<usize>,
     /// Whether the new member joins as a learner.
     pub as_learner: bool,
-    /// A member that stays has applied the removal.
+    /// Whether one of the remaining members has applied the removal.
     pub is_removal_applied: bool,
     /// Whether the member to remove was the leader at some time during the change.
     pub has_led: bool,
@@ -30,7 +30,8 @@ const PAUSE: u64 = 300 * MS;
 const MEMBERS_MAX: usize = 6;
 
 impl World {
-    /// Begins a change, if it may be made now.
+    /// Begins a membership change or a leadership transfer, and returns whether it began. Requires a leader, no other
+    /// change in progress, and a suitable cluster size.
     pub(super) fn change_members(&mut self, kind: Kind, rng: &mut Rng) -> bool {
         let live = self.live();
         let Some(leader) = self.leader().filter(|_| self.job.is_none()) else { return false };
@@ -192,7 +193,7 @@ impl World {
         self.propose_change(ConfChangeType::ConfChangeAddNode, &row, true);
     }
 
-    /// A removed member's process ends for good.
+    /// Marks a member as removed and ends its process, without scheduling a restart.
     pub(super) fn retire(&mut self, member: usize) {
         self.members[member].role = Role::Gone;
         self.end_process(member);

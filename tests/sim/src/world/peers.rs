@@ -12,13 +12,14 @@ use crate::params::MS;
 
 /// The interval at which the node learns which members are reachable, as in the server.
 const CONNECTIONS_POLL_INTERVAL: u64 = 100 * MS;
-/// The chance in a thousand that one poll, or one message, finds a connection broken. So messages are lost unnoticed.
+/// The probability, per mille, that one connection poll or one sent message detects a broken connection. Until then,
+/// messages are lost without the sender noticing.
 const NOTICED: u64 = 200;
 /// The bytes a second of a slow link.
 const SLOW_BANDWIDTH: u64 = 100_000;
 
 impl Member {
-    /// Whether its transport runs.
+    /// Whether the member's raft transport is running: the process is up and is not shutting down.
     pub fn is_listening(&self) -> bool {
         self.process.as_ref().is_some_and(|process| !process.is_stopping)
     }
@@ -63,7 +64,7 @@ impl World {
         }
     }
 
-    /// Sends the messages of one turn.
+    /// Sends the raft messages that one iteration of the member's node has produced.
     pub(super) fn send_raft(&mut self, member: usize, mut messages: Vec<Message>) {
         if !self.members[member].is_listening() {
             return;
@@ -103,7 +104,8 @@ impl World {
         }
     }
 
-    /// When a message will have left; none if the transport drops it.
+    /// Queues a raft message on the link between two members. Returns the time at which its transmission ends, or
+    /// `None` if the send queue is full or the sender is not running.
     fn enqueue(&mut self, from: usize, to: usize, message: &Message) -> Option<u64> {
         let bandwidth = self.bandwidth_to(to);
         let reaches = self.reaches(from, to);

@@ -26,7 +26,7 @@ pub struct Answering {
 }
 
 impl World {
-    /// A request has come to its member.
+    /// Handles a client request that has arrived at its member. A paused member handles the request after resuming.
     pub(super) fn arrive(&mut self, operation: usize) {
         let member = self.member_of(operation);
         let m = &self.members[member];
@@ -166,7 +166,8 @@ impl World {
         }
     }
 
-    /// The node has an answer for an operation.
+    /// Continues a client operation with the raft node's reply. Usually this sends the response, but a read, keep-alive
+    /// or defragmentation has further steps.
     pub(super) fn node_answered(
         &mut self,
         member: usize,
@@ -204,7 +205,7 @@ impl World {
         self.reply(operation, outcome);
     }
 
-    /// The member's answer leaves for the client.
+    /// Sends the outcome of an operation to its client over the simulated network.
     pub(super) fn reply(&mut self, operation: usize, outcome: Outcome) {
         let Some(open) = self.open.get(&operation) else { return };
         let member = self.member_of(operation);
@@ -222,7 +223,7 @@ impl World {
 }
 
 impl Process {
-    /// Whether it accepts requests.
+    /// Whether this process accepts client requests.
     pub fn serves(&self) -> bool {
         self.serving && !self.refuses_clients
     }
@@ -243,7 +244,8 @@ impl Process {
         }
     }
 
-    /// An answer as the client decodes it: header and body one behind the other, as the server sends them.
+    /// Converts a reply into the outcome that the client sees. Encodes the response header and body as the server does,
+    /// and then decodes them.
     pub fn outcome(&self, request: &Request, answer: Result<Reply, Status>) -> Outcome {
         match answer {
             Ok(reply) => self.outcome_in(request, &reply, self.view.term()),

@@ -65,7 +65,7 @@ impl World {
         self.after(delay, Event::SendPiece { member, epoch, number });
     }
 
-    /// The sender reads the next piece, or finds that the connection is gone.
+    /// Sends the next chunk of the snapshot transfer `number`, or ends the transfer if the connection is gone.
     pub(super) fn send_piece(&mut self, member: usize, number: u64) {
         let parts = self.rng.pick(&[1, 2, 5]);
         let lost = !self.healed && self.rng.chance(self.params.delays.loss);
@@ -135,7 +135,8 @@ impl World {
         self.after(delay, Event::Receive { member, epoch });
     }
 
-    /// The snapshot thread writes the database to a file, or takes the next step with that.
+    /// Runs the next step of installing a received snapshot. The first step writes the database to a file, and the
+    /// later steps are those of the server's `Installer`.
     pub(super) fn receive(&mut self, member: usize) {
         let m = &mut self.members[member];
         let Some(process) = &mut m.process else { return };
@@ -167,7 +168,8 @@ impl World {
         }
     }
 
-    /// A database that cannot be stored ends no process: the leader will send another.
+    /// Handles an error while storing a received snapshot. A full disk or a single I/O error only fails the transfer,
+    /// and the leader will send another snapshot. Other injected faults end the process.
     fn receive_failed(&mut self, member: usize, error: &io::Error) {
         self.note(|| format!("member {member} cannot store what it receives: {error}"));
         let m = &mut self.members[member];

@@ -34,7 +34,7 @@ pub struct Watcher {
 pub struct Stream {
     member: usize,
     watcher: usize,
-    /// The member's end; gone with the process.
+    /// The server's state of this stream, or `None` once the member's process has ended or the stream is closed.
     server: Option<StreamState>,
     /// The client's end is open.
     open: bool,
@@ -54,7 +54,7 @@ pub struct Stream {
     arrived: VecDeque<WatchResponse>,
     /// The client does not read before this.
     stalled_until: u64,
-    /// Watches that were asked for and not confirmed yet, by their place in the history.
+    /// The indexes in `History::watches` of the watches whose `created` response has not been read yet.
     asked: VecDeque<usize>,
     by_id: BTreeMap<i64, usize>,
     /// The revision at which each watch would resume.
@@ -381,7 +381,7 @@ impl World {
         self.at(at, Event::Downstream { stream, message });
     }
 
-    /// A message has come to the client, which reads it now, or later.
+    /// Delivers a watch response to the client. A stalled client reads the response later.
     pub(super) fn downstream(&mut self, stream: usize, message: WatchResponse) {
         self.streams[stream].arrived.push_back(message);
         self.read_arrived(stream);

@@ -325,7 +325,8 @@ fn i16047_a_compaction_of_a_store_without_keys_raises_no_alarm() {
     assert!(checks(&world) > before);
 }
 
-/// From the third change on, the leader has been restarted and knows the checkpoint only from its files.
+/// From the third leader change on, the new leader has been restarted and knows the lease checkpoint only from its
+/// files.
 #[test]
 fn i17132_a_lease_keeps_its_checkpoint_while_one_leader_after_the_other_is_killed() {
     let mut world = World::new(Options { load_ms: 60_000, ..quiet_options() });
@@ -407,7 +408,8 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
     assert_eq!(world.violations, Vec::<String>::new());
 }
 
-/// The cluster keeps its id. If its last member lacks entries, it uses their indexes again.
+/// `--force-new-cluster` keeps the cluster ID. If the remaining member lacks entries, the new cluster reuses their raft
+/// indexes, so replicas that have the lost entries must discard their data.
 #[test]
 fn replicas_keep_their_data_after_a_forced_new_cluster_unless_it_has_lost_entries() {
     for (lost, new) in [(0, 10), (5, 10), (20, 0)] {

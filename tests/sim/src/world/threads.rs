@@ -21,13 +21,13 @@ use crate::params::MS;
 /// The match is exhaustive, so a new command must be listed here, and then a test requires that worlds send it.
 macro_rules! commands {
     ($($name:ident)*) => {
-        /// The counter of each input of the node.
+        /// The names of the statistics counters for the raft node's commands, one per kind of command.
         pub const COMMANDS: &[&str] = &[$(concat!("node: ", stringify!($name))),*];
 
         fn counter(command: &Command) -> &'static str {
             match command {
                 $(Command::$name { .. } => concat!("node: ", stringify!($name)),)*
-                // Only worlds with damage send it.
+                // Only simulations that damage databases send this command, so it is not listed in `COMMANDS`.
                 Command::CommitMetDamage => "damage: commits stopped",
             }
         }
@@ -45,7 +45,7 @@ commands! {
 const SLOW_TURN: (u64, u64) = (20 * MS, 2);
 
 impl World {
-    /// The node's thread is to run as soon as it can.
+    /// Schedules the next iteration of the member's node thread after a short random delay.
     pub(super) fn wake_node(&mut self, member: usize) {
         let mut delay = self.rng.delay(self.params.delays.wake);
         if self.rng.chance(SLOW_TURN.1) {
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// The node's thread wakes up, unless an earlier turn has moved its timer.
+    /// Runs one iteration of the member's node thread, unless an earlier iteration has made this wake-up obsolete.
     pub(super) fn turn(&mut self, member: usize) {
         let Some(process) = &self.members[member].process else { return };
         if process.turn_at.is_some_and(|at| at <= self.now) {
@@ -271,7 +271,9 @@ impl World {
         }
     }
 
-    /// A member may apply an entry that its own log does not have yet, but no entry that no log has.
+    /// Records that `member` has applied the entry at `index`. Fails if the entry was never in any member's log, was
+    /// canceled while queued, or differs from what another member applied. The member's own log need not have the entry
+    /// yet.
     fn note_entry(&mut self, member: usize, index: u64) -> anyhow::Result<()> {
         let m = &self.members[member];
         let entry = m.process.as_ref().and_then(|process| match process.node.entry(index) {

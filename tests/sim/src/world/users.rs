@@ -46,7 +46,7 @@ impl World {
         self.is_open
     }
 
-    /// Some changes of users and roles, of which many will be refused.
+    /// Proposes one to six random changes of users and roles through `member`. Many of them will be refused.
     pub(super) fn change_users(&mut self, member: usize, rng: &mut Rng) {
         for _ in 0..rng.between(1, 6) {
             let (kind, body) = change(rng);

@@ -120,7 +120,8 @@ struct Drawer<'a> {
     keys: u64,
     value_bytes: u64,
     seen: i64,
-    /// Deletes leave out the keys before `k`, by which `auto_join` finds lost writes.
+    /// Whether deletes must avoid the keys that sort before `k`. The `--auto-join` simulation writes such keys to
+    /// detect lost writes.
     spares_ledger: bool,
     c: &'a mut Client,
 }

@@ -64,7 +64,7 @@ fn check_order(disk: &MemDisk) -> anyhow::Result<()> {
 
 fn goes_on(mut world: World) -> anyhow::Result<()> {
     if !world.model().seen().alarm {
-        // Content of another kind than before, so that leftovers show.
+        // Write different bytes than before the crash, so that leftovers of the earlier writes are noticed.
         world.put("later", vec![b'l'; 700]);
         world.put("later", vec![b'm'; 50]);
     }

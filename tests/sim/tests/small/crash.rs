@@ -59,7 +59,7 @@ impl Watched {
     }
 }
 
-/// In how many ways the power fails at a flush.
+/// Selects how many combinations of kept and lost unsynced writes are tried for a power failure at each sync.
 #[derive(Clone, Copy)]
 pub enum Ways {
     /// Tries every subset of a few unsynced writes. With more writes, keeps each alone, loses each

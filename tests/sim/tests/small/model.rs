@@ -22,7 +22,7 @@ pub enum Request {
         lease: i64,
     },
     Delete(&'static str),
-    /// Two puts and a delete at one revision.
+    /// A transaction that puts the first two keys and deletes the third, all in one revision.
     Txn([&'static str; 3]),
     Grant(i64),
     Revoke(i64),
@@ -129,7 +129,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Does a request; false where it is refused and changes nothing.
+    /// Applies a request to the model. Returns false if the request is refused, in which case nothing changes.
     pub fn apply(&mut self, request: &Request) -> bool {
         if self.alarm
             && matches!(request, Request::Put { .. } | Request::Txn(_) | Request::Grant(_))
@@ -231,8 +231,8 @@ impl Model {
         true
     }
 
-    /// HashKV at the newest revision. Some key is always alive in these tests; etcd hashes otherwise where
-    /// none is.
+    /// Computes etcd's `HashKV` at the newest revision. A compacted store must have a live key, because etcd hashes a
+    /// store without live keys differently.
     fn hash(&self) -> u32 {
         let live: Vec<(i64, i64)> = self.live().values().map(|c| (c.main, c.sub)).collect();
         assert!(!live.is_empty() || self.compacted < 0);

@@ -81,7 +81,7 @@ pub fn i13766_the_index_and_its_data_are_of_one_moment() -> Outcome {
     Ok(tally.cases)
 }
 
-/// A lone member answers when its log is durable, and not before.
+/// Checks that a single member acknowledges a write only after the write is synced to its WAL.
 pub fn i14370_no_answer_before_the_log_is_durable() -> Outcome {
     let mut tally = Tally::default();
     for request in [
@@ -187,7 +187,8 @@ fn stale_files(base: &World, tally: &mut Tally) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The very first start, with a crash at each flush of it, and at each flush of the start after that.
+/// Checks recovery from a power failure at each sync of a member's very first start, followed by another at each sync
+/// of the next start.
 pub fn i11613_the_first_start_is_cut_short() -> Outcome {
     let mut tally = Tally::default();
     let start = |disk| {
@@ -205,7 +206,7 @@ pub fn i11613_the_first_start_is_cut_short() -> Outcome {
     Ok(tally.cases)
 }
 
-/// The log's tail is cut at every byte, or any sector of it is zero.
+/// Checks that a member recovers when the tail of its WAL is truncated at any byte, or has a zeroed sector.
 pub fn i5230_a_torn_tail_is_repaired() -> Outcome {
     let mut tally = Tally::default();
     for workload in [3, 8, 13] {
@@ -214,7 +215,7 @@ pub fn i5230_a_torn_tail_is_repaired() -> Outcome {
     Ok(tally.cases)
 }
 
-/// Blocks of the log that are not flushed come through in any order.
+/// Checks that a member recovers whichever subset of the unsynced WAL sectors has reached the disk.
 pub fn i6378_blocks_out_of_order() -> Outcome {
     let mut tally = Tally::default();
     for workload in [3, 7, 13] {
@@ -256,7 +257,8 @@ fn flip(disk: &MemDisk, path: &std::path::Path, at: u64, bit: u8) -> anyhow::Res
     Ok(flipped)
 }
 
-/// Damage that no crash makes: a member may refuse to start, and must not serve anything wrong.
+/// Checks a start on a disk with corruption that no crash can cause. The member must either refuse to start with an
+/// error that names the file, or recover the correct state.
 fn refused_or_right(disk: &MemDisk, known: &Known) -> anyhow::Result<()> {
     let door: Arc<dyn Disk> = Arc::new(disk.crash(Crash::KeepAll));
     match recovery().open(&door) {
@@ -266,7 +268,7 @@ fn refused_or_right(disk: &MemDisk, known: &Known) -> anyhow::Result<()> {
     }
 }
 
-/// All that is not flushed is lost at once, again and again.
+/// Checks that a member survives 60 power failures in a row, each of which loses all or some of its unsynced writes.
 pub fn i14140_unflushed_data_is_lost_again_and_again() -> Outcome {
     let mut world = World::new();
     for round in 0..60u8 {

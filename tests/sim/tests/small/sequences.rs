@@ -109,8 +109,8 @@ pub fn run(mut world: World, op: Op, at: u8) -> anyhow::Result<World> {
     Ok(world)
 }
 
-/// Does a sequence of operations, the last one with a crash at each of its flushes: a crash in an earlier one is
-/// the case of a shorter sequence.
+/// Runs a sequence of operations, and checks recovery from a crash at each sync of the last operation. Crashes in the
+/// earlier operations are covered by shorter sequences.
 fn sequence(base: &World, ops: &[Op], tally: &mut Tally) -> anyhow::Result<()> {
     let disk = Watched::new(base.disk.disk.crash(Crash::KeepAll));
     let mut world = World::open(disk, &Known::all(base.model()))?;

@@ -12,7 +12,8 @@ use crate::world::{Known, SEGMENT, World, wal_dir};
 
 /// How many workloads there are.
 pub const WORKLOADS: usize = 20;
-/// Sectors not flushed, at the most: 4,096 subsets.
+/// The maximum number of unsynced sectors in a workload. The test tries all of their subsets, which is 4,096 at the
+/// most.
 const UNITS: usize = 12;
 /// The approximate WAL overhead per request, in bytes.
 const FRAME: usize = 70;
@@ -67,7 +68,8 @@ pub fn begin() -> World {
     world
 }
 
-/// More puts of a workload's lengths, up to about `sectors` sectors.
+/// Returns additional puts with about the value lengths of workload `number`, so that they and `requests` together fill
+/// up to about `sectors` WAL sectors.
 fn more(number: usize, requests: &[Request], sectors: usize) -> Vec<Request> {
     let mut bytes: usize = requests.iter().map(|r| r.encode().1.len() + FRAME).sum();
     let mut more = Vec::new();
@@ -81,13 +83,15 @@ fn more(number: usize, requests: &[Request], sectors: usize) -> Vec<Request> {
     more
 }
 
-/// The power fails with the whole workload written and not flushed: each sector came through or did not.
+/// Writes a workload to the WAL without syncing, and checks recovery from a power failure for every subset of sectors
+/// that may have reached the disk. Returns the number of subsets.
 pub fn subsets(number: usize, tally: &mut Tally) -> anyhow::Result<u64> {
     let first = requests(&begin(), number);
     let mut more = more(number, &first, UNITS - number % 4);
     let (world, units) = loop {
         let mut world = begin();
-        // All in one turn: the node begins no write of the log while another is not synced.
+        // Propose all requests in one iteration of the node, because the node starts no WAL write while an earlier
+        // write is unsynced.
         first.iter().chain(&more).for_each(|request| world.propose(request.clone()));
         world.turn();
         world.write_log();

@@ -58,7 +58,8 @@ pub struct World {
     pub models: Vec<Model>,
     /// How many requests were answered.
     pub answered: usize,
-    /// The newest revision that could be read.
+    /// The highest revision that clients could read before the last restart. The store's revision must not fall below
+    /// it.
     floor: i64,
     /// The crash images, each with what clients knew at the time of the crash.
     crashed: Vec<(Rc<Known>, MemDisk)>,
@@ -69,7 +70,8 @@ pub struct Known {
     /// The states that are valid after a crash, oldest first: the acknowledged state, then the
     /// state after each pending request.
     pub models: Vec<Model>,
-    /// The revision that could be read.
+    /// The highest revision that clients could read before the crash. The recovered store must have at least this
+    /// revision.
     pub revision: i64,
 }
 
@@ -113,7 +115,8 @@ fn config(id: u64) -> Config {
         compaction_pause_ms: 10,
         tail_bytes: Config::TAIL_BYTES,
         is_observer: false,
-        // Only when a test wants one, or a raft snapshot is due.
+        // Make periodic backend commits so rare that a commit happens only when a test requests one, or a raft snapshot
+        // is due.
         commit_interval_ms: 3_600_000,
         commit_changes: 10_000,
         seed: 7,
@@ -203,7 +206,7 @@ impl World {
         std::mem::take(&mut self.crashed)
     }
 
-    /// The process ends; the member starts again on what is left.
+    /// Ends the member's process, and starts the member again on the disk image `left`.
     pub fn restart(mut self, left: MemDisk) -> anyhow::Result<World> {
         let known = self.known();
         let crashed = self.crashes();
@@ -287,7 +290,7 @@ impl World {
         self.ask(Request::Put { key, value, lease: 0 });
     }
 
-    /// Everything applied goes into the B+tree.
+    /// Commits all applied entries to the backend database.
     pub fn commit(&mut self) {
         if !self.node.is_settled() {
             self.node.hurry_commit();
@@ -352,7 +355,7 @@ impl World {
         self.write_log();
         if let Some(sync) = self.sync.take() {
             self.inbox.extend(self.log.run(&sync).expect("the disk flushes"));
-            // A purge may follow.
+            // After a sync, the WAL writer may have old segments to purge.
             self.write_log();
         }
     }

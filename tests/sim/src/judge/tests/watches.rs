@@ -218,7 +218,7 @@ fn the_header_of_a_full_batch_of_etcd_may_be_ahead() {
         s.put("a", "last");
         let newest = s.model.revision();
         let w = s.watch("a", "", 1);
-        // The deletion counts for the batch, although it is not sent.
+        // The filtered deletion is not sent, but still counts towards etcd's limit of 1000 revisions per response.
         w.request.filters.push(FilterType::Nodelete.into());
         w.responses.remove(w.responses.len() - 2);
         let batch =

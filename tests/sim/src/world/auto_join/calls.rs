@@ -107,7 +107,8 @@ impl Sim {
         transit.map(drop).ok_or_else(|| CallError::Other("timeout".into()))
     }
 
-    /// Gives a node a command, and waits for the reply. It is a success only while the same member runs.
+    /// Sends a command to the raft node on `host`, and waits for the reply. Returns `Error::Stopped` if the member is
+    /// not running, or stops or restarts before the reply arrives.
     pub async fn ask(
         &self,
         host: usize,

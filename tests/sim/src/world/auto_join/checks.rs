@@ -25,7 +25,8 @@ pub struct Truth {
     /// The cluster's members, as of the latest membership change that any member has applied.
     pub members: Vec<Row>,
     applied: u64,
-    /// The length of the operator's list, and when that has changed.
+    /// The number of machines in the operator's member list, and the time in milliseconds at which the list last
+    /// changed.
     pub listed: (usize, u64),
     /// The acknowledged keys that must exist.
     pub keys: BTreeSet<Bytes>,
@@ -49,7 +50,7 @@ impl Truth {
 }
 
 impl World {
-    /// The machine that has undamaged data of this member.
+    /// Returns the machine whose disk has the data of member `id`, unless that data is marked `Health::Damaged`.
     pub fn keeper_of(&self, id: u64) -> Option<usize> {
         self.auto.hosts.iter().position(|host| {
             host.data.is_some_and(|d| d.identity.member == id && d.health != Health::Damaged)
@@ -62,8 +63,9 @@ impl World {
         keepers.filter(|host| Some(*host) != except).count() > self.auto.truth.voters().count() / 2
     }
 
-    /// An era begins when the member that has founded or recovered a cluster first starts. Its log then ends with a
-    /// snapshot in which it is alone.
+    /// Records that a member has started on `host`. The first start of a member that has created or recovered a cluster
+    /// begins a new era (incarnation of the cluster). That member's log then ends with a snapshot in which it is the
+    /// only member.
     pub fn record_start(&mut self, host: usize, recovered: &Recovered) {
         let id = recovered.identity.member;
         let cluster = recovered.identity.cluster;
@@ -106,7 +108,8 @@ impl World {
         self.members[host].era + 1 == self.eras.len()
     }
 
-    /// A member has applied a change of the membership.
+    /// Updates the simulator's record of the cluster's membership after the member on `host` has applied a membership
+    /// change.
     pub fn record_members(&mut self, host: usize) {
         let Some(status) = self.running(host).map(|member| member.status()) else { return };
         let is_current = self.is_in_last_era(host);
@@ -125,7 +128,9 @@ impl World {
         }
     }
 
-    /// A put that was sent during the era `sent_in` is acknowledged by a member of `era`.
+    /// Records an acknowledged put, which was sent during the era (incarnation of the cluster) `sent_in` and
+    /// acknowledged by a member of `era`. Reports a violation if a replaced cluster acknowledged a put that was sent
+    /// after its replacement.
     pub fn record_write(&mut self, key: Bytes, sent_in: usize, era: usize) {
         self.stats.count("writes acknowledged");
         let last = self.eras.len() - 1;
@@ -173,7 +178,8 @@ impl World {
         }
     }
 
-    /// Even damaged data may be the last copy of a write, until a quorum has removed its member.
+    /// Checks that `host` moves its data directory aside only after its member was removed from the cluster. Until
+    /// then, even damaged data may be the last copy of a write.
     pub fn check_set_aside(&mut self, host: usize) {
         if self.auto.hosts[host].data.is_some_and(|data| self.auto.truth.has(data.identity.member))
         {
@@ -222,13 +228,14 @@ impl World {
     /// The keys that a running member has applied.
     fn keys(&self, host: usize) -> BTreeSet<Bytes> {
         let Some(member) = self.running(host) else { return BTreeSet::new() };
-        // From the index, since values may be damaged.
+        // Read the keys from the in-memory index, because the values in the database may be damaged.
         let all = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         let found = member.node.state().store().find_keys(&all, b"", None, usize::MAX, usize::MAX);
         found.keys.into_iter().map(|(key, _)| key.into()).collect()
     }
 
-    /// The operator confirms a recovery. It may lose the writes that no survivor has, if a majority of the disks is lost.
+    /// Stops expecting the acknowledged keys that none of the `survivors` has, because the operator has confirmed a
+    /// recovery. Does nothing if a majority of the voters still have their data.
     pub fn accept_losses(&mut self, survivors: &BTreeSet<usize>) {
         if !self.majority_lives(None) {
             let kept: BTreeSet<Bytes> =

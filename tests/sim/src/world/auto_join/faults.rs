@@ -47,7 +47,8 @@ async fn lose_log_end(sim: Sim, host: usize) {
     });
 }
 
-/// Wipes machines until the quorum is lost, and at times all. One of the survivors is behind.
+/// Wipes machines until the quorum is lost, or sometimes wipes all machines. First isolates the machine `behind` for a
+/// while, so that a survivor lacks the newest entries.
 async fn lose_majority(sim: Sim, behind: usize) {
     if !sim.with(|w| w.auto.has_disasters && w.auto.truth.voters().count() >= 3) {
         return;
@@ -101,7 +102,8 @@ impl World {
         self.inject(kind, victim);
     }
 
-    /// A learner has started on a new disk. One world of twenty loses its founder before that learner has an entry.
+    /// Called when a learner has started on a new disk. In one seed of twenty, wipes the disk of the cluster's only
+    /// voter before the learner has received any entry.
     pub fn fault_at_join(&mut self) {
         let is_first_era = self.eras.len() == 2;
         if self.options.seed % 20 == 4

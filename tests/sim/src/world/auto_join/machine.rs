@@ -37,7 +37,8 @@ impl Simulated {
         self.sim.delay(10).await;
     }
 
-    /// Changes the data directory, and counts it if that succeeds.
+    /// Runs `change` on the data directory, with a possible fault before and after. On success, increments the
+    /// statistics counter `name`.
     async fn on_disk(
         &self,
         name: &'static str,
@@ -59,7 +60,7 @@ impl Simulated {
         result
     }
 
-    /// Makes a call that changes the membership, and counts it if that succeeds.
+    /// Sends a membership change to one of the members in `via`. On success, increments the statistics counter `name`.
     async fn change<T>(
         &self,
         name: &'static str,

@@ -72,7 +72,8 @@ async fn cut_list(sim: &Sim, size: usize) {
 }
 
 impl World {
-    /// Whether a machine has a wrong disk. No data is lost meanwhile, since the checks could not tell whose it is.
+    /// Whether an operator mistake has attached the wrong disk to any machine. No data loss is injected meanwhile,
+    /// because the checks could not tell which member's data was lost.
     pub(super) fn has_wrong_disk(&self) -> bool {
         self.auto.hosts.iter().any(|host| host.right_disk.is_some())
     }

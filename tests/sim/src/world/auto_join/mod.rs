@@ -37,7 +37,7 @@ use crate::rng::Rng;
 /// The machine names. The member list has the first three or five.
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "observer"];
 pub const OBSERVER: usize = 5;
-/// The operator's place in the network.
+/// The machine index that stands for the operator as a sender or receiver in the simulated network.
 const OPERATOR: usize = usize::MAX;
 
 /// How long agents and the operator wait for a call.
@@ -142,7 +142,7 @@ enum Health {
     /// The WAL has lost its tail. A new leader would resend the entries, while the previous leader
     /// detects the loss.
     Shortened,
-    /// Bytes of its database were changed. Its log and its vote are intact.
+    /// A fault has changed bytes of the member's database. The member's WAL and its vote are intact.
     Rotten,
     Damaged,
 }
@@ -295,7 +295,8 @@ impl World {
         }
     }
 
-    /// The member ends by itself, and its agent goes on.
+    /// Stops the member on `host` for the reason `why`, and wakes the machine's `--auto-join` agent, which keeps
+    /// running.
     fn member_ends(&mut self, host: usize, why: Ended) {
         let Some(agent) = &mut self.auto.hosts[host].agent else { return };
         agent.ended = Some(why);
@@ -313,7 +314,8 @@ impl World {
         }
     }
 
-    /// The leader has shown that the member's log has lost its end.
+    /// Stops the member on `host` and marks its data directory as damaged, after a message from the leader has shown
+    /// that the member's WAL lost its last entries.
     pub(super) fn log_lost(&mut self, host: usize, why: &str) {
         self.stats.count("lost log ends found");
         self.check_is_damaged(host, why);

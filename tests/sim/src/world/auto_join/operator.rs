@@ -82,7 +82,7 @@ async fn command(sim: &Sim, host: usize, command: Command) {
         let Some(agent) = world.auto.hosts[host].agent.as_mut().filter(|p| p.task == task) else {
             return;
         };
-        // A command that was not taken ends with its connection.
+        // After the timeout, withdraw the command if the agent has not taken it yet, as closing the connection would.
         let is_withdrawn = is_late && agent.command.take().is_some();
         let answer = agent.answer.take();
         if answer.is_some() || is_withdrawn {
@@ -92,7 +92,8 @@ async fn command(sim: &Sim, host: usize, command: Command) {
     }
 }
 
-/// Whether each voter takes a write, and has all that were acknowledged.
+/// Returns whether a put and a linearizable read succeed on each listed machine. Reports a violation if one of these
+/// members lacks an acknowledged key.
 async fn check_writes(sim: &Sim, client: usize) -> bool {
     let (keys, size) = sim.with(|w| (w.auto.truth.keys.clone(), w.auto.truth.listed.0));
     for host in 0..size {
@@ -106,7 +107,7 @@ async fn check_writes(sim: &Sim, client: usize) -> bool {
     true
 }
 
-/// The machines get the new list one after the other.
+/// Changes the configured member list to `size` machines. The machines get the new list one after the other.
 async fn change_list(sim: &Sim, size: usize) {
     let first = sim.with(|w| {
         w.note_on(OPERATOR, || format!("lists {size}"));
@@ -210,7 +211,8 @@ impl World {
         (self.auto.truth.listed.0..end).for_each(|host| self.retire(host));
     }
 
-    /// No member can run any more: the rest of the data is deleted, so that `cluster init` can found a new cluster.
+    /// Wipes the remaining data of a cluster in which no member can run any more, so that `cluster init` can create a
+    /// new cluster. Reports a violation instead if a majority of the voters still have their data.
     fn abandon_cluster(&mut self, with_data: &[usize]) {
         if self.majority_lives(None) {
             return self.violation("no member runs, although a majority has its data".into());

@@ -15,8 +15,8 @@ const SNAPSHOT_PATH: &str = "/snapshot.db";
 const DISASTERS: usize = 4;
 
 impl World {
-    /// Whether this world has such an operator, and the operator has not finished. The seeds are
-    /// not among those that damage databases.
+    /// Whether the operator of this simulation still has to destroy data on purpose and then restore or recover the
+    /// cluster. Only some seeds do this, and none of them also damages databases.
     pub(super) fn has_disasters_to_practise(&self) -> bool {
         let practises = !self.options.has_archive && self.options.seed % 6 == 5;
         practises && self.auto.snapshots.len() < DISASTERS

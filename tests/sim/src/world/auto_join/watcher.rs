@@ -32,7 +32,8 @@ pub async fn run(sim: Sim) {
 }
 
 impl World {
-    /// Returns what the client has seen afterwards, or `None` if it has received nothing new.
+    /// Resumes the watch after the revision in `seen`, and checks that no events are missed silently across a restore
+    /// or recovery. Returns the new state that the client has seen, or `None` if the client has received nothing new.
     fn resume_watch(&mut self, seen: Option<Seen>) -> Option<Seen> {
         let serves = |host: &usize| {
             self.is_in_last_era(*host) && self.running(*host).is_some_and(Process::serves)

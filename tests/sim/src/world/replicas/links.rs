@@ -13,8 +13,9 @@ use crate::world::member::{Caller, Command, Process};
 use crate::world::network::Endpoint;
 use crate::world::{Event, World};
 
-/// The indexes of [`Link::ends`].
+/// The index of the source's end in [`Link::ends`].
 pub const SOURCE: usize = 0;
+/// The index of the replica's end in `Link::ends`.
 pub const REPLICA: usize = 1;
 
 const WELCOME_TIMEOUT: u64 = 2 * SECOND;
@@ -125,7 +126,8 @@ impl World {
         }
     }
 
-    /// The source's linearizable read for a new link has ended.
+    /// Accepts the replica on `link` if the source's linearizable read has succeeded (`is_confirmed`), and closes the
+    /// link otherwise.
     pub fn admit_replica(&mut self, member: usize, link: usize, is_confirmed: bool) {
         let m = &self.members[member];
         let Some(process) = m.process.as_ref().filter(|_| is_confirmed) else {
@@ -136,7 +138,8 @@ impl World {
         self.send_frame(link, REPLICA, Frame::Welcome);
     }
 
-    /// Sends the messages of one turn.
+    /// Sends the messages that one iteration of the member's node has produced for its replicas or its source. Each
+    /// message is paired with the index of its link.
     pub fn send_on_links(&mut self, member: usize, messages: Vec<(u64, Message)>) {
         for (link, message) in messages {
             let link = link as usize;
@@ -174,7 +177,7 @@ impl World {
         }
     }
 
-    /// Returns whether this end was open.
+    /// Closes one end of a link and notifies the other end. Returns whether the end was still open.
     fn shut_down(&mut self, link: usize, end: usize, why: &End) -> bool {
         let was_open = !std::mem::replace(&mut self.replicas.links[link].ends[end].is_closed, true);
         if was_open {
@@ -183,7 +186,8 @@ impl World {
         was_open
     }
 
-    /// A process has ended. At times the other ends learn of it late, as after a power loss.
+    /// Closes the replica connections of `member`, whose process has ended. Some peers, chosen at random, notice this
+    /// only after 3 s, as after a power loss.
     pub fn cut_links(&mut self, member: usize) {
         let why = End::from("the connection was closed");
         for link in 0..self.replicas.links.len() {

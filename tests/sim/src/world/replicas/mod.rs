@@ -27,7 +27,8 @@ use crate::rng::Rng;
 
 /// The pause between two searches for a source, and after a read that has failed.
 const RETRY: u64 = 100 * MS;
-/// The server's pause between two copies grows to a minute, which is longer than a world may take to recover.
+/// The longest pause before a replica copies its source's database again. The server's pause grows to a minute, which
+/// is longer than a simulation may take to recover.
 const COPY_PAUSE_MAX: u64 = SECOND;
 
 /// All replicas by their numbers as members, and all links that there ever were.
@@ -41,7 +42,8 @@ pub struct Replicas {
 /// An address in `--replica-of`.
 #[derive(Clone, Copy)]
 enum Address {
-    /// A position among the live members, so that it outlives changes of the membership.
+    /// A member, given by its position among the current members, so that the address stays valid when the membership
+    /// changes.
     Member(usize),
     Replica(usize),
 }
@@ -53,7 +55,8 @@ struct Driver {
     /// The source of the current link, and those that this search has yet to try.
     source: usize,
     untried: VecDeque<usize>,
-    /// This search has found that the cluster was replaced.
+    /// Whether the current search for a source has found that another cluster has replaced the one that the replica's
+    /// data came from.
     is_replaced: bool,
     /// Whether a write through this replica has succeeded since the last fault.
     has_written: bool,
@@ -196,7 +199,8 @@ impl World {
         self.measure_lag(member);
     }
 
-    /// The replica's end of a link is closed.
+    /// Handles the end of a replica's link to a source. The replica tries the next source, searches again, or discards
+    /// its data if the data is incomplete or belongs to another history.
     fn left_source(&mut self, member: usize, link: usize, why: &End) {
         let Link { is_chosen, era, .. } = self.replicas.links[link];
         if !is_chosen {
@@ -242,7 +246,9 @@ impl World {
         self.after(if is_ready { SECOND } else { RETRY }, Event::Lag { member, epoch });
     }
 
-    /// After the faults each replica must be in the leader's history, and pass on a write. Returns what is missing.
+    /// Checks that each replica follows the leader's incarnation of the cluster and has forwarded a proposal since the
+    /// last fault. Otherwise sends a proposal through the first replica that has not, and returns the reason for
+    /// waiting.
     pub(super) fn probe_replicas(&mut self, leader: usize) -> Option<String> {
         let is_done = |member: usize, driver: &Driver| {
             driver.has_written && self.members[member].era == self.members[leader].era

@@ -34,9 +34,10 @@ pub struct Seen {
     restored: BTreeMap<u32, BTreeMap<i64, u64>>,
     /// For each timeline, the last archived revision by time of observation.
     archived: BTreeMap<u32, BTreeMap<u64, i64>>,
-    /// The newest timeline that has had a verified base.
+    /// The number of the newest archive timeline that has had a base snapshot verified by a trial restore.
     verified: u32,
-    /// The objects of the clusters of earlier worlds, and their last timeline.
+    /// The names of the archive objects that earlier clusters wrote to the same store, and the number of their last
+    /// timeline.
     foreign: (BTreeSet<String>, u32),
 }
 
@@ -87,7 +88,8 @@ pub async fn check_at_the_end(sim: &Sim) {
     }
 }
 
-/// Returns whether `check` has passed in time. Otherwise its error is a violation.
+/// Repeats `check` every second until it passes, and returns whether it passed. After `CATCH_UP_MS`, records the
+/// check's error as a violation and gives up.
 async fn until(sim: &Sim, mut check: impl FnMut(&mut World) -> anyhow::Result<()>) -> bool {
     let deadline = sim.world().now_ms() + CATCH_UP_MS;
     while let Err(why) = sim.with(&mut check) {
@@ -135,7 +137,8 @@ impl World {
         }
     }
 
-    /// The timelines of this world that have a base, oldest first.
+    /// Returns the restorable range of each archive timeline that this simulation wrote and that has a base snapshot,
+    /// oldest first.
     pub(super) fn own_ranges(&mut self, archive: &Archive) -> Vec<Range> {
         let last_foreign = self.backup().seen.foreign.1;
         let timelines = archive.timelines().expect("this store never fails");
@@ -173,7 +176,8 @@ impl World {
         }
     }
 
-    /// Members report holes only if objects have vanished, and do if that has cost a revision within the retention.
+    /// Checks the members' reports of holes in the archive. Members must report a hole if a vanished object makes a
+    /// revision within the retention period unrestorable, and must report none if no needed object has vanished.
     fn check_reported(&mut self) -> anyhow::Result<()> {
         let figures = self.archive_figures();
         let limit_ms = self.retention_limit_ms();
@@ -338,7 +342,8 @@ impl World {
         }
     }
 
-    /// When a live member first had these keys.
+    /// Returns the time at which a running member first had the same revision and keys as the restored `state`. Fails
+    /// if no member of `cluster` ever had them.
     fn first_seen(&mut self, cluster: u64, state: &Replay<'_>) -> anyhow::Result<u64> {
         let revision = state.mark().revision;
         let mut sum = 0u32;

@@ -10,8 +10,9 @@ use crate::world::auto_join::tasks::Sim;
 use crate::world::auto_join::{NAMES, OPERATOR};
 
 const HOUR_MS: i64 = 3_600_000;
-/// For how long the uploader is slow, and the writes that the archive may lack then.
+/// How long the member that uploads to the archive is slowed down.
 const SLOW_MS: u64 = 40_000;
+/// The maximum age of a write that is still missing from the archive after `SLOW_MS` with a slow uploader.
 const LOSS_MAX_MS: u64 = 12_000;
 
 /// The unusual archive faults of a simulation. Only seeds 300 to 399, 700 to 799 and so on have
@@ -24,7 +25,7 @@ pub struct Mishaps {
     pub has_copy: bool,
     /// How far each machine's wall clock is ahead.
     pub offsets_ms: [i64; NAMES.len()],
-    /// Whether an object has vanished that a restore can need.
+    /// Whether a fault has deleted an archive object that a restore may need.
     pub has_lost: bool,
     slow: Option<Slow>,
 }
@@ -87,7 +88,7 @@ pub async fn jump_clocks(sim: Sim) {
     }
 }
 
-/// Removes a few objects behind the members' backs.
+/// Deletes random objects from the archive's store until the faults end, without telling the members.
 pub async fn lose_objects(sim: Sim) {
     while sim.world().backup().mishaps.has_losses {
         sim.delay(25_000).await;
@@ -98,7 +99,8 @@ pub async fn lose_objects(sim: Sim) {
     }
 }
 
-/// Makes the uploader of a whole cluster fall behind. Another member must take over.
+/// Slows down the member that uploads to the archive, and checks that the archive still keeps up with the writes. That
+/// requires another member to take over the uploads.
 pub async fn slow_down_uploader(sim: &Sim) {
     let Some(host) = sim.world().uploader() else { return };
     let client = sim.new_client();
@@ -125,7 +127,7 @@ pub async fn slow_down_uploader(sim: &Sim) {
 }
 
 impl World {
-    /// The uploader, if there is another member.
+    /// Returns the machine of the member that uploads to the archive, or `None` if fewer than two members run.
     fn uploader(&mut self) -> Option<usize> {
         let figures = self.archive_figures();
         let uploader =

@@ -144,7 +144,7 @@ impl World {
     fn archive_settings(&self, host: usize) -> Option<(u64, Settings)> {
         let backup = self.auto.backup.as_ref()?;
         let member = self.running(host)?;
-        // It fails only on a disk that is about to crash.
+        // Creating the directory fails only on a disk that is about to crash, so the error is ignored.
         let _ = self.members[host].disk.create_dir_all(WORK_DIR.as_ref());
         let settings = Settings {
             identity: Identity { member: member.id, cluster: member.cluster },
@@ -164,7 +164,9 @@ impl World {
         Some((self.members[host].epoch, settings))
     }
 
-    /// As `cluster init --from-archive --timeline`: a snapshot of the newest timeline of this world, if there is one.
+    /// Like `cluster init --from-archive --timeline`, restores the newest archive timeline of this simulation to a
+    /// snapshot file on `host`. Returns the path of the file, or `None` if there is no such timeline or lost objects
+    /// prevent the restore.
     pub fn restore_latest(&mut self, host: usize) -> Option<PathBuf> {
         let archive = self.auto.backup.as_ref()?.archive();
         let newest = self.own_ranges(&archive).pop()?.timeline.number;

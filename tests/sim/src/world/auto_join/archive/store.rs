@@ -16,7 +16,7 @@ use crate::world::auto_join::tasks::Sim;
 /// The objects and the faults.
 pub struct Bucket {
     pub objects: Objects,
-    /// Faults in a thousand requests.
+    /// The probability, per mille, that a request to the object store is hit by a fault.
     faults: u64,
     /// The mean time between two outages.
     uptime_ms: u64,
@@ -35,7 +35,7 @@ impl Bucket {
     }
 }
 
-/// Takes the store down at times, while there are faults.
+/// Makes the object store unavailable at random times, until the simulation's faults end.
 pub async fn outages(sim: Sim) {
     loop {
         let uptime_ms = sim.world().backup().bucket.uptime_ms;
@@ -172,7 +172,7 @@ impl Store for Faulty {
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {
-        // In two parts, so that one can fail without the other.
+        // Delete the objects in two requests, so that a fault can leave the deletion half done.
         names.chunks(names.len().div_ceil(2).max(1)).try_for_each(|names| {
             let names = names.to_vec();
             self.request(move |objects| objects.delete(&names))

@@ -20,7 +20,8 @@ use crate::world::World;
 pub struct Wrong {
     /// The member ID and timestamp of each wrong base snapshot.
     bases: BTreeSet<(u64, u64)>,
-    /// The timelines in which a wrong base may have had no earlier one to be compared with.
+    /// The numbers of the timelines that had no verified base snapshot when a wrong one was injected. A trial restore
+    /// may have had no correct snapshot to compare the wrong one with.
     unanchored: BTreeSet<u32>,
 }
 
@@ -37,7 +38,8 @@ impl Wrong {
         self.unanchored.contains(&timeline.number)
     }
 
-    /// Checks the findings of a timeline, and the base from which a restore has begun.
+    /// Checks the results of a timeline's trial restores: no wrong base snapshot is verified, and no correct one is
+    /// disputed. Also checks that `used`, the base snapshot from which a restore began, is not both wrong and suspect.
     pub fn check(&self, archive: &Archive, timeline: &Timeline, used: Base) -> anyhow::Result<()> {
         let findings = findings(archive, timeline);
         if self.is_unanchored(timeline) {
@@ -59,7 +61,8 @@ pub fn findings(archive: &Archive, timeline: &Timeline) -> Findings {
 }
 
 impl World {
-    /// The database for a base of this member. With the seeds that end in 50 to 99, it is wrong half of the time.
+    /// Returns the database that this member uploads as a base snapshot: `database` itself, or at random a copy with
+    /// wrong content. Only seeds that end in 50 to 99 get wrong copies.
     pub(super) fn maybe_wrong(&mut self, host: usize, member: u64, database: Snapshot) -> Snapshot {
         if self.options.seed % 100 < 50
             || self.backup().mishaps.any()
@@ -85,7 +88,8 @@ impl World {
     }
 }
 
-/// A copy with one more role. No client notices that, so a cluster that is restored from it passes the other checks.
+/// Returns a copy of `database` with one additional auth role. No client notices the role, so a cluster that is
+/// restored from the copy passes the other checks.
 fn with_role(database: &Snapshot, name: &str) -> io::Result<Snapshot> {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), "/db".as_ref());
     let mut piece = vec![0; 1 << 16];
