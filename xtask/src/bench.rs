@@ -14,7 +14,7 @@ const OFFICIAL: [(&str, &str, &str); 2] = [
 ];
 
 /// Runs the benchmark. Builds each program unless an option gives its path.
-pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
+pub fn run(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     let target = target_dir(root);
     let asks_only = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h" | "--list"));
     let loader = if args.iter().any(|arg| arg == "--quick") {
@@ -47,7 +47,7 @@ fn option(args: &mut Vec<String>, name: &str, path: &Path) {
 }
 
 /// One of etcd's programs, built from the version that the tests pin.
-fn official(root: &Path, target: &Path, program: &str, package: &str) -> Result<PathBuf, String> {
+fn official(root: &Path, target: &Path, program: &str, package: &str) -> anyhow::Result<PathBuf> {
     let path = target.join("interop").join("bin").join(program);
     let mut go = Command::new("go");
     go.args(["build", "-o"]).arg(&path).arg(package).current_dir(root.join("tests/interop"));

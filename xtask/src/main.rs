@@ -16,6 +16,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use anyhow::anyhow;
+
 const HELP: &str = "\
 cargo xtask CHORE
 
@@ -69,7 +71,7 @@ fn main() -> ExitCode {
             print!("{HELP}");
             Ok(())
         }
-        other => Err(format!("unknown chore `{other}`\n\n{HELP}")),
+        other => Err(anyhow!("unknown chore `{other}`\n\n{HELP}")),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -86,7 +88,7 @@ fn root() -> PathBuf {
 }
 
 /// The checks before a merge, the cheap ones first. `.ci/run` has more seeds.
-fn gate(root: &Path) -> Result<(), String> {
+fn gate(root: &Path) -> anyhow::Result<()> {
     lint(root)?;
     cargo(root, &["test", "--workspace"])?;
     cargo(root, &["test", "--workspace", "--test", "small", "--", "--ignored"])?;
@@ -94,7 +96,7 @@ fn gate(root: &Path) -> Result<(), String> {
     sim(root, ["--seeds", "100"].map(String::from).into_iter())
 }
 
-fn lint(root: &Path) -> Result<(), String> {
+fn lint(root: &Path) -> anyhow::Result<()> {
     cargo(root, &["fmt", "--all", "--check"])?;
     tidy::run(root)?;
     cargo(
@@ -114,7 +116,7 @@ fn lint(root: &Path) -> Result<(), String> {
 
 /// Regenerates code and documentation. With `ETCH_GENERATE` set, the tests that normally check
 /// these files write them.
-fn generate(root: &Path) -> Result<(), String> {
+fn generate(root: &Path) -> anyhow::Result<()> {
     for args in [
         ["-p", "etch-api", "--test", "generated"],
         ["-p", "etch-config", "--lib", "page"],
@@ -128,14 +130,14 @@ fn generate(root: &Path) -> Result<(), String> {
     }
     let alerts =
         (root.join("docs/monitoring/alerts.yaml"), root.join("packaging/chart/files/alerts.yaml"));
-    std::fs::copy(alerts.0, alerts.1).map(drop).map_err(|e| format!("the chart's alerts: {e}"))
+    std::fs::copy(alerts.0, alerts.1).map(drop).map_err(|e| anyhow!("the chart's alerts: {e}"))
 }
 
 /// Runs `cargo package`, with further arguments, on `etch-client`, `etch-server` and the crates that they use.
-fn crates(root: &Path) -> Result<(), String> {
+fn crates(root: &Path) -> anyhow::Result<()> {
     let metadata =
         dist::said(&mut cargo_command(root, &["metadata", "--no-deps", "--format-version=1"]))?;
-    let metadata: serde_json::Value = serde_json::from_str(&metadata).map_err(|e| e.to_string())?;
+    let metadata: serde_json::Value = serde_json::from_str(&metadata)?;
     let public =
         metadata["packages"].as_array().into_iter().flatten().filter(|p| p["publish"].is_null());
     let mut package = cargo_command(root, &["package", "--locked"]);
@@ -144,26 +146,26 @@ fn crates(root: &Path) -> Result<(), String> {
     finish(package, "cargo package")
 }
 
-fn smoke(root: &Path, program: Option<String>) -> Result<(), String> {
+fn smoke(root: &Path, program: Option<String>) -> anyhow::Result<()> {
     if let Some(path) = program {
-        return smoke::cluster(&std::fs::canonicalize(&path).map_err(|e| format!("{path}: {e}"))?);
+        return smoke::cluster(&std::fs::canonicalize(&path).map_err(|e| anyhow!("{path}: {e}"))?);
     }
     cargo(root, &["build", "--bin", "etch"])?;
     smoke::cluster(&target_dir(root).join("debug/etch"))
 }
 
 /// Runs the fuzz targets.
-fn fuzz(root: &Path, args: impl Iterator<Item = String>) -> Result<(), String> {
+fn fuzz(root: &Path, args: impl Iterator<Item = String>) -> anyhow::Result<()> {
     run(root, "etch-fuzz", args)
 }
 
 /// Runs the simulator.
-fn sim(root: &Path, args: impl Iterator<Item = String>) -> Result<(), String> {
+fn sim(root: &Path, args: impl Iterator<Item = String>) -> anyhow::Result<()> {
     run(root, "etch-sim", args)
 }
 
 /// Runs the torture tests. Without `--etch`, they use the debug build of the server.
-fn torture(root: &Path, mut args: Vec<String>) -> Result<(), String> {
+fn torture(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     let helps = args.iter().any(|arg| arg == "--help" || arg == "-h");
     if !helps && !args.iter().any(|arg| arg == "--etch") {
         args.extend(["--etch".into(), program(root, "etch")?.display().to_string()]);
@@ -171,7 +173,7 @@ fn torture(root: &Path, mut args: Vec<String>) -> Result<(), String> {
     run(root, "etch-torture", args.into_iter())
 }
 
-fn run(root: &Path, name: &str, args: impl Iterator<Item = String>) -> Result<(), String> {
+fn run(root: &Path, name: &str, args: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let mut command = Command::new(program(root, name)?);
     command.args(args).current_dir(root);
     finish(command, name)
@@ -179,7 +181,7 @@ fn run(root: &Path, name: &str, args: impl Iterator<Item = String>) -> Result<()
 
 /// Builds the whole workspace and returns the path of the binary `name`. Building one package alone
 /// would recompile shared dependencies with other features than the tests use.
-fn program(root: &Path, name: &str) -> Result<PathBuf, String> {
+fn program(root: &Path, name: &str) -> anyhow::Result<PathBuf> {
     cargo(root, BUILD)?;
     Ok(target_dir(root).join("debug").join(name))
 }
@@ -189,7 +191,7 @@ fn target_dir(root: &Path) -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }
 
-fn cargo(root: &Path, args: &[&str]) -> Result<(), String> {
+fn cargo(root: &Path, args: &[&str]) -> anyhow::Result<()> {
     finish(cargo_command(root, args), &format!("cargo {}", args.join(" ")))
 }
 
@@ -199,8 +201,8 @@ fn cargo_command(root: &Path, args: &[&str]) -> Command {
     command
 }
 
-fn finish(mut command: Command, name: &str) -> Result<(), String> {
+fn finish(mut command: Command, name: &str) -> anyhow::Result<()> {
     println!("xtask: {name}");
-    let status = command.status().map_err(|e| format!("{name} did not start: {e}"))?;
-    if status.success() { Ok(()) } else { Err(format!("{name} failed")) }
+    let status = command.status().map_err(|e| anyhow!("{name} did not start: {e}"))?;
+    if status.success() { Ok(()) } else { Err(anyhow!("{name} failed")) }
 }

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use anyhow::{anyhow, bail};
 use serde_json::Value;
 
 /// The simulator's program for mutants.
@@ -12,7 +13,7 @@ const PROGRAM: &str = "etch-mutants";
 
 /// Runs `etch-mutants` with `args`. Without arguments, also checks the mutants that tests must
 /// catch.
-pub fn run(root: &Path, args: Vec<String>) -> Result<(), String> {
+pub fn run(root: &Path, args: Vec<String>) -> anyhow::Result<()> {
     let runs_tests = args.is_empty();
     let worlds = super::run(root, PROGRAM, args.into_iter());
     if !runs_tests {
@@ -23,13 +24,13 @@ pub fn run(root: &Path, args: Vec<String>) -> Result<(), String> {
 }
 
 /// Checks that the tests of each remaining mutant pass without it and fail with it.
-fn tests(root: &Path) -> Result<(), String> {
+fn tests(root: &Path) -> anyhow::Result<()> {
     let program = super::program(root, PROGRAM)?;
     let output = Command::new(program).arg("--tests").output();
-    let output = output.map_err(|e| format!("{PROGRAM}: {e}"))?;
+    let output = output.map_err(|e| anyhow!("{PROGRAM}: {e}"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        return Err(format!("{PROGRAM} --tests failed"));
+        bail!("{PROGRAM} --tests failed");
     }
     let executables = executables(root)?;
     let mut missed = Vec::new();
@@ -40,7 +41,7 @@ fn tests(root: &Path) -> Result<(), String> {
         let matching = matching(&executables, package, filter)?;
         if !sound.contains(&(package, filter)) {
             if !pass(&matching, filter, None)? {
-                return Err(format!("{package}: {filter} fails without any bug put back"));
+                bail!("{package}: {filter} fails without any bug put back");
             }
             sound.push((package, filter));
         }
@@ -53,7 +54,7 @@ fn tests(root: &Path) -> Result<(), String> {
             missed.push(bug);
         }
     }
-    if missed.is_empty() { Ok(()) } else { Err(format!("no test sees {}", missed.join(", "))) }
+    if missed.is_empty() { Ok(()) } else { Err(anyhow!("no test sees {}", missed.join(", "))) }
 }
 
 /// A test executable of the workspace.
@@ -87,24 +88,24 @@ impl Executable {
         })
     }
 
-    fn run(&self, args: &[&str], bug: Option<&str>) -> Result<Output, String> {
+    fn run(&self, args: &[&str], bug: Option<&str>) -> anyhow::Result<Output> {
         let mut command = Command::new(&self.path);
         command.args(args).current_dir(&self.directory);
         match bug {
             Some(bug) => command.env("ETCH_MUTANT", bug),
             None => command.env_remove("ETCH_MUTANT"),
         };
-        command.output().map_err(|e| format!("{}: {e}", self.path.display()))
+        command.output().map_err(|e| anyhow!("{}: {e}", self.path.display()))
     }
 }
 
 /// Builds the workspace and returns its test executables.
-fn executables(root: &Path) -> Result<Vec<Executable>, String> {
+fn executables(root: &Path) -> anyhow::Result<Vec<Executable>> {
     let mut build = super::cargo_command(root, super::BUILD);
     build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
-    let output = build.output().map_err(|e| format!("cargo: {e}"))?;
+    let output = build.output().map_err(|e| anyhow!("cargo: {e}"))?;
     if !output.status.success() {
-        return Err("the workspace does not build".into());
+        bail!("the workspace does not build");
     }
     Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(Executable::parse).collect())
 }
@@ -114,7 +115,7 @@ fn matching<'a>(
     all: &'a [Executable],
     package: &str,
     filter: &str,
-) -> Result<Vec<&'a Executable>, String> {
+) -> anyhow::Result<Vec<&'a Executable>> {
     let mut found = Vec::new();
     for executable in all.iter().filter(|executable| executable.package == package) {
         let list = executable.run(&["--list", filter], None)?.stdout;
@@ -123,13 +124,13 @@ fn matching<'a>(
         }
     }
     if found.is_empty() {
-        return Err(format!("{package}: no test matches `{filter}`"));
+        bail!("{package}: no test matches `{filter}`");
     }
     Ok(found)
 }
 
 /// Whether the tests pass, with this mutant or with none.
-fn pass(executables: &[&Executable], filter: &str, bug: Option<&str>) -> Result<bool, String> {
+fn pass(executables: &[&Executable], filter: &str, bug: Option<&str>) -> anyhow::Result<bool> {
     for executable in executables {
         if !executable.run(&[filter, "--include-ignored"], bug)?.status.success() {
             return Ok(false);
@@ -167,8 +168,9 @@ mod tests {
     fn a_filter_that_matches_no_test_is_an_error() {
         let path = std::env::current_exe().unwrap();
         let all = [Executable { package: "xtask".into(), directory: ".".into(), path }];
-        assert_eq!(matching(&all, "xtask", "a_filter_that_matches"), Ok(vec![&all[0]]));
-        assert_eq!(matching(&all, "xtask", "i0_"), Err("xtask: no test matches `i0_`".into()));
+        assert_eq!(matching(&all, "xtask", "a_filter_that_matches").unwrap(), [&all[0]]);
+        let error = matching(&all, "xtask", "i0_").unwrap_err();
+        assert_eq!(error.to_string(), "xtask: no test matches `i0_`");
         assert!(matching(&all, "etch-sim", "a_filter_that_matches").is_err());
     }
 }

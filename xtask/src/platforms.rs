@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::{anyhow, bail};
+
 use crate::{cargo_command, dist, finish, smoke, target_dir};
 
 const HELP: &str = "\
@@ -23,7 +25,7 @@ x86_64-pc-windows-msvc.
 const ARM64: &str = "aarch64-unknown-linux-gnu";
 
 /// Checks the platforms that the arguments name.
-pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
+pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let all = ["windows", "macos", "arm64"].map(String::from);
     for platform in if args.is_empty() { &all[..] } else { args } {
         match platform.as_str() {
@@ -31,7 +33,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
             "macos" => type_check(root, "aarch64-apple-darwin", "etch")?,
             "windows" => type_check(root, "x86_64-pc-windows-msvc", "etch-client")?,
             "--help" | "-h" => print!("{HELP}"),
-            other => return Err(format!("unknown platform `{other}`\n\n{HELP}")),
+            other => bail!("unknown platform `{other}`\n\n{HELP}"),
         }
     }
     Ok(())
@@ -39,7 +41,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
 
 /// Compiles the Rust code of a package and its dependencies, without linking. Their C code would need the system's SDK,
 /// so the C compiler is one that writes empty files.
-fn type_check(root: &Path, target: &str, package: &str) -> Result<(), String> {
+fn type_check(root: &Path, target: &str, package: &str) -> anyhow::Result<()> {
     let stub = target_dir(root).join(target).join("cc");
     script(&stub, include_str!("platforms/cc.sh"))?;
     let mut check = cargo_command(root, &["clippy", "--target", target, "--package", package]);
@@ -51,7 +53,7 @@ fn type_check(root: &Path, target: &str, package: &str) -> Result<(), String> {
     finish(check, &format!("cargo clippy --target {target}"))
 }
 
-fn arm64(root: &Path) -> Result<(), String> {
+fn arm64(root: &Path) -> anyhow::Result<()> {
     let program = dist::build_for(root, ARM64, "try")?;
     let mut test = cargo_command(root, &["test", "--profile", "try", "--target", ARM64]);
     test.args(["--package", "etch-disk"])
@@ -77,11 +79,11 @@ fn arm64(root: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn script(path: &Path, text: &str) -> Result<(), String> {
+fn script(path: &Path, text: &str) -> anyhow::Result<()> {
     let write = || {
         fs::create_dir_all(path.parent().unwrap_or(path))?;
         fs::write(path, text)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o755))
     };
-    write().map_err(|e| format!("{}: {e}", path.display()))
+    write().map_err(|e| anyhow!("{}: {e}", path.display()))
 }

@@ -6,6 +6,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command};
 
+use anyhow::anyhow;
+
 use crate::dist::said;
 
 /// A process that is killed on drop.
@@ -20,17 +22,17 @@ impl Drop for Member {
 
 /// Founds a cluster, writes to it, kills all members and wipes one. The wiped member must repair
 /// itself, and have the key.
-pub fn cluster(etch: &Path) -> Result<(), String> {
+pub fn cluster(etch: &Path) -> anyhow::Result<()> {
     println!("xtask: a cluster of three with {}", etch.display());
-    let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+    let dir = tempfile::tempdir()?;
     steps(etch, dir.path()).map_err(|why| {
         let log = |n| fs::read_to_string(dir.path().join(format!("m{n}.log"))).unwrap_or_default();
-        format!("{}{why}", (0..3).map(log).collect::<String>())
+        anyhow!("{}{why}", (0..3).map(log).collect::<String>())
     })
 }
 
-fn steps(etch: &Path, dir: &Path) -> Result<(), String> {
-    let urls = free_urls(6).map_err(|e| e.to_string())?;
+fn steps(etch: &Path, dir: &Path) -> anyhow::Result<()> {
+    let urls = free_urls(6)?;
     let (clients, peers) = urls.split_at(3);
     let list: Vec<String> =
         peers.iter().enumerate().map(|(n, url)| format!("m{n}={url}")).collect();
@@ -44,7 +46,7 @@ fn steps(etch: &Path, dir: &Path) -> Result<(), String> {
             .spawn()
             .map(Member)
     };
-    let start_all = || (0..3).map(start).collect::<Result<Vec<_>, _>>().map_err(|e| e.to_string());
+    let start_all = || (0..3).map(start).collect::<Result<Vec<_>, _>>();
     let ctl = |n: usize, words: &[&str]| {
         let flags = ["ctl", "--command-timeout=60s", "--endpoints", &clients[n]];
         said(Command::new(etch).args(flags).args(words))
@@ -54,12 +56,12 @@ fn steps(etch: &Path, dir: &Path) -> Result<(), String> {
     ctl(0, &["cluster", "init", "--wait-timeout=3m", "--peer-url", &peers[0]])?;
     ctl(1, &["put", "greeting", "hello"])?;
     drop(members);
-    fs::remove_dir_all(dir.join("m2.etcd")).map_err(|e| e.to_string())?;
+    fs::remove_dir_all(dir.join("m2.etcd"))?;
     let _members = start_all()?;
     ctl(2, &["endpoint", "health", "--wait", "--wait-timeout=3m"])?;
     match ctl(2, &["get", "greeting", "--print-value-only"])?.trim() {
         "hello" => Ok(()),
-        other => Err(format!("the repaired member has {other:?}, not \"hello\"")),
+        other => Err(anyhow!("the repaired member has {other:?}, not \"hello\"")),
     }
 }
 

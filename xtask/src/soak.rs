@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
+
 use crate::{BUILD, cargo, target_dir};
 
 const HELP: &str = "\
@@ -33,35 +35,35 @@ const BATCHES: &[(&str, &str)] = &[
 ];
 
 /// Runs batches until the time is over.
-pub fn run(root: &Path, mut args: impl Iterator<Item = String>) -> Result<(), String> {
+pub fn run(root: &Path, mut args: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let target = target_dir(root);
     let mut minutes = 60_u32;
     let mut etch = target.join("debug/etch").display().to_string();
     while let Some(arg) = args.next() {
         match (arg.as_str(), args.next()) {
             ("--minutes", Some(n)) => {
-                minutes = n.parse().map_err(|e| format!("--minutes {n}: {e}"))?
+                minutes = n.parse().map_err(|e| anyhow!("--minutes {n}: {e}"))?
             }
             ("--etch", Some(path)) => {
-                let found = fs::canonicalize(&path).map_err(|e| format!("--etch {path}: {e}"))?;
+                let found = fs::canonicalize(&path).map_err(|e| anyhow!("--etch {path}: {e}"))?;
                 etch = found.display().to_string();
             }
             ("--help" | "-h", _) => {
                 print!("{HELP}");
                 return Ok(());
             }
-            _ => return Err(format!("`{arg}` is unknown or lacks its value\n\n{HELP}")),
+            _ => bail!("`{arg}` is unknown or lacks its value\n\n{HELP}"),
         }
     }
     cargo(root, BUILD)?;
     soak(&target, &etch, Duration::from_secs(60) * minutes)
 }
 
-fn soak(target: &Path, etch: &str, time: Duration) -> Result<(), String> {
+fn soak(target: &Path, etch: &str, time: Duration) -> anyhow::Result<()> {
     let began = Instant::now();
     let random = RandomState::new();
     let logs = target.join("soak");
-    fs::create_dir_all(&logs).map_err(|e| format!("{}: {e}", logs.display()))?;
+    fs::create_dir_all(&logs).map_err(|e| anyhow!("{}: {e}", logs.display()))?;
     let mut count = 0;
     let mut failures = Vec::new();
     while count < BATCHES.len() || began.elapsed() < time {
@@ -78,7 +80,7 @@ fn soak(target: &Path, etch: &str, time: Duration) -> Result<(), String> {
         println!("{:5} s  {replay}", began.elapsed().as_secs());
         let log = logs.join(format!("{chore}-{seed}.log"));
         let program = target.join(format!("debug/etch-{chore}"));
-        if !passes(&program, &args, &log).map_err(|e| format!("{replay}: {e}"))? {
+        if !passes(&program, &args, &log).map_err(|e| anyhow!("{replay}: {e}"))? {
             println!("         FAILED: see {}", log.display());
             failures.push(format!("  {replay}  # {}", log.display()));
         }
@@ -87,7 +89,7 @@ fn soak(target: &Path, etch: &str, time: Duration) -> Result<(), String> {
     if failures.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "to replay the failures (each log names the seed or input):\n{}",
         failures.join("\n")
     ))
@@ -117,7 +119,7 @@ mod tests {
             std::os::unix::fs::symlink(format!("/usr/bin/{program}"), link).unwrap();
         }
         let [first, second] =
-            [(); 2].map(|()| soak(target.path(), "etch", Duration::ZERO).unwrap_err());
+            [(); 2].map(|()| soak(target.path(), "etch", Duration::ZERO).unwrap_err().to_string());
         assert!(first.contains("cargo xtask fuzz --seconds 1 --seed "), "{first}");
         assert_ne!(first, second);
         assert_eq!(fs::read_dir(target.path().join("soak")).unwrap().count(), 2);

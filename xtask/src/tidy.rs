@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
+
 /// The maximum number of lines in a source file.
 const LINES_MAX: usize = 700;
 
@@ -173,21 +175,21 @@ const INVARIANTS: &str = "docs/internals/invariants.md";
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];
 
 /// Runs every rule and reports all that they find.
-pub fn run(root: &Path) -> Result<(), String> {
+pub fn run(root: &Path) -> anyhow::Result<()> {
     let mut found = Vec::new();
     let mut files = Vec::new();
     for dir in ["crates", "tests", "xtask"] {
         sources(&root.join(dir), &mut files)?;
     }
     for file in &files {
-        let text = fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?;
+        let text = fs::read_to_string(file).map_err(|e| anyhow!("{}: {e}", file.display()))?;
         let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
         check_file(&name, &text, &mut found);
         crate::layers::check(&name, &text, &mut found);
     }
     for name in CORE {
         let read = |file| {
-            fs::read_to_string(root.join(name).join(file)).map_err(|e| format!("{name}: {e}"))
+            fs::read_to_string(root.join(name).join(file)).map_err(|e| anyhow!("{name}: {e}"))
         };
         check_core(name, &read("src/lib.rs")?, &read("Cargo.toml")?, &mut found);
     }
@@ -199,7 +201,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         println!("tidy: {} files, all in order", files.len());
         return Ok(());
     }
-    Err(format!("tidy:\n  {}", found.join("\n  ")))
+    Err(anyhow!("tidy:\n  {}", found.join("\n  ")))
 }
 
 fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
@@ -263,8 +265,8 @@ fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
 }
 
 /// Each crate that the workspace depends on has its reason in [`DECISIONS`].
-fn check_dependencies(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
-    let read = |name: &str| fs::read_to_string(root.join(name)).map_err(|e| format!("{name}: {e}"));
+fn check_dependencies(root: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
+    let read = |name: &str| fs::read_to_string(root.join(name)).map_err(|e| anyhow!("{name}: {e}"));
     let manifest = read("Cargo.toml")?;
     let page = read(DECISIONS)?;
     let section = manifest.split("[workspace.dependencies]").nth(1).unwrap_or_default();
@@ -281,14 +283,14 @@ fn check_dependencies(root: &Path, found: &mut Vec<String>) -> Result<(), String
 
 /// Checks that the etcd version is written only in [`RELEASE`], so that an update cannot leave
 /// clients seeing two versions.
-fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> Result<(), String> {
+fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> anyhow::Result<()> {
     let read =
-        |path: &Path| fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()));
+        |path: &Path| fs::read_to_string(path).map_err(|e| anyhow!("{}: {e}", path.display()));
     let home = root.join(RELEASE);
     let text = read(&home)?;
     let release =
         text.split("const ETCD_VERSION: &str = \"").nth(1).and_then(|t| t.split('"').next());
-    let release = release.ok_or_else(|| format!("{RELEASE}: no ETCD_VERSION"))?;
+    let release = release.ok_or_else(|| anyhow!("{RELEASE}: no ETCD_VERSION"))?;
     for file in files.iter().filter(|file| **file != home && file.starts_with(root.join("crates")))
     {
         let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
@@ -319,7 +321,7 @@ fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
 }
 
 /// Checks that each `Cargo.toml` depends only on the workspace crates that [`ARROWS`] allows.
-fn check_arrows(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+fn check_arrows(root: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
     for entry in [list(&root.join("crates"))?, list(&root.join("tests"))?].concat() {
         let manifest = entry.join("Cargo.toml");
         let Ok(text) = fs::read_to_string(&manifest) else { continue };
@@ -341,9 +343,9 @@ fn check_arrows(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
 }
 
 /// Every number in [`INVARIANTS`] is cited by code, and code cites no number that is not there.
-fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> Result<(), String> {
+fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> anyhow::Result<()> {
     let page =
-        fs::read_to_string(root.join(INVARIANTS)).map_err(|e| format!("{INVARIANTS}: {e}"))?;
+        fs::read_to_string(root.join(INVARIANTS)).map_err(|e| anyhow!("{INVARIANTS}: {e}"))?;
     let listed: Vec<&str> = page
         .lines()
         .filter_map(|l| l.strip_prefix("## I"))
@@ -351,7 +353,7 @@ fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> 
         .collect();
     let mut cited = Vec::new();
     for file in files.iter().filter(|f| !f.ends_with("tidy.rs")) {
-        let text = fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?;
+        let text = fs::read_to_string(file).map_err(|e| anyhow!("{}: {e}", file.display()))?;
         for part in text.split("invariant I").skip(1) {
             cited.push(part.chars().take_while(char::is_ascii_digit).collect::<String>());
         }
@@ -367,7 +369,7 @@ fn check_invariants(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> 
     Ok(())
 }
 
-fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> Result<(), String> {
+fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     for path in list(dir)? {
         if path.is_dir() {
             // Skip generated code, build output and third-party files.
@@ -381,8 +383,8 @@ fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> Result<(), String> {
     Ok(())
 }
 
-fn list(dir: &Path) -> Result<Vec<PathBuf>, String> {
-    let entries = fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+fn list(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
     let mut out: Vec<PathBuf> = entries.flatten().map(|e| e.path()).collect();
     out.sort();
     Ok(out)

@@ -7,6 +7,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
+
 use crate::closed::{self, Lane, Requests, Until};
 use crate::engine::Engine;
 use crate::loads::{PUT, Scale, TXN, open, unary};
@@ -80,13 +82,13 @@ fn puts(
     scale: &Scale,
     store: Store,
     rate: Option<f64>,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     // This listener never accepts, which simulates a hanging object store.
-    let hanging = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
+    let hanging = TcpListener::bind("127.0.0.1:0")?;
     if server.is_etch() && !matches!(store, Store::None) {
         let mut variables = variables(server)?;
         if let Store::Hanging = store {
-            let endpoint = format!("http://{}", hanging.local_addr().map_err(|e| e.to_string())?);
+            let endpoint = format!("http://{}", hanging.local_addr()?);
             variables.extend([
                 ("ETCD_ARCHIVE_URL", "s3://bucket".into()),
                 ("AWS_ENDPOINT_URL", endpoint),
@@ -104,11 +106,11 @@ fn puts(
 }
 
 /// Makes the directory and the key file of an archive, and returns the variables that name them.
-fn variables(server: &Server) -> Result<Vec<(&'static str, String)>, String> {
-    let dir = std::path::absolute(server.dir()).map_err(|e| e.to_string())?;
+fn variables(server: &Server) -> anyhow::Result<Vec<(&'static str, String)>> {
+    let dir = std::path::absolute(server.dir())?;
     let archive = dir.join("archive");
     let key = dir.join("archive.key");
-    fs::create_dir(&archive).and_then(|()| fs::write(&key, KEY)).map_err(|e| e.to_string())?;
+    fs::create_dir(&archive).and_then(|()| fs::write(&key, KEY))?;
     Ok(vec![
         ("ETCD_ARCHIVE_URL", format!("file://{}", archive.display())),
         ("ETCD_ARCHIVE_KEY_FILE", key.display().to_string()),
@@ -117,7 +119,7 @@ fn variables(server: &Server) -> Result<Vec<(&'static str, String)>, String> {
     ])
 }
 
-fn restore(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn restore(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     let measures = [Measure::Restore, Measure::Anonymous, Measure::MemberAnonymous];
     if !server.is_etch() {
         return Ok(measures.map(|measure| (measure, f64::NAN)).into());
@@ -145,11 +147,10 @@ fn restore(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
         .args(["archive", "restore", "latest", "--output"])
         .arg(server.dir().join("restored.db"));
     let began = Instant::now();
-    let mut child =
-        command.envs(variables).stdout(Stdio::null()).spawn().map_err(|e| e.to_string())?;
+    let mut child = command.envs(variables).stdout(Stdio::null()).spawn()?;
     let memory = Memory::watch(child.id());
-    if !child.wait().map_err(|e| e.to_string())?.success() {
-        return Err("the restore has failed".into());
+    if !child.wait()?.success() {
+        bail!("the restore has failed");
     }
     let figures = [
         began.elapsed().as_secs_f64(),
@@ -163,11 +164,11 @@ fn await_metric(
     server: &Server,
     name: &str,
     is_reached: impl Fn(f64) -> bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + UPLOAD_TIMEOUT;
     while !crate::usage::metrics(server.addr(), [name]).is_ok_and(|[value]| is_reached(value)) {
         if Instant::now() > deadline {
-            return Err(format!("{name} does not advance"));
+            bail!("{name} does not advance");
         }
         thread::sleep(POLL_INTERVAL);
     }

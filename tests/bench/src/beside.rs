@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 
 use crate::call;
@@ -28,7 +29,7 @@ const VALUE: usize = 10 << 10;
 /// Keys of the small requests.
 const KEYS: u64 = 1_000;
 
-fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     loads::fill(server, scale.keys, VALUE)?;
     small(server, scale.time / 2)?;
     let mut rests = vec![small(server, scale.time)?];
@@ -49,7 +50,7 @@ fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 }
 
 /// The 99th percentiles of gets and puts at a fixed rate, microseconds.
-fn small(server: &Server, time: Duration) -> Result<[f64; 2], String> {
+fn small(server: &Server, time: Duration) -> anyhow::Result<[f64; 2]> {
     let load = |path, requests: fn() -> closed::Requests, rate| {
         let addr = server.addr();
         move || {
@@ -62,13 +63,13 @@ fn small(server: &Server, time: Duration) -> Result<[f64; 2], String> {
     thread::scope(|scope| {
         let puts = scope.spawn(puts);
         let gets = gets()?;
-        Ok([gets, puts.join().map_err(|_| "the puts have panicked")??])
+        Ok([gets, puts.join().map_err(|_| anyhow!("the puts have panicked"))??])
     })
 }
 
 /// Runs `small` while another client lists the large values in a loop. Also returns the bytes
 /// listed.
-fn beside(server: &Server, scale: &Scale) -> Result<([f64; 2], u64), String> {
+fn beside(server: &Server, scale: &Scale) -> anyhow::Result<([f64; 2], u64)> {
     let ended = AtomicBool::new(false);
     let listed = AtomicU64::new(0);
     let request = pb::RangeRequest {
@@ -81,12 +82,12 @@ fn beside(server: &Server, scale: &Scale) -> Result<([f64; 2], u64), String> {
             while !ended.load(Ordering::Relaxed) {
                 call::drain(server.addr(), RANGE, &request, &listed)?;
             }
-            Ok::<(), String>(())
+            anyhow::Ok(())
         });
         let measured = small(server, scale.time);
         let listed = listed.load(Ordering::Relaxed);
         ended.store(true, Ordering::Relaxed);
-        lists.join().map_err(|_| "the lists have panicked")??;
+        lists.join().map_err(|_| anyhow!("the lists have panicked"))??;
         Ok((measured?, listed))
     })
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use prost::Message;
 
 use crate::engine::{Driver, Engine};
@@ -17,11 +18,11 @@ pub fn unary<Answer: Message + Default>(
     to: SocketAddr,
     path: &'static str,
     request: &impl Message,
-) -> Result<Answer, String> {
+) -> anyhow::Result<Answer> {
     let mut call = Call::new(path, request);
     Engine::connect(to, 1)?.run(&mut call, LIMIT)?;
-    let message = call.kept.get(5..).ok_or_else(|| format!("{path} was refused"))?;
-    Answer::decode(message).map_err(|e| format!("{path}: {e}"))
+    let message = call.kept.get(5..).ok_or_else(|| anyhow!("{path} was refused"))?;
+    Answer::decode(message).map_err(|e| anyhow!("{path}: {e}"))
 }
 
 /// Makes a call and discards the response, adding its bytes to `taken` as they arrive.
@@ -30,10 +31,10 @@ pub fn drain(
     path: &'static str,
     request: &impl Message,
     taken: &AtomicU64,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut call = Call { taken: Some(taken), ..Call::new(path, request) };
     Engine::connect(to, 1)?.run(&mut call, LIMIT)?;
-    if call.is_refused { Err(format!("{path} was refused")) } else { Ok(()) }
+    if call.is_refused { Err(anyhow!("{path} was refused")) } else { Ok(()) }
 }
 
 struct Call<'t> {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use etch_api::pb::etcdserverpb as pb;
 
 use crate::call;
@@ -24,7 +25,7 @@ const PIECE: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Fills three members, and adds a fourth during 1,000 puts a second.
-pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     server.begin(3)?;
     loads::fill(server, scale.backlog, 1024)?;
     thread::sleep(scale.after_backlog);
@@ -48,9 +49,9 @@ pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     let (level, took) = thread::scope(|scope| {
         let watching = scope.spawn(|| (wait_until_level(joiner, leader, LIMIT), began.elapsed()));
         while !watching.is_finished() {
-            meanwhile.latency.add(puts(PIECE)?.latency).map_err(|e| e.to_string())?;
+            meanwhile.latency.add(puts(PIECE)?.latency)?;
         }
-        watching.join().map_err(|_| "who watched the new member has panicked".to_owned())
+        watching.join().map_err(|_| anyhow!("who watched the new member has panicked"))
     })?;
     let seen = Seen { rests, meanwhile: meanwhile.percentile(99.0), took, level: level?, refused };
     seen.sample(server.is_etch())
@@ -72,14 +73,14 @@ struct Seen {
 impl Seen {
     /// Under this load etcd sometimes refuses puts, or its new member never catches up. Its figures are then better than
     /// the truth, which can only make etch's ratios worse, so they count. From etch either is a failure.
-    fn sample(mut self, is_etch: bool) -> Result<Sample, String> {
+    fn sample(mut self, is_etch: bool) -> anyhow::Result<Sample> {
         let faults = [
             (!self.level).then(|| format!("the new member has not caught up in {:.0?}", self.took)),
             (self.refused > 0).then(|| format!("{} puts were refused", self.refused)),
         ];
         for fault in faults.into_iter().flatten() {
             if is_etch {
-                return Err(fault);
+                bail!(fault);
             }
             eprintln!("bench: etcd: {fault}; its figures count all the same");
         }
@@ -95,7 +96,7 @@ pub fn wait_until_level(
     member: SocketAddr,
     leader: SocketAddr,
     timeout: Duration,
-) -> Result<bool, String> {
+) -> anyhow::Result<bool> {
     /// The poll interval. Each poll opens two connections, so frequent polls would add load that
     /// the baseline lacks.
     const EVERY: Duration = Duration::from_millis(100);
@@ -133,9 +134,9 @@ mod tests {
 
     #[test]
     fn only_etcd_may_refuse_puts_or_stay_behind() {
-        assert_eq!(seen(true, 64).sample(true).err().unwrap(), "64 puts were refused");
-        let behind = seen(false, 0).sample(true).err().unwrap();
+        assert_eq!(seen(true, 64).sample(true).err().unwrap().to_string(), "64 puts were refused");
+        let behind = seen(false, 0).sample(true).err().unwrap().to_string();
         assert_eq!(behind, "the new member has not caught up in 120s");
-        assert!(seen(false, 64).sample(false) == seen(true, 0).sample(false));
+        assert!(seen(false, 64).sample(false).unwrap() == seen(true, 0).sample(false).unwrap());
     }
 }

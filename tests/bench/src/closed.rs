@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use hdrhistogram::Histogram;
 
 use crate::engine::{Driver, Engine};
@@ -77,7 +78,7 @@ pub enum Until {
 
 /// Runs lanes side by side, each in a closed loop. Fails if a call was refused: a load that is not served
 /// measures nothing.
-pub fn run(engine: &mut Engine, lanes: Vec<Lane>, until: Until) -> Result<Vec<Outcome>, String> {
+pub fn run(engine: &mut Engine, lanes: Vec<Lane>, until: Until) -> anyhow::Result<Vec<Outcome>> {
     let start = Instant::now();
     let mut lane_of = Vec::new();
     for (at, lane) in lanes.iter().enumerate() {
@@ -104,10 +105,10 @@ pub fn run(engine: &mut Engine, lanes: Vec<Lane>, until: Until) -> Result<Vec<Ou
     checked(driver.outcomes)
 }
 
-fn checked(outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, String> {
+fn checked(outcomes: Vec<Outcome>) -> anyhow::Result<Vec<Outcome>> {
     for one in &outcomes {
         if one.refused > 0 || one.calls == 0 {
-            return Err(format!("{} calls answered, {} refused", one.calls, one.refused));
+            bail!("{} calls answered, {} refused", one.calls, one.refused);
         }
     }
     Ok(outcomes)
@@ -205,7 +206,7 @@ pub fn run_open(
     requests: Requests,
     rate: f64,
     time: Duration,
-) -> Result<Outcome, String> {
+) -> anyhow::Result<Outcome> {
     let outcome = offer(engine, path, requests, rate, time)?;
     checked(vec![outcome]).map(|mut all| all.remove(0))
 }
@@ -217,7 +218,7 @@ pub fn offer(
     requests: Requests,
     rate: f64,
     time: Duration,
-) -> Result<Outcome, String> {
+) -> anyhow::Result<Outcome> {
     offer_paced(engine, path, requests, Pace { rate, burst: 1, time }, &AtomicBool::new(false))
 }
 
@@ -240,7 +241,7 @@ pub fn offer_paced(
     requests: Requests,
     Pace { rate, burst, time }: Pace,
     stop: &AtomicBool,
-) -> Result<Outcome, String> {
+) -> anyhow::Result<Outcome> {
     let start = Instant::now();
     let mut driver = Open {
         burst,

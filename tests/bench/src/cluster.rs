@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
+
 use crate::catch_up;
 use crate::closed::{self, Outcome};
 use crate::engine::Engine;
@@ -132,7 +134,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-fn leader_killed(server: &mut Server, _scale: &Scale) -> Result<Sample, String> {
+fn leader_killed(server: &mut Server, _scale: &Scale) -> anyhow::Result<Sample> {
     server.begin(3)?;
     let mut engine = Engine::connect_all(&server.addrs()[1..], 2)?;
     let requests = requests::puts(1_000, 256, 3);
@@ -140,7 +142,7 @@ fn leader_killed(server: &mut Server, _scale: &Scale) -> Result<Sample, String> 
     Ok(vec![(Pause, pause.as_secs_f64() * 1e3)])
 }
 
-fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn kubernetes(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     /// The number of watch connections, one per Kubernetes API server.
     const WATCHING: usize = 3;
     server.begin(3)?;
@@ -161,7 +163,7 @@ const PIECE: Duration = Duration::from_millis(200);
 /// Interleaves a load over three clusters: healthy, with a slow follower, and with a slow leader.
 /// On a shared machine the p99 can double between consecutive loads, which would hide a difference
 /// of 20%.
-fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn slow_disk(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     server.begin(3)?;
     let flush = Flushes::measure(server.dir())?.median();
     let disk = SlowDisk::new(server.dir(), flush * 19)?;
@@ -179,17 +181,17 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
         for (engine, total) in engines.iter_mut().zip(&mut totals) {
             let requests = requests::puts(100_000, 256, turn + 1);
             let piece = closed::run_open(engine, PUT, requests, 1_000.0, PIECE)?;
-            total.latency.add(piece.latency).map_err(|e| e.to_string())?;
+            total.latency.add(piece.latency)?;
         }
     }
     if !follower.asks_leader()? || !leader.asks_leader()? {
-        return Err("a leader has changed, so the slow member may have had another role".to_owned());
+        bail!("a leader has changed, so the slow member may have had another role");
     }
     let [healthy, follower, leader] = totals.map(|total| total.percentile(99.0));
     Ok(vec![(P99, healthy), (SlowFollower, follower / healthy), (SlowLeader, leader / healthy)])
 }
 
-fn memory(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn memory(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     server.begin(3)?;
     loads::fill(server, scale.many_keys, 32)?;
     let filled = server.peak_of_asked();

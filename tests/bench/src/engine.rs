@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::fd::OwnedFd;
@@ -33,20 +34,20 @@ pub struct Engine {
 
 impl Engine {
     /// Opens the connections.
-    pub fn connect(to: SocketAddr, connections: usize) -> Result<Engine, String> {
+    pub fn connect(to: SocketAddr, connections: usize) -> anyhow::Result<Engine> {
         Engine::connect_all(&[to], connections)
     }
 
     /// Opens the connections, to each of these servers in turn.
-    pub fn connect_all(to: &[SocketAddr], connections: usize) -> Result<Engine, String> {
-        let text = |e: io::Error| format!("a connection to {to:?}: {e}");
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| text(e.into()))?;
+    pub fn connect_all(to: &[SocketAddr], connections: usize) -> anyhow::Result<Engine> {
+        let failed = |e: io::Error| anyhow!("a connection to {to:?}: {e}");
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
         let mut links = Vec::with_capacity(connections);
         for at in 0..connections {
-            let link = Link::connect(to[at % to.len()]).map_err(text)?;
+            let link = Link::connect(to[at % to.len()]).map_err(failed)?;
             let data = epoll::EventData::new_u64(at as u64);
             epoll::add(&epoll, link.socket(), data, epoll::EventFlags::IN)
-                .map_err(|e| text(e.into()))?;
+                .map_err(|e| failed(e.into()))?;
             links.push(link);
         }
         Ok(Engine { epoll, full: vec![false; links.len()], links })
@@ -63,8 +64,8 @@ impl Engine {
     }
 
     /// Drives the load until it is finished, and fails if that takes longer than `limit`.
-    pub fn run(&mut self, driver: &mut dyn Driver, limit: Duration) -> Result<(), String> {
-        self.drive(driver, Instant::now() + limit).map_err(|e| format!("a load ended early: {e}"))
+    pub fn run(&mut self, driver: &mut dyn Driver, limit: Duration) -> anyhow::Result<()> {
+        self.drive(driver, Instant::now() + limit).map_err(|e| anyhow!("a load ended early: {e}"))
     }
 
     fn drive(&mut self, driver: &mut dyn Driver, give_up: Instant) -> io::Result<()> {

@@ -7,6 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
+
 /// The approximate size of the WAL record of a 256-byte put.
 const WRITE: usize = 400;
 const FLUSHES: usize = 400;
@@ -19,9 +21,9 @@ pub struct Flushes(Vec<f64>);
 
 impl Flushes {
     /// Appends to a file in `dir`, whose blocks were written before, and flushes each time.
-    pub fn measure(dir: &Path) -> Result<Flushes, String> {
+    pub fn measure(dir: &Path) -> anyhow::Result<Flushes> {
         let path = dir.join("flushes");
-        let times = measure(&path).map_err(|e| format!("{}: {e}", path.display()));
+        let times = measure(&path).map_err(|e| anyhow!("{}: {e}", path.display()));
         let _ = fs::remove_file(&path);
         times.map(Flushes)
     }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use etch_api::pb::etcdserverpb as pb;
 use prost::Message as _;
 
@@ -31,7 +32,7 @@ pub fn run(
     watching: usize,
     keys: u64,
     time: Duration,
-) -> Result<Outcome, String> {
+) -> anyhow::Result<Outcome> {
     let mut driver = Mix {
         watching,
         opened: vec![false; watching],
@@ -53,7 +54,7 @@ pub fn run(
     let mut outcome = driver.outcome;
     outcome.time = start.elapsed();
     if outcome.refused > 0 || driver.ended > 0 {
-        return Err(format!("{} calls refused, {} watches ended", outcome.refused, driver.ended));
+        bail!("{} calls refused, {} watches ended", outcome.refused, driver.ended);
     }
     Ok(outcome)
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 
 use crate::call;
@@ -62,8 +63,8 @@ const SETTLE: Duration = Duration::from_secs(1);
 pub fn behind(
     server: &mut Server,
     proxy: &str,
-    load: impl FnOnce(&mut Server) -> Result<Sample, String>,
-) -> Result<Sample, String> {
+    load: impl FnOnce(&mut Server) -> anyhow::Result<Sample>,
+) -> anyhow::Result<Sample> {
     server.put_behind(proxy)?;
     load(server)
 }
@@ -75,7 +76,7 @@ pub fn unary(
     path: &'static str,
     load: [usize; 2],
     requests: Requests,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     as_user(server, scale, path, load, requests, "")
 }
 
@@ -87,7 +88,7 @@ pub fn as_user(
     [connections, streams]: [usize; 2],
     requests: Requests,
     token: &str,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     let mut engine = Engine::connect(server.addr(), connections)?;
     engine.bear(token);
     let window = Window::open(server)?;
@@ -102,7 +103,7 @@ pub fn summed(
     server: &Server,
     outcome: &Outcome,
     operations: u64,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     let mut sample = speed(outcome);
     sample[0].1 = operations as f64 / outcome.time.as_secs_f64();
     sample.extend(window.close(server, operations, outcome.time)?);
@@ -110,18 +111,21 @@ pub fn summed(
 }
 
 /// Measures sequential puts, and how much of their latency is the disk's sync.
-pub fn put_alone(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn put_alone(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     let before = Flushes::measure(server.dir())?;
     let mut sample = unary(server, scale, PUT, [1, 1], requests::puts(100_000, 256, 2))?;
     let flush = Flushes::measure(server.dir())?.with(before).median().as_secs_f64() * 1e6;
-    let at = sample.iter().position(|(measure, _)| *measure == P50).ok_or("no latencies")?;
+    let at = sample
+        .iter()
+        .position(|(measure, _)| *measure == P50)
+        .ok_or_else(|| anyhow!("no latencies"))?;
     let beyond = sample[at].1 - flush;
     sample.splice(at + 1..at + 1, [(Measure::Flush, flush), (BeyondFlush, beyond)]);
     Ok(sample)
 }
 
 /// Gets of 10,000 keys in a closed loop.
-pub fn gets(server: &mut Server, scale: &Scale, serializable: bool) -> Result<Sample, String> {
+pub fn gets(server: &mut Server, scale: &Scale, serializable: bool) -> anyhow::Result<Sample> {
     fill(server, 10_000, 256)?;
     unary(server, scale, RANGE, [50, 20], requests::gets(10_000, serializable, 5))
 }
@@ -133,7 +137,7 @@ pub fn open(
     path: &'static str,
     requests: Requests,
     rate: f64,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     let mut engine = Engine::connect(server.addr(), 20)?;
     let window = Window::open(server)?;
     let outcome = closed::run_open(&mut engine, path, requests, rate, scale.time)?;
@@ -141,7 +145,7 @@ pub fn open(
 }
 
 /// Puts the first `keys` keys, a hundred in a transaction.
-pub fn fill(server: &Server, keys: u64, size: usize) -> Result<Outcome, String> {
+pub fn fill(server: &Server, keys: u64, size: usize) -> anyhow::Result<Outcome> {
     let mut engine = Engine::connect(server.addr(), 4)?;
     let requests = requests::txns(keys, 100, size);
     let lane = Lane { path: TXN, connections: 4, streams: 4, requests };
@@ -149,7 +153,7 @@ pub fn fill(server: &Server, keys: u64, size: usize) -> Result<Outcome, String> 
 }
 
 /// Measures the latency of 4 readers while 64 writers run at full speed.
-pub fn reads_under_writes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn reads_under_writes(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     fill(server, 10_000, 256)?;
     let mut engine = Engine::connect(server.addr(), 68)?;
     let window = Window::open(server)?;
@@ -167,20 +171,20 @@ pub fn fan_out(
     scale: &Scale,
     connections: usize,
     each: usize,
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     let mut engine = Engine::connect_all(&server.addrs(), connections + 1)?;
     let mut window = None;
     let begin = || window = Some(Window::open(server));
     let seen = streams::fan_out(&mut engine, each, 4, scale.time, begin)?;
     let mut sample = vec![(Rate, seen.events as f64 / seen.time.as_secs_f64())];
     sample.extend(latencies(|q| seen.latency.value_at_quantile(q / 100.0) as f64));
-    let window = window.ok_or("no watch came to stand")??;
+    let window = window.ok_or_else(|| anyhow!("no watch came to stand"))??;
     sample.extend(window.close(server, seen.events, seen.time)?);
     Ok(sample)
 }
 
 /// Lists of all keys, with values of `size`, by pages of `page` keys.
-pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> Result<Sample, String> {
+pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> anyhow::Result<Sample> {
     fill(server, scale.keys, size)?;
     // Wait for the fill to be committed, so that only the lists are measured.
     thread::sleep(SETTLE);
@@ -198,7 +202,7 @@ pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> Resul
 }
 
 /// Keep-alives of 10,000 leases on 50 streams.
-pub fn keep_alive(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn keep_alive(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     const LEASES: i64 = 10_000;
     let mut engine = Engine::connect(server.addr(), 50)?;
     let mut next = 0;
@@ -218,7 +222,7 @@ pub fn keep_alive(server: &mut Server, scale: &Scale) -> Result<Sample, String> 
 }
 
 /// Measures loading many small keys, and the time to restart with them.
-pub fn many_keys(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn many_keys(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     let window = Window::open(server)?;
     let outcome = fill(server, scale.many_keys, 32)?;
     let mut sample = summed(window, server, &outcome, scale.many_keys)?;
@@ -229,7 +233,7 @@ pub fn many_keys(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 
 /// Measures the p99.9 of puts during compactions, snapshots and defragmentations, relative to a
 /// baseline.
-pub fn stalls(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+pub fn stalls(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     fill(server, scale.keys, 256)?;
     let addr = server.addr();
     let compact = move || {
@@ -272,8 +276,8 @@ fn tail(
     server: &Server,
     keys: u64,
     time: Duration,
-    beside: impl Fn() -> Result<(), String> + Sync,
-) -> Result<f64, String> {
+    beside: impl Fn() -> anyhow::Result<()> + Sync,
+) -> anyhow::Result<f64> {
     let ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let other = scope.spawn(|| {
@@ -281,14 +285,14 @@ fn tail(
                 beside()?;
                 thread::sleep(Duration::from_millis(200));
             }
-            Ok::<(), String>(())
+            anyhow::Ok(())
         });
         let outcome = Engine::connect(server.addr(), 20).and_then(|mut engine| {
             let requests = requests::puts(keys, 256, 9);
             closed::run_open(&mut engine, PUT, requests, 1_000.0, time)
         });
         ended.store(true, Ordering::Relaxed);
-        other.join().map_err(|_| "what went on beside has panicked")??;
+        other.join().map_err(|_| anyhow!("what went on beside has panicked"))??;
         outcome.map(|o| o.percentile(99.9))
     })
 }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_api::pb::{etcdserverpb as pb, v3lockpb};
 use prost::Message as _;
 
@@ -19,7 +20,7 @@ const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// One client on each member takes the lock in turn, for `time`.
-pub fn hand_overs(server: &Server, time: Duration) -> Result<Outcome, String> {
+pub fn hand_overs(server: &Server, time: Duration) -> anyhow::Result<Outcome> {
     let addrs = server.addrs();
     for id in 1..=addrs.len() as i64 {
         let request = pb::LeaseGrantRequest { ttl: 3600, id };
@@ -36,7 +37,7 @@ pub fn hand_overs(server: &Server, time: Duration) -> Result<Outcome, String> {
     Engine::connect_all(&addrs, addrs.len())?.run(&mut driver, time * 2 + PERIOD)?;
     match driver.outcome.refused {
         0 => Ok(Outcome { time: start.elapsed(), ..driver.outcome }),
-        refused => Err(format!("{refused} locks were refused")),
+        refused => Err(anyhow!("{refused} locks were refused")),
     }
 }
 

@@ -37,6 +37,7 @@ mod users;
 
 use std::process::ExitCode;
 
+use anyhow::anyhow;
 use measure::Sample;
 use options::Options;
 use rounds::Round;
@@ -62,7 +63,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(options: &Options) -> Result<(), String> {
+fn run(options: &Options) -> anyhow::Result<()> {
     let subjects = [
         Subject { name: "etcd", program: options.etcd.clone() },
         Subject { name: "etch", program: options.etch.clone() },
@@ -97,7 +98,7 @@ fn run(options: &Options) -> Result<(), String> {
         let page = page::Page::new(&all.collect::<Vec<_>>());
         let path = dir.join("benchmarks.svg");
         print!("{}", page.tables());
-        std::fs::write(&path, page.chart()).map_err(|e| format!("{}: {e}", path.display()))?;
+        std::fs::write(&path, page.chart()).map_err(|e| anyhow!("{}: {e}", path.display()))?;
     }
     for store in &options.large {
         print!("{}", large::run(*store, &subjects, options)?);
@@ -105,7 +106,7 @@ fn run(options: &Options) -> Result<(), String> {
     if let Some(watchers) = options.replicas {
         replicas::run(watchers, &subjects, options)?;
     }
-    if failed == 0 { Ok(()) } else { Err(format!("{failed} loads failed")) }
+    if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} loads failed")) }
 }
 
 /// Runs one benchmark on both servers. Their order alternates between rounds.
@@ -114,14 +115,14 @@ fn both(
     subjects: &[Subject; 2],
     round: usize,
     options: &Options,
-) -> Result<Round, String> {
+) -> anyhow::Result<Round> {
     let mut samples = [Sample::new(), Sample::new()];
     for turn in 0..2 {
         let at = (round + turn) % 2;
         let subject = &subjects[at];
         samples[at] = Server::start(subject, &options.dir)
             .and_then(|mut server| (row.run)(&mut server, &options.scale))
-            .map_err(|why| format!("{} on {}: {why}", row.name, subject.name))?;
+            .map_err(|why| anyhow!("{} on {}: {why}", row.name, subject.name))?;
     }
     let [etcd, etch] = samples;
     Ok(etcd.into_iter().zip(etch).map(|((measure, a), (_, b))| (measure, a, b)).collect())

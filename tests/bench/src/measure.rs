@@ -129,13 +129,13 @@ pub struct Window {
 
 impl Window {
     /// Starts a measurement, and resets the server's peak memory.
-    pub fn open(server: &Server) -> Result<Window, String> {
+    pub fn open(server: &Server) -> anyhow::Result<Window> {
         server.peak();
         Ok(Window { usage: server.usage()?, loader: own_cpu()? })
     }
 
     /// Ends the measurement, and returns the resource use of `operations` that took `time`.
-    pub fn close(self, server: &Server, operations: u64, time: Duration) -> Result<Sample, String> {
+    pub fn close(self, server: &Server, operations: u64, time: Duration) -> anyhow::Result<Sample> {
         let used = server.usage()?.since(self.usage);
         let loader = own_cpu()?.saturating_sub(self.loader);
         let peak = server.peak();

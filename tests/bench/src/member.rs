@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use rustix::fs::{Advice, fadvise};
 use rustix::process::{Pid, Signal, kill_process};
@@ -34,11 +35,11 @@ pub struct Member {
 
 impl Member {
     /// Member number `at`. The others reach it with this round-trip time.
-    pub fn new(at: usize, ports: [u16; 2], under: &Path, rtt: Duration) -> Result<Member, String> {
+    pub fn new(at: usize, ports: [u16; 2], under: &Path, rtt: Duration) -> anyhow::Result<Member> {
         let dir = under.join(format!("m{at}"));
-        fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+        fs::create_dir_all(&dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         let relay = (!rtt.is_zero()).then(|| Relay::start(ports[1], rtt / 2));
-        let relay = relay.transpose().map_err(|e| format!("a relay: {e}"))?;
+        let relay = relay.transpose().map_err(|e| anyhow!("a relay: {e}"))?;
         Ok(Member { name: format!("m{at}"), dir, ports, relay, running: None })
     }
 
@@ -48,12 +49,12 @@ impl Member {
     }
 
     /// Asks for its status.
-    pub fn status(&self) -> Result<pb::StatusResponse, String> {
+    pub fn status(&self) -> anyhow::Result<pb::StatusResponse> {
         call::unary(self.addr(), STATUS, &pb::StatusRequest {})
     }
 
     /// Whether it is the leader.
-    pub fn leads(&self) -> Result<bool, String> {
+    pub fn leads(&self) -> anyhow::Result<bool> {
         let status = self.status()?;
         Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
     }
@@ -74,7 +75,7 @@ impl Member {
         mut command: Command,
         cluster: &str,
         flags: &[String],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let [client, peer] = self.ports.map(|port| format!("http://127.0.0.1:{port}"));
         command
             .arg("--data-dir")
@@ -103,7 +104,7 @@ impl Member {
     }
 
     /// Removes its files from the page cache. It must not be running.
-    pub fn evict(&self) -> Result<(), String> {
+    pub fn evict(&self) -> anyhow::Result<()> {
         let evict = |dir: &str| -> std::io::Result<()> {
             for entry in fs::read_dir(self.dir.join("data/member").join(dir))? {
                 let file = File::open(entry?.path())?;
@@ -112,7 +113,7 @@ impl Member {
             }
             Ok(())
         };
-        evict("snap").and(evict("wal")).map_err(|e| format!("{}: {e}", self.dir.display()))
+        evict("snap").and(evict("wal")).map_err(|e| anyhow!("{}: {e}", self.dir.display()))
     }
 }
 
@@ -132,18 +133,18 @@ pub fn stop(child: &mut Child, signal: Signal) {
 }
 
 /// Starts a process that writes to a log.
-pub fn spawn(mut command: Command, log: &Path) -> Result<Child, String> {
-    let log = File::create(log).map_err(|e| e.to_string())?;
-    let copy = log.try_clone().map_err(|e| e.to_string())?;
+pub fn spawn(mut command: Command, log: &Path) -> anyhow::Result<Child> {
+    let log = File::create(log)?;
+    let copy = log.try_clone()?;
     command.stdin(Stdio::null()).stdout(log).stderr(copy);
-    command.spawn().map_err(|e| format!("{}: {e}", command.get_program().display()))
+    command.spawn().map_err(|e| anyhow!("{}: {e}", command.get_program().display()))
 }
 
 /// Pairs of ports that are free, all different. They stay reserved until the listeners are dropped.
-pub fn free_ports(pairs: usize) -> Result<(Vec<[u16; 2]>, Vec<TcpListener>), String> {
-    let bind = || TcpListener::bind(("127.0.0.1", 0)).map_err(|e| e.to_string());
+pub fn free_ports(pairs: usize) -> anyhow::Result<(Vec<[u16; 2]>, Vec<TcpListener>)> {
+    let bind = || TcpListener::bind(("127.0.0.1", 0));
     let held: Vec<TcpListener> = (0..2 * pairs).map(|_| bind()).collect::<Result<_, _>>()?;
-    let port = |l: &TcpListener| l.local_addr().map(|a| a.port()).map_err(|e| e.to_string());
+    let port = |l: &TcpListener| l.local_addr().map(|a| a.port());
     let ports = held.chunks_exact(2).map(|pair| Ok([port(&pair[0])?, port(&pair[1])?]));
-    Ok((ports.collect::<Result<_, String>>()?, held))
+    Ok((ports.collect::<anyhow::Result<_>>()?, held))
 }

@@ -3,18 +3,20 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 use crate::loads::Scale;
 use crate::measure::{Measure, Sample, Window};
 use crate::server::Server;
 
 /// `benchmark put` with these numbers of connections and clients.
-pub fn put(server: &Server, clients: [usize; 2], scale: &Scale) -> Result<Sample, String> {
+pub fn put(server: &Server, clients: [usize; 2], scale: &Scale) -> anyhow::Result<Sample> {
     let words = ["put", "--val-size", "256", "--key-space-size", "100000"];
     run(server, clients, scale, &words)
 }
 
 /// `benchmark range` of one key.
-pub fn range(server: &Server, clients: [usize; 2], scale: &Scale) -> Result<Sample, String> {
+pub fn range(server: &Server, clients: [usize; 2], scale: &Scale) -> anyhow::Result<Sample> {
     run(server, clients, scale, &["range", "k"])
 }
 
@@ -23,7 +25,7 @@ fn run(
     [connections, clients]: [usize; 2],
     scale: &Scale,
     words: &[&str],
-) -> Result<Sample, String> {
+) -> anyhow::Result<Sample> {
     let total = if clients > 1 { scale.official[0] } else { scale.official[1] };
     let endpoints: Vec<String> = server.addrs().iter().map(ToString::to_string).collect();
     let window = Window::open(server)?;
@@ -34,12 +36,12 @@ fn run(
         .args(["--total", &total.to_string()])
         .stdin(Stdio::null())
         .output()
-        .map_err(|e| format!("{}: {e}", scale.benchmark.display()))?;
+        .map_err(|e| anyhow!("{}: {e}", scale.benchmark.display()))?;
     let report = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() || report.contains("Error distribution") {
-        return Err(format!("benchmark failed:\n{report}"));
+        bail!("benchmark failed:\n{report}");
     }
-    let sample = read(&report).ok_or_else(|| format!("benchmark said:\n{report}"))?;
+    let sample = read(&report).ok_or_else(|| anyhow!("benchmark said:\n{report}"))?;
     let time = Duration::from_secs_f64(total as f64 / sample[0].1);
     // The load generator is a separate process here, so its CPU time is not reported.
     let used = window.close(server, total, time)?;

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 use crate::loads::Scale;
 use crate::rows::{self, Row};
 use crate::{large, page};
@@ -57,7 +59,7 @@ pub struct Options {
 
 impl Options {
     /// Reads the arguments.
-    pub fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
+    pub fn parse(mut args: impl Iterator<Item = String>) -> anyhow::Result<Options> {
         let mut options = Options {
             rows: Vec::new(),
             page: None,
@@ -85,10 +87,10 @@ impl Options {
                 continue;
             }
             let value = args.next().ok_or_else(|| {
-                format!("{arg}: its value is missing, or there is no such option")
+                anyhow!("{arg}: its value is missing, or there is no such option")
             })?;
             let number =
-                || value.parse::<u64>().map_err(|_| format!("{arg}: `{value}` is no number"));
+                || value.parse::<u64>().map_err(|_| anyhow!("{arg}: `{value}` is no number"));
             match arg.as_str() {
                 "--rounds" => options.rounds = number()?.max(1) as usize,
                 "--seconds" => options.scale.time = Duration::from_secs(number()?.max(1)),
@@ -103,7 +105,7 @@ impl Options {
                 "--etcd" => options.etcd = value.into(),
                 "--etch" => options.etch = value.into(),
                 "--benchmark" => options.scale.benchmark = value.into(),
-                _ => return Err(format!("no option is called `{arg}`")),
+                _ => bail!("no option is called `{arg}`"),
             }
         }
         if options.rows.is_empty() && options.large.is_empty() && options.replicas.is_none() {
@@ -115,7 +117,7 @@ impl Options {
         }
         for (name, program) in needed {
             if !program.is_file() {
-                return Err(format!("{name}: there is no program at `{}`", program.display()));
+                bail!("{name}: there is no program at `{}`", program.display());
             }
         }
         Ok(options)
@@ -135,20 +137,20 @@ impl Options {
 }
 
 /// The row of this name. A `*` at its end stands for any text.
-fn rows_called(pattern: &str) -> Result<Vec<&'static Row>, String> {
+fn rows_called(pattern: &str) -> anyhow::Result<Vec<&'static Row>> {
     let fits = |row: &&Row| match pattern.strip_suffix('*') {
         Some(prefix) => row.name.starts_with(prefix),
         None => row.name == pattern,
     };
     let rows: Vec<_> = rows::all().filter(fits).collect();
-    if rows.is_empty() { Err(format!("no row is called `{pattern}`")) } else { Ok(rows) }
+    if rows.is_empty() { Err(anyhow!("no row is called `{pattern}`")) } else { Ok(rows) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(args: &str) -> Result<Options, String> {
+    fn parse(args: &str) -> anyhow::Result<Options> {
         let own = std::env::current_exe().expect("has a path").display().to_string();
         let programs = format!("--etcd {own} --etch {own} --benchmark {own}");
         Options::parse(format!("{args} {programs}").split_whitespace().map(String::from))

@@ -5,6 +5,8 @@ use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 use crate::closed::{self, Lane, Pace, Until};
 use crate::engine::Engine;
 use crate::loads::{self, PUT, Scale, TXN};
@@ -42,7 +44,7 @@ macro_rules! rows {
             aims: $aims,
             run: |server, scale| {
                 server.begin_apart(3, Duration::from_millis($rtt_ms))?;
-                let run: fn(&Server, &Scale) -> Result<Sample, String> = $run;
+                let run: fn(&Server, &Scale) -> anyhow::Result<Sample> = $run;
                 run(server, scale)
             },
         }
@@ -67,7 +69,7 @@ pub fn rows() -> impl Iterator<Item = &'static Row> {
     STEADY.iter().flatten().chain([&IDLE])
 }
 
-fn steady(server: &Server, time: Duration, rate: f64) -> Result<Sample, String> {
+fn steady(server: &Server, time: Duration, rate: f64) -> anyhow::Result<Sample> {
     let mut engine = Engine::connect_all(&server.addrs(), 21)?;
     let window = Window::open(server)?;
     let outcome = closed::run_open(&mut engine, PUT, requests::puts(100_000, 256, 3), rate, time)?;
@@ -75,7 +77,7 @@ fn steady(server: &Server, time: Duration, rate: f64) -> Result<Sample, String> 
 }
 
 /// Measures the latency of steady puts while other clients send bursts.
-fn beside_bursts(server: &Server, scale: &Scale) -> Result<Sample, String> {
+fn beside_bursts(server: &Server, scale: &Scale) -> anyhow::Result<Sample> {
     let addrs = server.addrs();
     let bursts = || {
         let pace = Pace { rate: 2000.0, burst: 250, time: scale.time };
@@ -89,18 +91,18 @@ fn beside_bursts(server: &Server, scale: &Scale) -> Result<Sample, String> {
         let bursts = scope.spawn(bursts);
         let requests = requests::puts_elsewhere(1000, 256, 5);
         let steady = closed::run_open(&mut engine, PUT, requests, 200.0, scale.time)?;
-        let bursts = bursts.join().map_err(|_| "the bursts have panicked")??;
+        let bursts = bursts.join().map_err(|_| anyhow!("the bursts have panicked"))??;
         loads::summed(window, server, &steady, steady.calls + bursts.calls)
     })
 }
 
-fn lock(server: &Server, scale: &Scale) -> Result<Sample, String> {
+fn lock(server: &Server, scale: &Scale) -> anyhow::Result<Sample> {
     let window = Window::open(server)?;
     let outcome = lock::hand_overs(server, scale.time)?;
     loads::summed(window, server, &outcome, outcome.calls)
 }
 
-fn idle(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+fn idle(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     server.begin(3)?;
     // Write each key in its own raft entry, as ordinary clients do.
     let requests = requests::txns(scale.keys, 1, 1000);

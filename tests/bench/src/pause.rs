@@ -21,7 +21,7 @@ pub fn longest(
     engine: &mut Engine,
     requests: Requests,
     kill: impl FnOnce(),
-) -> Result<Duration, String> {
+) -> anyhow::Result<Duration> {
     let start = Instant::now();
     let mut driver = Steady {
         requests,

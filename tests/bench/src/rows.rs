@@ -49,7 +49,7 @@ pub struct Row {
     /// The performance targets, by metric.
     pub aims: &'static [(Measure, Aim)],
     /// Runs the load, and returns its measurements.
-    pub run: fn(&mut Server, &Scale) -> Result<Sample, String>,
+    pub run: fn(&mut Server, &Scale) -> anyhow::Result<Sample>,
 }
 
 use Aim::{AtLeast, AtMost, Own};

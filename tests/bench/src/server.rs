@@ -7,6 +7,7 @@ use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -59,7 +60,7 @@ impl Drop for Front {
 
 impl Server {
     /// Starts a server on an empty directory and waits until it answers.
-    pub fn start(subject: &Subject, under: &Path) -> Result<Server, String> {
+    pub fn start(subject: &Subject, under: &Path) -> anyhow::Result<Server> {
         let dir = under.join(subject.name);
         let mut server = Server {
             program: subject.program.clone(),
@@ -76,7 +77,7 @@ impl Server {
 
     /// Starts another cluster with the same binary and size, in a sibling directory with the
     /// extension `name`.
-    pub fn another(&self, name: &str) -> Result<Server, String> {
+    pub fn another(&self, name: &str) -> anyhow::Result<Server> {
         let mut other = Server {
             program: self.program.clone(),
             is_etch: self.is_etch,
@@ -91,12 +92,12 @@ impl Server {
     }
 
     /// Discards all data, and starts a new cluster of `members` members.
-    pub fn begin(&mut self, members: usize) -> Result<(), String> {
+    pub fn begin(&mut self, members: usize) -> anyhow::Result<()> {
         self.begin_apart(members, Duration::ZERO)
     }
 
     /// Like [`Self::begin`], with the round-trip time `rtt` between the members.
-    pub fn begin_apart(&mut self, members: usize, rtt: Duration) -> Result<(), String> {
+    pub fn begin_apart(&mut self, members: usize, rtt: Duration) -> anyhow::Result<()> {
         self.members.iter_mut().for_each(Member::end);
         let _ = fs::remove_dir_all(&self.dir);
         let (ports, held) = free_ports(members)?;
@@ -113,20 +114,20 @@ impl Server {
     }
 
     /// Starts etch anew with an access log; etcd, which has none, goes on as it is.
-    pub fn log_access(&mut self) -> Result<(), String> {
+    pub fn log_access(&mut self) -> anyhow::Result<()> {
         let path = self.dir.join("access.log");
         self.begin_with(format!("--access-log={}", path.display()))
     }
 
     /// Starts etch anew with these limits; etcd, which has none, goes on as it is.
-    pub fn limit(&mut self, limits: &str) -> Result<(), String> {
+    pub fn limit(&mut self, limits: &str) -> anyhow::Result<()> {
         let path = self.dir.with_extension("limits");
-        fs::write(&path, limits).map_err(|e| format!("{}: {e}", path.display()))?;
+        fs::write(&path, limits).map_err(|e| anyhow!("{}: {e}", path.display()))?;
         self.begin_with(format!("--limits-file={}", path.display()))
     }
 
     /// Starts etch anew without its counts by key, user and client; etcd, which has none, goes on as it is.
-    pub fn count_no_requests(&mut self) -> Result<(), String> {
+    pub fn count_no_requests(&mut self) -> anyhow::Result<()> {
         self.begin_with("--usage-depth=0".to_owned())
     }
 
@@ -140,7 +141,7 @@ impl Server {
         self.is_etch
     }
 
-    fn begin_with(&mut self, flag: String) -> Result<(), String> {
+    fn begin_with(&mut self, flag: String) -> anyhow::Result<()> {
         if !self.is_etch {
             return Ok(());
         }
@@ -148,7 +149,7 @@ impl Server {
         self.begin(1)
     }
 
-    fn launch(&mut self) -> Result<(), String> {
+    fn launch(&mut self) -> anyhow::Result<()> {
         let cluster = self.cluster();
         let program = &self.program;
         let flags = &self.flags;
@@ -164,7 +165,7 @@ impl Server {
     }
 
     /// Has clients talk to the leader from now on.
-    pub fn find_leader(&mut self) -> Result<(), String> {
+    pub fn find_leader(&mut self) -> anyhow::Result<()> {
         let until = Instant::now() + SERVE;
         while Instant::now() < until {
             for (at, member) in self.members.iter().enumerate() {
@@ -175,7 +176,7 @@ impl Server {
             }
             thread::sleep(Duration::from_millis(20));
         }
-        Err(format!("{}: no leader", self.program.display()))
+        Err(anyhow!("{}: no leader", self.program.display()))
     }
 
     /// Returns the directory of the member that clients use.
@@ -212,7 +213,7 @@ impl Server {
     }
 
     /// Restarts a follower with slow disk syncs.
-    pub fn slow_follower_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
+    pub fn slow_follower_down(&mut self, disk: &SlowDisk) -> anyhow::Result<()> {
         let at = self.follower();
         let command = disk.run(&self.program);
         let cluster = self.cluster();
@@ -222,7 +223,7 @@ impl Server {
     }
 
     /// Restarts a follower with slow disk syncs, and makes it the leader.
-    pub fn slow_leader_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
+    pub fn slow_leader_down(&mut self, disk: &SlowDisk) -> anyhow::Result<()> {
         self.slow_follower_down(disk)?;
         let slow = self.members[self.follower()].status()?;
         let request =
@@ -233,22 +234,25 @@ impl Server {
     }
 
     /// Whether the member that clients use is the leader.
-    pub fn asks_leader(&self) -> Result<bool, String> {
+    pub fn asks_leader(&self) -> anyhow::Result<bool> {
         self.members[self.asked].leads()
     }
 
     /// Pauses a follower with SIGSTOP, which leaves its connections open. Points clients at the
     /// current leader.
-    pub fn stop_follower(&mut self) -> Result<(), String> {
+    pub fn stop_follower(&mut self) -> anyhow::Result<()> {
         self.find_leader()?;
         let running = self.members[self.follower()].running.as_ref();
-        let (child, _) = running.ok_or("the follower does not run")?;
-        let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or("no process")?;
-        kill_process(pid, Signal::STOP).map_err(|e| e.to_string())
+        let (child, _) = running.ok_or_else(|| anyhow!("the follower does not run"))?;
+        let pid = i32::try_from(child.id())
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or_else(|| anyhow!("no process"))?;
+        kill_process(pid, Signal::STOP).map_err(anyhow::Error::from)
     }
 
     /// Adds and starts a learner, and returns its client address.
-    pub fn add_learner(&mut self) -> Result<SocketAddr, String> {
+    pub fn add_learner(&mut self) -> anyhow::Result<SocketAddr> {
         let (ports, held) = free_ports(1)?;
         let member = Member::new(self.members.len(), ports[0], &self.dir, Duration::ZERO)?;
         let request =
@@ -267,19 +271,19 @@ impl Server {
         let mut command = Command::new(&self.program);
         let cluster = self.cluster();
         command.args(["--initial-cluster-state", "existing"]);
-        let added = self.members.last_mut().ok_or("no member")?;
+        let added = self.members.last_mut().ok_or_else(|| anyhow!("no member"))?;
         added.launch(command, &cluster, &self.flags)?;
         Ok(added.addr())
     }
 
     /// Removes the member that was added last, with its data.
-    pub fn remove_learner(&mut self) -> Result<(), String> {
-        let mut learner = self.members.pop().ok_or("no member")?;
+    pub fn remove_learner(&mut self) -> anyhow::Result<()> {
+        let mut learner = self.members.pop().ok_or_else(|| anyhow!("no member"))?;
         let status = learner.status();
         learner.end();
         let request = pb::MemberRemoveRequest { id: status?.header.unwrap_or_default().member_id };
         call::unary::<pb::MemberRemoveResponse>(self.addr(), MEMBER_REMOVE, &request)?;
-        fs::remove_dir_all(&learner.dir).map_err(|e| format!("{}: {e}", learner.dir.display()))
+        fs::remove_dir_all(&learner.dir).map_err(|e| anyhow!("{}: {e}", learner.dir.display()))
     }
 
     /// Kills the leader with signal 9.
@@ -288,7 +292,7 @@ impl Server {
     }
 
     /// Starts the same binary as a `gateway` or `grpc-proxy` in front of the server.
-    pub fn put_behind(&mut self, proxy: &str) -> Result<(), String> {
+    pub fn put_behind(&mut self, proxy: &str) -> anyhow::Result<()> {
         let [port, _] = free_ports(1)?.0[0];
         let mut command = Command::new(&self.program);
         command
@@ -301,11 +305,11 @@ impl Server {
         self.wait_serving()
     }
 
-    fn wait_serving(&mut self) -> Result<(), String> {
+    fn wait_serving(&mut self) -> anyhow::Result<()> {
         self.wait_serving_for(SERVE)
     }
 
-    fn wait_serving_for(&mut self, timeout: Duration) -> Result<(), String> {
+    fn wait_serving_for(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
         let until = Instant::now() + timeout;
         let probe = pb::RangeRequest { key: b"probe".as_slice().into(), ..Default::default() };
@@ -314,7 +318,7 @@ impl Server {
                 call::unary::<pb::RangeResponse>(addr, "/etcdserverpb.KV/Range", &probe)
             {
                 if Instant::now() > until {
-                    return Err(format!("{} does not serve: {why}", self.program.display()));
+                    bail!("{} does not serve: {why}", self.program.display());
                 }
                 thread::sleep(Duration::from_millis(2).max(began.elapsed() / 100));
             }
@@ -323,7 +327,7 @@ impl Server {
     }
 
     /// Kills all members and restarts them on their data. Returns the time until they serve.
-    pub fn restart(&mut self) -> Result<Duration, String> {
+    pub fn restart(&mut self) -> anyhow::Result<Duration> {
         self.members.iter_mut().for_each(Member::end);
         let start = Instant::now();
         self.launch()?;
@@ -333,7 +337,7 @@ impl Server {
 
     /// Ends all members with a signal, removes their files from the page cache, and starts this program on them. Returns
     /// how long it took until all answered.
-    pub fn restart_cold(&mut self, subject: &Subject, signal: Signal) -> Result<Duration, String> {
+    pub fn restart_cold(&mut self, subject: &Subject, signal: Signal) -> anyhow::Result<Duration> {
         self.members.iter_mut().for_each(|member| member.stop(signal));
         self.members.iter().try_for_each(Member::evict)?;
         (self.program, self.is_etch) = (subject.program.clone(), subject.name == "etch");
@@ -345,7 +349,7 @@ impl Server {
     }
 
     /// Starts the only member again on its data, with these variables and no others.
-    pub fn restart_with(&mut self, variables: Vec<(&str, String)>) -> Result<(), String> {
+    pub fn restart_with(&mut self, variables: Vec<(&str, String)>) -> anyhow::Result<()> {
         let mut command = Command::new(&self.program);
         let cluster = self.cluster();
         command.env_clear().envs(variables);
@@ -365,13 +369,13 @@ impl Server {
     }
 
     /// Returns the status of the member that clients use.
-    pub fn status(&self) -> Result<pb::StatusResponse, String> {
+    pub fn status(&self) -> anyhow::Result<pb::StatusResponse> {
         self.members[self.asked].status()
     }
 
     /// Returns the total resource use of all members since their start, or the proxy's CPU time if
     /// there is a proxy.
-    pub fn usage(&self) -> Result<Usage, String> {
+    pub fn usage(&self) -> anyhow::Result<Usage> {
         if let Some(front) = &self.front {
             return Ok(Usage { cpu: cpu(front.child.id())?, ..Usage::default() });
         }
@@ -405,9 +409,9 @@ impl Server {
     }
 
     /// The length of its `db` in bytes.
-    pub fn db_len(&self) -> Result<u64, String> {
+    pub fn db_len(&self) -> anyhow::Result<u64> {
         let path = self.dir().join("data/member/snap/db");
-        fs::metadata(&path).map(|db| db.len()).map_err(|e| format!("{}: {e}", path.display()))
+        fs::metadata(&path).map(|db| db.len()).map_err(|e| anyhow!("{}: {e}", path.display()))
     }
 }
 

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 const SOURCE: &str = include_str!("slow_disk.c");
 
 /// A slow disk.
@@ -15,16 +17,16 @@ pub struct SlowDisk {
 
 impl SlowDisk {
     /// Builds the launcher in `dir`. It adds `delay` to each sync.
-    pub fn new(dir: &Path, delay: Duration) -> Result<SlowDisk, String> {
+    pub fn new(dir: &Path, delay: Duration) -> anyhow::Result<SlowDisk> {
         let source = dir.join("slow_disk.c");
         let launcher = dir.join("slow-disk");
-        fs::write(&source, SOURCE).map_err(|e| format!("{}: {e}", source.display()))?;
+        fs::write(&source, SOURCE).map_err(|e| anyhow!("{}: {e}", source.display()))?;
         let built =
             Command::new("cc").args(["-O2", "-o"]).args([&launcher, &source]).output().map_err(
-                |e| format!("a slow disk needs a C compiler, and cc did not start: {e}"),
+                |e| anyhow!("a slow disk needs a C compiler, and cc did not start: {e}"),
             )?;
         if !built.status.success() {
-            return Err(format!("cc failed:\n{}", String::from_utf8_lossy(&built.stderr)));
+            bail!("cc failed:\n{}", String::from_utf8_lossy(&built.stderr));
         }
         Ok(SlowDisk { launcher, delay })
     }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use etch_api::pb::etcdserverpb as pb;
 use hdrhistogram::Histogram;
 use prost::Message;
@@ -59,7 +60,7 @@ pub fn fan_out(
     depth: usize,
     time: Duration,
     begin: impl FnOnce(),
-) -> Result<FanOut, String> {
+) -> anyhow::Result<FanOut> {
     let watching = engine.connections() - 1;
     let mut driver = Watched {
         watching,
@@ -83,7 +84,7 @@ pub fn fan_out(
     driver.stop = Some(driver.start + time);
     engine.run(&mut driver, time + LIMIT)?;
     if driver.ended > 0 || driver.events == 0 {
-        return Err(format!("{} events, {} watch streams ended", driver.events, driver.ended));
+        bail!("{} events, {} watch streams ended", driver.events, driver.ended);
     }
     let time = driver.start.elapsed();
     Ok(FanOut { events: driver.events, time, latency: driver.latency })
@@ -278,7 +279,7 @@ pub fn keep_alive(
     leases: Vec<i64>,
     depth: usize,
     time: Duration,
-) -> Result<KeptAlive, String> {
+) -> anyhow::Result<KeptAlive> {
     let start = Instant::now();
     let connections = engine.connections();
     let mut driver = KeepAlive {
@@ -296,7 +297,7 @@ pub fn keep_alive(
     };
     engine.run(&mut driver, time + FORGOTTEN)?;
     if driver.failed > 0 || driver.answers == 0 {
-        return Err(format!("{} answers, {} streams ended", driver.answers, driver.failed));
+        bail!("{} answers, {} streams ended", driver.answers, driver.failed);
     }
     Ok(KeptAlive { answers: driver.answers, time: start.elapsed(), latency: driver.latency })
 }

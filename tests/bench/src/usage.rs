@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 /// The unit of CPU times in `/proc/PID/stat` (`USER_HZ` is 100).
 const TICK: Duration = Duration::from_millis(10);
 /// The interval between memory samples.
@@ -28,7 +30,7 @@ pub struct Usage {
 
 impl Usage {
     /// Reads a server's counters from `/proc` and from its metrics at `addr`.
-    pub fn read(pid: u32, addr: SocketAddr) -> Result<Usage, String> {
+    pub fn read(pid: u32, addr: SocketAddr) -> anyhow::Result<Usage> {
         let names = [
             "etcd_disk_wal_fsync_duration_seconds_count",
             "etcd_disk_backend_commit_duration_seconds_count",
@@ -60,9 +62,9 @@ impl Usage {
 }
 
 /// The processor time of a process.
-pub fn cpu(pid: u32) -> Result<Duration, String> {
+pub fn cpu(pid: u32) -> anyhow::Result<Duration> {
     let path = format!("/proc/{pid}/stat");
-    let text = fs::read_to_string(&path).map_err(|e| format!("{path}: {e}"))?;
+    let text = fs::read_to_string(&path).map_err(|e| anyhow!("{path}: {e}"))?;
     // The name in parentheses may hold anything; user and system time are the 14th and 15th of all fields.
     let after = text.rsplit(')').next().unwrap_or_default();
     let ticks: u64 =
@@ -71,30 +73,30 @@ pub fn cpu(pid: u32) -> Result<Duration, String> {
 }
 
 /// Returns the CPU time of this process.
-pub fn own_cpu() -> Result<Duration, String> {
+pub fn own_cpu() -> anyhow::Result<Duration> {
     cpu(std::process::id())
 }
 
-fn proc_line(pid: u32, file: &str, name: &str) -> Result<u64, String> {
+fn proc_line(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/{file}");
-    let text = fs::read_to_string(&path).map_err(|e| format!("{path}: {e}"))?;
+    let text = fs::read_to_string(&path).map_err(|e| anyhow!("{path}: {e}"))?;
     let line = text.lines().find_map(|l| l.strip_prefix(name)).unwrap_or_default();
     Ok(line.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or_default())
 }
 
 /// The values of these metrics, which have no labels.
-pub fn metrics<const N: usize>(addr: SocketAddr, names: [&str; N]) -> Result<[f64; N], String> {
-    let text = |e: std::io::Error| format!("{addr}/metrics: {e}");
-    let mut socket = TcpStream::connect(addr).map_err(text)?;
+pub fn metrics<const N: usize>(addr: SocketAddr, names: [&str; N]) -> anyhow::Result<[f64; N]> {
+    let failed = |e: std::io::Error| anyhow!("{addr}/metrics: {e}");
+    let mut socket = TcpStream::connect(addr).map_err(failed)?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).map_err(text)?;
+    socket.write_all(request.as_bytes()).map_err(failed)?;
     let mut page = String::new();
-    socket.read_to_string(&mut page).map_err(text)?;
+    socket.read_to_string(&mut page).map_err(failed)?;
     let mut values = [0.0; N];
     for (value, name) in values.iter_mut().zip(names) {
         let line = page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' '));
         let number = line.and_then(|n| n.trim().parse().ok());
-        *value = number.ok_or_else(|| format!("{addr}/metrics has no {name}"))?;
+        *value = number.ok_or_else(|| anyhow!("{addr}/metrics has no {name}"))?;
     }
     Ok(values)
 }

@@ -19,7 +19,7 @@ pub fn login() -> pb::AuthenticateRequest {
 }
 
 /// Makes users, turns auth on, and logs one of them in. Returns the token.
-pub fn begin(server: &Server) -> Result<String, String> {
+pub fn begin(server: &Server) -> anyhow::Result<String> {
     let to = server.addr();
     let add = |name: &str| {
         let request = pb::AuthUserAddRequest {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_sim::history::Observation;
 use tokio::time::{Instant, sleep};
 
@@ -22,8 +23,8 @@ fn location(dirs: &RunDirs) -> [String; 2] {
 
 /// Creates the archive directory, and returns a member's archive flags. The intervals are short, so
 /// that faults hit log uploads and base snapshots.
-pub fn prepare(dirs: &RunDirs) -> Result<Vec<String>, String> {
-    std::fs::create_dir_all(dirs.dir.join("archive")).map_err(|e| format!("the archive: {e}"))?;
+pub fn prepare(dirs: &RunDirs) -> anyhow::Result<Vec<String>> {
+    std::fs::create_dir_all(dirs.dir.join("archive")).map_err(|e| anyhow!("the archive: {e}"))?;
     let intervals = ["--archive-interval=100ms", "--archive-base-interval=2s"].map(String::from);
     Ok([location(dirs), intervals].concat())
 }
@@ -35,7 +36,7 @@ pub async fn restore(
     dirs: &RunDirs,
     world: &World,
     revision: i64,
-) -> Result<Observation, String> {
+) -> anyhow::Result<Observation> {
     let [url, key] = location(dirs);
     let moment = format!("rev:{revision}");
     let file = format!("{}/restored.db", dirs.dir.display());
@@ -60,7 +61,7 @@ pub async fn restore(
             keys: None,
         }),
         _ => {
-            Err(format!("the restore of {moment} has the hash, revision and compaction {printed}"))
+            Err(anyhow!("the restore of {moment} has the hash, revision and compaction {printed}"))
         }
     }
 }

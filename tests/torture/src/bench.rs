@@ -5,6 +5,7 @@ use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tokio::process::Command;
 
@@ -34,12 +35,12 @@ pub struct Bench {
 
 impl Bench {
     /// Runs one of the tools in the server's program, and returns its output.
-    pub async fn tool(&self, args: &[&str]) -> Result<String, String> {
+    pub async fn tool(&self, args: &[&str]) -> anyhow::Result<String> {
         let ran = Command::new(&self.program).args(args).kill_on_drop(true).output().await;
-        let ran = ran.map_err(|e| format!("{}: {e}", self.program.display()))?;
+        let ran = ran.map_err(|e| anyhow!("{}: {e}", self.program.display()))?;
         let [out, errors] = [&ran.stdout, &ran.stderr].map(|bytes| String::from_utf8_lossy(bytes));
         if !ran.status.success() {
-            return Err(format!("etch {}: {}\n{out}{errors}", args.join(" "), ran.status));
+            bail!("etch {}: {}\n{out}{errors}", args.join(" "), ran.status);
         }
         Ok(out.into())
     }
@@ -66,7 +67,7 @@ pub struct RunDirs {
 
 impl RunDirs {
     /// Creates empty directories for a run.
-    pub fn make(bench: &Bench, plan: &Plan) -> Result<Self, String> {
+    pub fn make(bench: &Bench, plan: &Plan) -> anyhow::Result<Self> {
         let name = format!("run-{}", plan.seed);
         let dir = bench.scratch.join(&name);
         let base = match &bench.memory {
@@ -75,14 +76,14 @@ impl RunDirs {
         };
         for dir in [&dir, &base] {
             if dir.exists() {
-                fs::remove_dir_all(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+                fs::remove_dir_all(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
             }
-            fs::create_dir_all(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+            fs::create_dir_all(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         }
         let mut place = RunDirs { dir, base, mounted: None, alone: plan.members == 1 };
         if plan.has(Kind::FullDisk) {
             let disk = place.home(&format!("m{}", plan.victim))?.base;
-            let options = CString::new(SMALL_DISK).map_err(|e| e.to_string())?;
+            let options = CString::new(SMALL_DISK)?;
             // If mounting is not permitted, the shim injects `ENOSPC` instead.
             let small = mount("tmpfs", &disk, "tmpfs", MountFlags::empty(), options.as_c_str());
             place.mounted = small.is_ok().then_some(disk);
@@ -92,11 +93,11 @@ impl RunDirs {
 
     /// Creates and returns the directories of a member. A single member uses the run's own
     /// directories.
-    pub fn home(&self, name: &str) -> Result<Home, String> {
+    pub fn home(&self, name: &str) -> anyhow::Result<Home> {
         let of = |dir: &Path| if self.alone { dir.to_owned() } else { dir.join(name) };
         let home = Home { dir: of(&self.dir), base: of(&self.base) };
         for dir in [&home.dir, &home.base] {
-            fs::create_dir_all(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+            fs::create_dir_all(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         }
         Ok(home)
     }

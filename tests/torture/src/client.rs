@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use etch_sim::history::{Operation, Outcome, Request, Response};
 use etch_sim::rng::Rng;
@@ -30,14 +31,11 @@ pub struct Link {
 
 impl Link {
     /// Connects to `endpoint` with the timeout `limit`.
-    pub async fn connect(world: &World, endpoint: &str, limit: Duration) -> Result<Link, String> {
-        let endpoint = Endpoint::from_shared(endpoint.to_owned())
-            .map_err(|e| e.to_string())?
-            .connect_timeout(limit);
+    pub async fn connect(world: &World, endpoint: &str, limit: Duration) -> anyhow::Result<Link> {
+        let endpoint = Endpoint::from_shared(endpoint.to_owned())?.connect_timeout(limit);
         let channel = timeout(limit, endpoint.connect())
             .await
-            .map_err(|_| "connecting took too long".to_owned())?
-            .map_err(|e| e.to_string())?;
+            .map_err(|_| anyhow!("connecting took too long"))??;
         let token = world.token().and_then(|token| token.parse().ok());
         Ok(Link { token, grpc: Grpc::new(channel).max_decoding_message_size(MESSAGE_MAX) })
     }

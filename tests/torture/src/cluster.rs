@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_sim::history::Observation;
 use rustix::process::Signal;
 
@@ -44,7 +45,7 @@ impl<'a> Cluster<'a> {
         dirs: &'a RunDirs,
         network: &'a mut Network,
         world: &Arc<World>,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let members = Vec::new();
         let former = Vec::new();
         let world = Arc::clone(world);
@@ -59,7 +60,7 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
-    fn make(&self, host: usize, name: String, all: String, joins: bool) -> Result<Server, String> {
+    fn make(&self, host: usize, name: String, all: String, joins: bool) -> anyhow::Result<Server> {
         let bench = self.bench;
         let plan = self.plan;
         let home = self.dirs.home(&name)?;
@@ -68,7 +69,7 @@ impl<'a> Cluster<'a> {
         let shimmed = !is_etcd && (full || plan.faults.iter().any(|kind| kind.needs_shim()));
         let tracking = plan.faults.iter().any(|kind| kind.loses_writes());
         let shim = || Shim::new(&bench.library, &home.dir, &home.base, tracking);
-        let shim = shimmed.then(shim).transpose().map_err(|e| e.to_string())?;
+        let shim = shimmed.then(shim).transpose()?;
         let program = if is_etcd { &bench.etcd } else { &bench.program };
         let archive = if plan.archive { archive::prepare(self.dirs)? } else { Vec::new() };
         let users =
@@ -95,7 +96,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts the proxy, if the run has one.
-    pub async fn proxy(&self) -> Result<Option<proxy::Proxy>, String> {
+    pub async fn proxy(&self) -> anyhow::Result<Option<proxy::Proxy>> {
         if !self.plan.proxy {
             return Ok(None);
         }
@@ -106,7 +107,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts the read replicas, and waits until they serve.
-    pub async fn start_replicas(&mut self) -> Result<(), String> {
+    pub async fn start_replicas(&mut self) -> anyhow::Result<()> {
         for (nth, host) in self.network.replicas.iter().enumerate() {
             let name = format!("r{nth}");
             let home = self.dirs.home(&name)?;
@@ -128,7 +129,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Reads each replica's keys and hash, and then stops the replica.
-    pub async fn finish_replicas(&mut self) -> Result<Vec<Observation>, String> {
+    pub async fn finish_replicas(&mut self) -> anyhow::Result<Vec<Observation>> {
         let mut seen = Vec::new();
         // Go in reverse, because the last replica replicates from the other replicas.
         for replica in self.replicas.iter_mut().rev() {
@@ -152,7 +153,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts the members for the first time, and waits until all serve.
-    pub async fn found(&mut self) -> Result<(), String> {
+    pub async fn found(&mut self) -> anyhow::Result<()> {
         if self.plan.auto_join {
             self.members.iter_mut().try_for_each(Server::launch)?;
             let url = &self.network.hosts[0].peer_url;
@@ -164,7 +165,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Kills a member, and starts it with the same settings on an empty disk.
-    pub async fn wipe(&mut self, host: usize) -> Result<(), String> {
+    pub async fn wipe(&mut self, host: usize) -> anyhow::Result<()> {
         self.members[host].kill().await?;
         let all = self.members[host].setup().cluster.clone();
         let server = self.make(host, name(host, self.former.len() + 1), all, false)?;
@@ -173,7 +174,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// What the archive restores for this revision, if the run has one.
-    pub async fn restore(&self, revision: i64) -> Result<Option<Observation>, String> {
+    pub async fn restore(&self, revision: i64) -> anyhow::Result<Option<Observation>> {
         if !self.plan.archive {
             return Ok(None);
         }
@@ -181,14 +182,14 @@ impl<'a> Cluster<'a> {
     }
 
     /// Clears all disk faults, starts the stopped members, and waits until all members serve.
-    pub async fn revive(&mut self) -> Result<(), String> {
+    pub async fn revive(&mut self) -> anyhow::Result<()> {
         for server in &mut self.members {
             if let Some(shim) = server.shim() {
-                shim.disarm().map_err(|e| e.to_string())?;
+                shim.disarm()?;
             }
             let ballast = ballast(server);
             if ballast.exists() {
-                fs::remove_file(&ballast).map_err(|e| e.to_string())?;
+                fs::remove_file(&ballast)?;
             }
             if !server.is_running() {
                 server.launch()?;
@@ -201,14 +202,14 @@ impl<'a> Cluster<'a> {
     }
 
     /// Removes a member, and starts another one without data on its host. The old one may be dead already.
-    pub async fn replace(&mut self, host: usize, is_learner: bool) -> Result<(), String> {
+    pub async fn replace(&mut self, host: usize, is_learner: bool) -> anyhow::Result<()> {
         let operator = self.operator(Some(host));
         operator.remove(self.world.member(host)).await?;
         let url = self.network.hosts[host].advertised.clone();
         let name = name(host, self.former.len() + 1);
         let members = operator.add(&url, is_learner).await?;
         let id = members.iter().find(|m| m.peer_ur_ls.contains(&url)).map(|m| m.id);
-        let id = id.ok_or("a member that was added is not in the list")?;
+        let id = id.ok_or_else(|| anyhow!("a member that was added is not in the list"))?;
         let entry = |m: &etch_api::pb::etcdserverpb::Member| {
             let name = if m.id == id { &name } else { &m.name };
             m.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
@@ -230,7 +231,7 @@ impl<'a> Cluster<'a> {
 
     /// Reads each member's keys and hash. Fails unless every member lists exactly the current
     /// members, all as voters.
-    pub async fn observe(&self) -> Result<Vec<Observation>, String> {
+    pub async fn observe(&self) -> anyhow::Result<Vec<Observation>> {
         let mut seen = Vec::new();
         for host in 0..self.members.len() {
             seen.push(settle::observe(&self.world, host).await?);
@@ -243,21 +244,21 @@ impl<'a> Cluster<'a> {
             due.sort_unstable();
             let voters: Vec<u64> = members.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
             if voters != due || members.len() != due.len() {
-                return Err(format!("member {host} has the members {members:?}, not {due:x?}"));
+                bail!("member {host} has the members {members:?}, not {due:x?}");
             }
         }
         Ok(seen)
     }
 
     /// kill -9 for all at once.
-    pub async fn kill(&mut self) -> Result<(), String> {
+    pub async fn kill(&mut self) -> anyhow::Result<()> {
         let all: Vec<usize> = (0..self.members.len()).collect();
         self.end(&all, Signal::KILL, Expected::Killed).await
     }
 
     /// Stops the members with SIGTERM one at a time, so that a leader can hand over to a running
     /// member.
-    pub async fn terminate(&mut self) -> Result<(), String> {
+    pub async fn terminate(&mut self) -> anyhow::Result<()> {
         for server in &mut self.members {
             server.terminate().await?;
         }
@@ -281,7 +282,7 @@ impl<'a> Cluster<'a> {
         hosts: &[usize],
         signal: Signal,
         expected: Expected,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         for host in hosts {
             self.members[*host].signal(signal)?;
         }
@@ -293,7 +294,7 @@ impl<'a> Cluster<'a> {
 
     /// Reads the WALs of the current members, which must have stopped gracefully, and of the former
     /// members.
-    pub fn logs(&self) -> Result<(Vec<Log>, Vec<Log>), String> {
+    pub fn logs(&self) -> anyhow::Result<(Vec<Log>, Vec<Log>)> {
         let read = |server: &Server, in_order| {
             let setup = server.setup();
             Log::read(&setup.name, &setup.data_dir, in_order)

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use etch_sim::rng::Rng;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
@@ -34,7 +35,7 @@ pub struct ClusterFaults<'c, 'a> {
 
 impl ClusterFaults<'_, '_> {
     /// Injects the faults one after another, and then heals the cluster.
-    pub async fn all(&mut self, kinds: &[Kind]) -> Result<(), String> {
+    pub async fn all(&mut self, kinds: &[Kind]) -> anyhow::Result<()> {
         for kind in kinds {
             self.make(*kind).await?;
         }
@@ -42,7 +43,7 @@ impl ClusterFaults<'_, '_> {
     }
 
     /// Injects one fault, and waits until it is over.
-    async fn make(&mut self, kind: Kind) -> Result<(), String> {
+    async fn make(&mut self, kind: Kind) -> anyhow::Result<()> {
         self.cluster.revive().await?;
         let several = self.rng.percent(50);
         match kind {
@@ -60,7 +61,7 @@ impl ClusterFaults<'_, '_> {
     }
 
     /// Removes all partitions and disk faults, and waits until all members serve.
-    async fn heal(&mut self) -> Result<(), String> {
+    async fn heal(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         self.cluster.network.heal().await?;
         self.cluster.revive().await?;
@@ -93,7 +94,7 @@ impl ClusterFaults<'_, '_> {
     }
 
     /// Injects a single-member fault into one member of the cluster.
-    async fn of_one(&mut self, kind: Kind) -> Result<(), String> {
+    async fn of_one(&mut self, kind: Kind) -> anyhow::Result<()> {
         let (victim, small_disk) = self.victim;
         let mut host = self.target().await;
         // Disk and clock faults cannot be injected into etcd, so use the designated etch member.
@@ -115,7 +116,7 @@ impl ClusterFaults<'_, '_> {
         made
     }
 
-    async fn partitions(&mut self) -> Result<(), String> {
+    async fn partitions(&mut self) -> anyhow::Result<()> {
         for _ in 0..self.rng.between(1, 2) {
             let leader = self.cluster.leader().await;
             let members = self.members();
@@ -140,7 +141,7 @@ impl ClusterFaults<'_, '_> {
     }
 
     /// Kills, pauses or isolates a member until it is so far behind that it needs a snapshot.
-    async fn fall_behind(&mut self) -> Result<(), String> {
+    async fn fall_behind(&mut self) -> anyhow::Result<()> {
         let host = self.target().await;
         let way = self.rng.between(0, 2);
         match way {
@@ -175,7 +176,7 @@ impl ClusterFaults<'_, '_> {
         self.cluster.members[host].serves().await
     }
 
-    async fn replace(&mut self) -> Result<(), String> {
+    async fn replace(&mut self) -> anyhow::Result<()> {
         let host = self.target().await;
         let is_dead = self.rng.percent(50);
         if is_dead {
@@ -191,7 +192,7 @@ impl ClusterFaults<'_, '_> {
     }
 
     /// A member loses its disk, and repairs itself. It or another member may be killed at any step of that.
-    async fn wipe(&mut self) -> Result<(), String> {
+    async fn wipe(&mut self) -> anyhow::Result<()> {
         let host = self.target().await;
         let old = self.cluster.world.member(host);
         self.cluster.wipe(host).await?;
@@ -204,12 +205,12 @@ impl ClusterFaults<'_, '_> {
         }
         self.cluster.revive().await?;
         if self.cluster.world.member(host) == old {
-            return Err(format!("member {host} serves under its old id without its data"));
+            bail!("member {host} serves under its old id without its data");
         }
         Ok(())
     }
 
-    async fn transfer(&mut self) -> Result<(), String> {
+    async fn transfer(&mut self) -> anyhow::Result<()> {
         for _ in 0..self.rng.between(2, 5) {
             let target = self.any();
             let leader = self.cluster.leader().await.filter(|leader| *leader != target);
@@ -231,7 +232,7 @@ impl ClusterFaults<'_, '_> {
         choose(&mut self.rng, members, count)
     }
 
-    async fn end_several(&mut self, signal: Signal, expected: Expected) -> Result<(), String> {
+    async fn end_several(&mut self, signal: Signal, expected: Expected) -> anyhow::Result<()> {
         self.ms(0, 200).await;
         let hosts = self.several();
         self.cluster.end(&hosts, signal, expected).await?;
@@ -241,7 +242,7 @@ impl ClusterFaults<'_, '_> {
         self.cluster.revive().await
     }
 
-    async fn pause_several(&mut self) -> Result<(), String> {
+    async fn pause_several(&mut self) -> anyhow::Result<()> {
         let hosts = self.several();
         for host in &hosts {
             self.cluster.members[*host].signal(Signal::STOP)?;
@@ -259,14 +260,14 @@ impl ClusterFaults<'_, '_> {
     /// Cuts the power of a majority or of all members, which lose some unsynced writes. The leader
     /// fails last, so it may still acknowledge writes based on the followers' last responses. It
     /// may also restart last, after the others have moved on.
-    async fn power_cut(&mut self) -> Result<(), String> {
+    async fn power_cut(&mut self) -> anyhow::Result<()> {
         self.ms(0, 200).await;
         let leader = self.cluster.leader().await;
         let members = self.members();
         let count = self.rng.pick(&[members / 2 + 1, members, members]);
         let mut hosts = choose(&mut self.rng, members, count);
         hosts.sort_by_key(|host| Some(*host) == leader);
-        let (last, others) = hosts.split_last().ok_or("nobody loses power")?;
+        let (last, others) = hosts.split_last().ok_or_else(|| anyhow!("nobody loses power"))?;
         let fault = self.no_power();
         for host in others {
             self.cut_power(*host, &fault)?;
@@ -280,7 +281,7 @@ impl ClusterFaults<'_, '_> {
                 member.kill().await?;
             }
             if let Some(shim) = member.shim() {
-                shim.disarm().and_then(|()| shim.sweep()).map_err(|e| e.to_string())?;
+                shim.disarm().and_then(|()| shim.sweep())?;
             }
         }
         self.note(format!("{hosts:?} had no power, {:?} lost", fault.loss));
@@ -311,11 +312,11 @@ impl ClusterFaults<'_, '_> {
         }
     }
 
-    fn cut_power(&mut self, host: usize, fault: &DiskFault) -> Result<(), String> {
+    fn cut_power(&mut self, host: usize, fault: &DiskFault) -> anyhow::Result<()> {
         let member = &mut self.cluster.members[host];
         member.is_troubled = true;
         match member.shim() {
-            Some(shim) => shim.arm(fault).map_err(|e| e.to_string()),
+            Some(shim) => shim.arm(fault).map_err(anyhow::Error::from),
             None => member.signal(Signal::KILL),
         }
     }

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_sim::rng::Rng;
 use rustix::process::Signal;
 use tokio::time::sleep;
@@ -36,7 +37,7 @@ pub struct Saboteur<'a> {
 
 impl Saboteur<'_> {
     /// Injects the faults one after another.
-    pub async fn all(&mut self, kinds: &[Kind]) -> Result<(), String> {
+    pub async fn all(&mut self, kinds: &[Kind]) -> anyhow::Result<()> {
         for kind in kinds {
             self.make(*kind).await?;
         }
@@ -44,7 +45,7 @@ impl Saboteur<'_> {
     }
 
     /// Injects one fault.
-    pub async fn make(&mut self, kind: Kind) -> Result<(), String> {
+    pub async fn make(&mut self, kind: Kind) -> anyhow::Result<()> {
         match kind {
             Kind::Kill => self.kill().await,
             Kind::Pause => self.pause().await,
@@ -57,7 +58,7 @@ impl Saboteur<'_> {
             Kind::CrashPoint => self.crash_points(false).await,
             Kind::LostWrites => self.crash_points(true).await,
             Kind::PowerCut | Kind::Partition | Kind::Snapshot | Kind::Replace | Kind::Transfer => {
-                Err(format!("{} is no fault of one member", kind.name()))
+                Err(anyhow!("{} is no fault of one member", kind.name()))
             }
         }
     }
@@ -80,17 +81,17 @@ impl Saboteur<'_> {
         Duration::from_millis(ms * self.pace / 100)
     }
 
-    fn shim(&self) -> Result<&Shim, String> {
-        self.server.shim().ok_or_else(|| "this fault needs the shim".into())
+    fn shim(&self) -> anyhow::Result<&Shim> {
+        self.server.shim().ok_or_else(|| anyhow!("this fault needs the shim"))
     }
 
-    fn arm(&mut self, fault: &DiskFault) -> Result<(), String> {
+    fn arm(&mut self, fault: &DiskFault) -> anyhow::Result<()> {
         self.server.is_troubled = true;
-        self.shim()?.arm(fault).map_err(|e| e.to_string())
+        self.shim()?.arm(fault).map_err(anyhow::Error::from)
     }
 
-    fn disarm(&self) -> Result<(), String> {
-        self.shim()?.disarm().map_err(|e| e.to_string())
+    fn disarm(&self) -> anyhow::Result<()> {
+        self.shim()?.disarm().map_err(anyhow::Error::from)
     }
 
     fn fault(&mut self, action: Action) -> DiskFault {
@@ -105,7 +106,7 @@ impl Saboteur<'_> {
         }
     }
 
-    async fn kill(&mut self) -> Result<(), String> {
+    async fn kill(&mut self) -> anyhow::Result<()> {
         let times = self.rng.between(1, 4);
         for _ in 0..times {
             self.ms(20, 400).await;
@@ -124,11 +125,11 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    async fn restart_if_down(&mut self) -> Result<(), String> {
+    async fn restart_if_down(&mut self) -> anyhow::Result<()> {
         if self.server.is_running() { Ok(()) } else { self.server.start().await }
     }
 
-    async fn pause(&mut self) -> Result<(), String> {
+    async fn pause(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         let long = self.rng.percent(15);
         let ms = if long { self.rng.between(3000, 5000) } else { self.rng.between(1000, 2000) };
@@ -140,7 +141,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    async fn terminate(&mut self) -> Result<(), String> {
+    async fn terminate(&mut self) -> anyhow::Result<()> {
         let times = self.rng.between(1, 2);
         for _ in 0..times {
             self.restart_if_down().await?;
@@ -154,12 +155,12 @@ impl Saboteur<'_> {
     }
 
     /// Fills the disk with a ballast file if it is a small tmpfs, and otherwise injects `ENOSPC`.
-    async fn full_disk(&mut self) -> Result<(), String> {
+    async fn full_disk(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         if self.small_disk {
             self.server.is_troubled = true;
             let spare = if self.rng.percent(50) { 0 } else { self.rng.between(1, 6000) << 10 };
-            let filled = fill(&ballast(self.server), spare).map_err(|e| format!("ballast: {e}"))?;
+            let filled = fill(&ballast(self.server), spare).map_err(|e| anyhow!("ballast: {e}"))?;
             self.note(format!("a file of {} MiB left {} KiB", filled >> 20, spare >> 10));
         } else {
             let fault = self.fault(Action::Fail(ENOSPC));
@@ -175,14 +176,14 @@ impl Saboteur<'_> {
 
     /// Lets the server run with its fault for a while, and returns whether it exited. An exit must
     /// match `expected`.
-    async fn outlive(&mut self, ms: u64, expected: Expected) -> Result<bool, String> {
+    async fn outlive(&mut self, ms: u64, expected: Expected) -> anyhow::Result<bool> {
         let ended = self.server.await_end(self.span(ms), expected).await?;
         self.note(if ended { "it ended".into() } else { "it went on".into() });
         Ok(ended)
     }
 
     /// Starts the server while the fault is active. It must either serve, or exit as `expected`.
-    async fn start_with_trouble(&mut self, expected: Expected) -> Result<(), String> {
+    async fn start_with_trouble(&mut self, expected: Expected) -> anyhow::Result<()> {
         self.server.launch()?;
         match self.server.wait_serving().await {
             Ok(()) => {
@@ -193,11 +194,11 @@ impl Saboteur<'_> {
                 self.note("did not start meanwhile".into());
                 self.server.await_end(Duration::from_secs(1), expected).await.map(drop)
             }
-            Err(NotServing::TooLong) => Err("it neither served nor ended with a bad disk".into()),
+            Err(NotServing::TooLong) => Err(anyhow!("it neither served nor ended with a bad disk")),
         }
     }
 
-    async fn slow_disk(&mut self) -> Result<(), String> {
+    async fn slow_disk(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         let high = self.rng.pick(&[10_000, 50_000, 200_000, 500_000]);
         let which = self.rng.pick(&[files::ANY, files::WAL, files::DB | files::SNAP]);
@@ -210,7 +211,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    async fn failing_disk(&mut self) -> Result<(), String> {
+    async fn failing_disk(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         let which = self.rng.pick(&[
             files::WAL,
@@ -248,7 +249,7 @@ impl Saboteur<'_> {
 
     /// Waits until the server serves or exits. A call that failed just before the fault was cleared
     /// may still make it exit.
-    async fn meet_the_last(&mut self, expected: Expected) -> Result<(), String> {
+    async fn meet_the_last(&mut self, expected: Expected) -> anyhow::Result<()> {
         let server = &mut *self.server;
         if server.is_running() && matches!(server.wait_serving().await, Err(NotServing::Ended)) {
             server.await_end(Duration::from_secs(1), expected).await?;
@@ -257,7 +258,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    async fn short_writes(&mut self) -> Result<(), String> {
+    async fn short_writes(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         let fault = self.fault(Action::Short);
         let times = self.rng.between(1, 400);
@@ -268,7 +269,7 @@ impl Saboteur<'_> {
         Ok(())
     }
 
-    async fn clock(&mut self) -> Result<(), String> {
+    async fn clock(&mut self) -> anyhow::Result<()> {
         self.restart_if_down().await?;
         let mut wall = 0;
         let mut steady = 0;
@@ -288,7 +289,7 @@ impl Saboteur<'_> {
             self.leapt = Duration::from_secs(steady.unsigned_abs());
             let wall_ns = wall * 1_000_000_000;
             let steady_ns = steady * 1_000_000_000;
-            self.shim()?.clocks(wall_ns, steady_ns).map_err(|e| e.to_string())?;
+            self.shim()?.clocks(wall_ns, steady_ns)?;
             self.note(format!("clocks at {wall:+} s and {steady:+} s"));
             self.ms(200, 600).await;
         }
@@ -297,7 +298,7 @@ impl Saboteur<'_> {
 
     /// Crashes the process at random disk calls. With `lose`, unsynced writes are lost as in a
     /// power cut.
-    async fn crash_points(&mut self, lose: bool) -> Result<(), String> {
+    async fn crash_points(&mut self, lose: bool) -> anyhow::Result<()> {
         for _ in 0..self.rng.between(1, 3) {
             self.restart_if_down().await?;
             let fault = self.crash(lose);
@@ -346,7 +347,7 @@ impl Saboteur<'_> {
     }
 
     /// Crashes the process again, a few disk calls into its startup.
-    async fn crash_in_recovery(&mut self, lose: bool) -> Result<(), String> {
+    async fn crash_in_recovery(&mut self, lose: bool) -> anyhow::Result<()> {
         self.sweep()?;
         let after = self.rng.between(0, 12);
         let fault = self.crash(lose);
@@ -362,8 +363,8 @@ impl Saboteur<'_> {
 
     /// Removes the files that the shim kept to undo directory changes. The next process does not
     /// need them.
-    fn sweep(&self) -> Result<(), String> {
-        self.shim()?.sweep().map_err(|e| e.to_string())
+    fn sweep(&self) -> anyhow::Result<()> {
+        self.shim()?.sweep().map_err(anyhow::Error::from)
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, EntryType};
 use etch_api::pb::walpb;
@@ -36,19 +37,19 @@ pub struct Log {
 impl Log {
     /// Reads a member's WAL. If the process stopped gracefully (`in_order`), a torn tail is an
     /// error.
-    pub fn read(name: &str, data_dir: &Path, in_order: bool) -> Result<Log, String> {
+    pub fn read(name: &str, data_dir: &Path, in_order: bool) -> anyhow::Result<Log> {
         let dir = data_dir.join("member").join("wal");
         let mut log = Log { name: name.into(), ..Log::default() };
         let mut wrong = None;
         let torn = wal::records(&RealDisk::new(), &dir, 0, |_, kind, data| {
             wrong = log.take(kind, data).err().or(wrong.take());
         });
-        match (torn.map_err(|e| format!("the log of {name} cannot be read: {e}"))?, wrong) {
+        match (torn.map_err(|e| anyhow!("the log of {name} cannot be read: {e}"))?, wrong) {
             (_, Some(why)) => {
-                Err(format!("the log of {name} has a record that cannot be read: {why}"))
+                Err(anyhow!("the log of {name} has a record that cannot be read: {why}"))
             }
             (Some(torn), _) if in_order => {
-                Err(format!("the log of {name} has a torn tail after an orderly end: {torn:?}"))
+                Err(anyhow!("the log of {name} has a torn tail after an orderly end: {torn:?}"))
             }
             _ => Ok(log),
         }
@@ -98,26 +99,26 @@ impl Log {
 }
 
 /// Merges the WALs of the `current` and the removed (`former`) members into the committed log.
-pub fn merge(current: &[Log], former: &[Log]) -> Result<Vec<LogEntry>, String> {
+pub fn merge(current: &[Log], former: &[Log]) -> anyhow::Result<Vec<LogEntry>> {
     let committed = current.iter().chain(former).map(|log| log.committed).max().unwrap_or(0);
     let mut all: BTreeMap<u64, (&str, &Held)> = BTreeMap::new();
     for log in current.iter().chain(former) {
         for (index, held) in log.entries.range(..=log.committed) {
             let (name, first) = *all.entry(*index).or_insert((&log.name, held));
             if first != held {
-                return Err(format!(
+                bail!(
                     "entry {index} is of term {} in the log of {name}, and of term {} in that of {}{}",
                     first.term,
                     held.term,
                     log.name,
                     if first.term == held.term { ", with other content" } else { "" },
-                ));
+                );
             }
         }
     }
     // The last entries may be committed although no WAL records their commit index. Include those
     // that all members have.
-    let first = current.first().ok_or("there is no log")?;
+    let first = current.first().ok_or_else(|| anyhow!("there is no log"))?;
     for (index, held) in first.entries.range(committed + 1..) {
         if current.iter().any(|log| log.entries.get(index) != Some(held)) {
             break;
@@ -127,7 +128,7 @@ pub fn merge(current: &[Log], former: &[Log]) -> Result<Vec<LogEntry>, String> {
     let mut entries = Vec::new();
     for (expected, (index, (_, held))) in (1..).zip(all) {
         if index != expected {
-            return Err(format!("no log has the entries from {expected} to {}", index - 1));
+            bail!("no log has the entries from {expected} to {}", index - 1);
         }
         if !held.is_change {
             let data = held.data.clone();
@@ -151,7 +152,7 @@ mod tests {
         log
     }
 
-    fn terms(merged: Result<Vec<LogEntry>, String>) -> Vec<u64> {
+    fn terms(merged: anyhow::Result<Vec<LogEntry>>) -> Vec<u64> {
         merged.expect("they agree").iter().map(|entry| entry.term).collect()
     }
 

@@ -78,7 +78,7 @@ fn main() -> ExitCode {
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|e| e.to_string())
+        .map_err(anyhow::Error::from)
         .and_then(|runtime| runtime.block_on(all(options)));
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -91,7 +91,7 @@ fn main() -> ExitCode {
 }
 
 /// Executes all runs, and returns whether they passed.
-async fn all(options: Options) -> Result<bool, String> {
+async fn all(options: Options) -> anyhow::Result<bool> {
     let scratch = sandbox::scratch()?;
     // Not every system has `/dev/shm`.
     let memory = tempfile::TempDir::with_prefix_in("etch-torture-", "/dev/shm").ok();
@@ -139,7 +139,7 @@ async fn work(
     options: Arc<Options>,
     next: Arc<AtomicU64>,
     began: Instant,
-) -> Result<Summary, String> {
+) -> anyhow::Result<Summary> {
     let members = options.wish.members;
     let replicas = options.wish.replicas;
     let mut summary = Summary::default();

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
 use prost::Message;
@@ -31,8 +32,9 @@ impl Operator<'_> {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut link =
-            Link::connect(self.world, endpoint, LIMIT).await.map_err(Status::unavailable)?;
+        let mut link = Link::connect(self.world, endpoint, LIMIT)
+            .await
+            .map_err(|e| Status::unavailable(e.to_string()))?;
         link.unary(path, request, LIMIT).await
     }
 
@@ -41,8 +43,8 @@ impl Operator<'_> {
         &self,
         path: &'static str,
         request: Q,
-        done: impl Fn(Result<A, Status>) -> Result<T, String>,
-    ) -> Result<T, String>
+        done: impl Fn(Result<A, Status>) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T>
     where
         Q: Message + Clone + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
@@ -52,14 +54,14 @@ impl Operator<'_> {
         for endpoint in self.endpoints.iter().cycle() {
             match done(self.ask(endpoint, path, request.clone()).await) {
                 Ok(done) => return Ok(done),
-                Err(why) => last = why,
+                Err(why) => last = why.to_string(),
             }
             if Instant::now() > until {
                 break;
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Err(format!("{path} was not done within {PATIENCE:?}: {last}"))
+        Err(anyhow!("{path} was not done within {PATIENCE:?}: {last}"))
     }
 
     /// The id of the leader, if a member knows one.
@@ -76,16 +78,16 @@ impl Operator<'_> {
     }
 
     /// All members.
-    pub async fn list(&self) -> Result<Vec<pb::Member>, String> {
+    pub async fn list(&self) -> anyhow::Result<Vec<pb::Member>> {
         let request = pb::MemberListRequest { linearizable: true };
         self.insist("/etcdserverpb.Cluster/MemberList", request, |told: Result<_, Status>| {
-            told.map(|told: pb::MemberListResponse| told.members).map_err(|e| e.to_string())
+            told.map(|told: pb::MemberListResponse| told.members).map_err(anyhow::Error::from)
         })
         .await
     }
 
     /// Removes a member.
-    pub async fn remove(&self, id: u64) -> Result<(), String> {
+    pub async fn remove(&self, id: u64) -> anyhow::Result<()> {
         let gone = Error::MemberNotFound.message();
         let request = pb::MemberRemoveRequest { id };
         self.insist("/etcdserverpb.Cluster/MemberRemove", request, |told: Result<_, Status>| {
@@ -93,7 +95,7 @@ impl Operator<'_> {
                 Ok(pb::MemberRemoveResponse { .. }) => Ok(()),
                 // The answer of an earlier try was lost.
                 Err(why) if why.message() == gone => Ok(()),
-                Err(why) => Err(why.to_string()),
+                Err(why) => Err(why.into()),
             }
         })
         .await
@@ -101,7 +103,7 @@ impl Operator<'_> {
 
     /// Adds a learner or a voter. Returns all members, including the new one, which has no name
     /// yet.
-    pub async fn add(&self, url: &str, is_learner: bool) -> Result<Vec<pb::Member>, String> {
+    pub async fn add(&self, url: &str, is_learner: bool) -> anyhow::Result<Vec<pb::Member>> {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner };
         let there = [Error::PeerUrlExist.message(), Error::MemberExist.message()];
         self.insist(
@@ -110,7 +112,7 @@ impl Operator<'_> {
             |told: Result<_, Status>| match told {
                 Ok(pb::MemberAddResponse { .. }) => Ok(()),
                 Err(why) if there.contains(&why.message()) => Ok(()),
-                Err(why) => Err(why.to_string()),
+                Err(why) => Err(why.into()),
             },
         )
         .await?;
@@ -118,24 +120,24 @@ impl Operator<'_> {
     }
 
     /// Gives a learner a vote, once it has caught up.
-    pub async fn promote(&self, id: u64) -> Result<(), String> {
+    pub async fn promote(&self, id: u64) -> anyhow::Result<()> {
         let done = Error::MemberNotLearner.message();
         let request = pb::MemberPromoteRequest { id };
         self.insist("/etcdserverpb.Cluster/MemberPromote", request, |told: Result<_, Status>| {
             match told {
                 Ok(pb::MemberPromoteResponse { .. }) => Ok(()),
                 Err(why) if why.message() == done => Ok(()),
-                Err(why) => Err(why.to_string()),
+                Err(why) => Err(why.into()),
             }
         })
         .await
     }
 
     /// Asks the leader, which is at this endpoint, to let another member lead. It may refuse.
-    pub async fn transfer(&self, endpoint: &str, target_id: u64) -> Result<(), String> {
+    pub async fn transfer(&self, endpoint: &str, target_id: u64) -> anyhow::Result<()> {
         let request = pb::MoveLeaderRequest { target_id };
         let path = "/etcdserverpb.Maintenance/MoveLeader";
         let told: Result<pb::MoveLeaderResponse, _> = self.ask(endpoint, path, request).await;
-        told.map(drop).map_err(|e| e.message().to_owned())
+        told.map(drop).map_err(|e| anyhow!("{}", e.message()))
     }
 }

@@ -9,6 +9,7 @@ use std::net::TcpListener;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 
+use anyhow::anyhow;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -80,13 +81,13 @@ fn table(nth: u8) -> String {
 
 impl Network {
     /// One host for each member and each replica.
-    pub async fn new(members: usize, replicas: usize) -> Result<Network, String> {
+    pub async fn new(members: usize, replicas: usize) -> anyhow::Result<Network> {
         let mut network = Self::of(members + replicas).await?;
         network.replicas = network.hosts.split_off(members);
         Ok(network)
     }
 
-    async fn of(members: usize) -> Result<Network, String> {
+    async fn of(members: usize) -> anyhow::Result<Network> {
         let nth = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
         if members > 1 && sandbox::is_inside() {
             let chain = |name| format!("chain {name} {{ type filter hook forward priority 0; }}");
@@ -111,9 +112,9 @@ impl Network {
         Ok(Network { hosts, replicas: Vec::new(), links, nth })
     }
 
-    async fn routed(nth: u8, members: usize) -> Result<Network, String> {
+    async fn routed(nth: u8, members: usize) -> anyhow::Result<Network> {
         let forward = "/proc/sys/net/ipv4/ip_forward";
-        std::fs::write(forward, "1").map_err(|e| format!("{forward}: {e}"))?;
+        std::fs::write(forward, "1").map_err(|e| anyhow!("{forward}: {e}"))?;
         let mut hosts = Vec::new();
         let mut here = String::new();
         for number in 0..members {
@@ -150,7 +151,7 @@ impl Network {
     }
 
     /// Deletes the network namespaces, their devices and the nftables table.
-    pub async fn close(self) -> Result<(), String> {
+    pub async fn close(self) -> anyhow::Result<()> {
         if matches!(self.links, Links::Rules) {
             nft(&format!("delete table {}\n", table(self.nth))).await?;
         }
@@ -164,7 +165,7 @@ impl Network {
     }
 
     /// Blocks all traffic on these links.
-    pub async fn cut(&mut self, links: &[Route]) -> Result<(), String> {
+    pub async fn cut(&mut self, links: &[Route]) -> anyhow::Result<()> {
         match &mut self.links {
             Links::None => Ok(()),
             Links::Relays(relays) => {
@@ -176,7 +177,7 @@ impl Network {
     }
 
     /// Restores all links that `cut` has blocked.
-    pub async fn heal(&mut self) -> Result<(), String> {
+    pub async fn heal(&mut self) -> anyhow::Result<()> {
         match &mut self.links {
             Links::None => Ok(()),
             Links::Relays(relays) => {
@@ -206,7 +207,7 @@ const REPLICAS: &str = "replicas";
 
 impl Chain {
     /// Drops the packets of these links.
-    pub async fn cut(self, links: &[Route]) -> Result<(), String> {
+    pub async fn cut(self, links: &[Route]) -> anyhow::Result<()> {
         let rule = |link: &Route| {
             let [from, to] = [link.from, link.to].map(|host| address(self.nth, host, true));
             format!(
@@ -219,31 +220,31 @@ impl Chain {
     }
 
     /// Removes the chain's rules, which restores its links.
-    pub async fn heal(self) -> Result<(), String> {
+    pub async fn heal(self) -> anyhow::Result<()> {
         nft(&format!("flush chain {} {}\n", table(self.nth), self.name)).await
     }
 }
 
 /// Has nftables carry out all of these commands at once.
-async fn nft(commands: &str) -> Result<(), String> {
+async fn nft(commands: &str) -> anyhow::Result<()> {
     batch("nft", &["-f", "-"], commands).await
 }
 
 /// Runs a program of the system that reads its commands from standard input.
-async fn batch(program: &str, arguments: &[&str], commands: &str) -> Result<(), String> {
+async fn batch(program: &str, arguments: &[&str], commands: &str) -> anyhow::Result<()> {
     if commands.is_empty() {
         return Ok(());
     }
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|e| format!("{program}: {e}"))?;
+    let mut child = command.spawn().map_err(|e| anyhow!("{program}: {e}"))?;
     if let Some(mut input) = child.stdin.take() {
-        input.write_all(commands.as_bytes()).await.map_err(|e| format!("{program}: {e}"))?;
+        input.write_all(commands.as_bytes()).await.map_err(|e| anyhow!("{program}: {e}"))?;
     }
-    let output = child.wait_with_output().await.map_err(|e| format!("{program}: {e}"))?;
+    let output = child.wait_with_output().await.map_err(|e| anyhow!("{program}: {e}"))?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+        false => Err(anyhow!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
     }
 }
 
@@ -252,7 +253,7 @@ async fn batch(program: &str, arguments: &[&str], commands: &str) -> Result<(), 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
 /// A free port that was not returned before.
-pub fn free_port() -> Result<u16, String> {
+pub fn free_port() -> anyhow::Result<u16> {
     let base = (sandbox::id() % 100) as u16 * 100;
     for _ in 0..10_000 {
         let port = 20_000 + (base + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % 12_000;
@@ -260,5 +261,5 @@ pub fn free_port() -> Result<u16, String> {
             return Ok(port);
         }
     }
-    Err("no free port on 127.0.0.1".into())
+    Err(anyhow!("no free port on 127.0.0.1"))
 }

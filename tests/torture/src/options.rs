@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use anyhow::{anyhow, bail};
+
 use crate::plan::{Kind, Wish};
 
 /// What `--help` says.
@@ -52,7 +54,7 @@ pub struct Options {
 
 impl Options {
     /// Reads the arguments.
-    pub fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
+    pub fn parse(mut args: impl Iterator<Item = String>) -> anyhow::Result<Options> {
         let mut options = Options {
             runs: 100,
             seed: 1,
@@ -73,7 +75,7 @@ impl Options {
                 "--proxy" => options.wish.proxy = true,
                 _ => {
                     let missing =
-                        || format!("{arg}: its value is missing, or there is no such option");
+                        || anyhow!("{arg}: its value is missing, or there is no such option");
                     options.set(&arg, &args.next().ok_or_else(missing)?)?;
                 }
             }
@@ -82,8 +84,8 @@ impl Options {
         Ok(options)
     }
 
-    fn set(&mut self, arg: &str, value: &str) -> Result<(), String> {
-        let number = || value.parse::<u64>().map_err(|_| format!("{arg}: `{value}` is no number"));
+    fn set(&mut self, arg: &str, value: &str) -> anyhow::Result<()> {
+        let number = || value.parse::<u64>().map_err(|_| anyhow!("{arg}: `{value}` is no number"));
         match arg {
             "--runs" => self.runs = number()?,
             "--seed" => self.seed = number()?,
@@ -98,56 +100,54 @@ impl Options {
                 let kinds = Kind::ALONE.iter().chain(Kind::CLUSTER).map(|(kind, _)| *kind);
                 let kind = kinds.into_iter().find(|kind| kind.name() == value);
                 self.wish.fault =
-                    Some(kind.ok_or_else(|| format!("no fault is called `{value}`"))?);
+                    Some(kind.ok_or_else(|| anyhow!("no fault is called `{value}`"))?);
             }
-            _ => return Err(format!("no option is called `{arg}`")),
+            _ => bail!("no option is called `{arg}`"),
         }
         Ok(())
     }
 
     /// Validates the combination of options, and fills in dependent defaults.
-    fn check(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> anyhow::Result<()> {
         if self.canary {
             let alone = self.wish.members == 1;
             self.wish.fault = Some(if alone { Kind::LostWrites } else { Kind::PowerCut });
         }
         let Wish { members, etcds, fault, auto_join, archive, proxy, replicas } = self.wish;
         if replicas > 10 {
-            return Err(format!("--replicas: at most 10, not {replicas}"));
+            bail!("--replicas: at most 10, not {replicas}");
         }
         if replicas > 0 && (proxy || members == 1 || etcds == members) {
-            return Err(
-                "--replicas needs --members 3 or 5, one of them etch, and no --proxy".into()
-            );
+            bail!("--replicas needs --members 3 or 5, one of them etch, and no --proxy");
         }
         if proxy && (auto_join || archive) {
-            return Err("--proxy goes with neither --auto-join nor --archive".into());
+            bail!("--proxy goes with neither --auto-join nor --archive");
         }
         if auto_join && members == 1 {
-            return Err("--auto-join needs --members 3 or 5".into());
+            bail!("--auto-join needs --members 3 or 5");
         }
         if (auto_join || archive) && etcds > 0 {
-            return Err("--mixed: etcd has neither --auto-join nor an archive".into());
+            bail!("--mixed: etcd has neither --auto-join nor an archive");
         }
         if ![1, 3, 5].contains(&members) {
-            return Err(format!("--members: 1, 3 or 5, not {members}"));
+            bail!("--members: 1, 3 or 5, not {members}");
         }
         if etcds > members || (etcds > 0 && members == 1) {
-            return Err(format!("--mixed: there are not {etcds} etcds among {members} members"));
+            bail!("--mixed: there are not {etcds} etcds among {members} members");
         }
         if let Some(kind) = fault {
             if !Kind::all(members).iter().any(|(known, _)| *known == kind) {
-                return Err(format!("--fault: {} needs --members 3 or 5", kind.name()));
+                bail!("--fault: {} needs --members 3 or 5", kind.name());
             }
             if etcds == members && kind.needs_libc() {
-                return Err(format!("--fault: no real etcd can have {}", kind.name()));
+                bail!("--fault: no real etcd can have {}", kind.name());
             }
         }
         for (option, program, needed) in
             [("--etch", &self.etch, true), ("--etcd or ETCD_BIN", &self.etcd, etcds > 0)]
         {
             if needed && !program.is_file() {
-                return Err(format!("{option}: there is no program at `{}`", program.display()));
+                bail!("{option}: there is no program at `{}`", program.display());
             }
         }
         if self.jobs == 0 {
@@ -184,7 +184,7 @@ impl Options {
 mod tests {
     use super::*;
 
-    fn parse(args: &str) -> Result<Options, String> {
+    fn parse(args: &str) -> anyhow::Result<Options> {
         Options::parse(args.split_whitespace().map(String::from))
     }
 

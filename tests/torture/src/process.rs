@@ -7,6 +7,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -108,7 +109,7 @@ impl Server {
     }
 
     /// Starts the process, without waiting for anything.
-    pub fn launch(&mut self) -> Result<(), String> {
+    pub fn launch(&mut self) -> anyhow::Result<()> {
         if let Some(status) = self.ended() {
             let troubled = self.is_troubled;
             self.judge_end(
@@ -117,8 +118,8 @@ impl Server {
             );
         }
         self.starts += 1;
-        let log = File::create(self.log_path(self.starts)).map_err(|e| e.to_string())?;
-        let copy = log.try_clone().map_err(|e| e.to_string())?;
+        let log = File::create(self.log_path(self.starts))?;
+        let copy = log.try_clone()?;
         let mut command = self.command();
         command.stdin(Stdio::null()).stdout(log).stderr(copy).kill_on_drop(true);
         if let Some(shim) = &self.setup.shim {
@@ -126,7 +127,7 @@ impl Server {
         }
         self.world.started(self.setup.host.number);
         let child =
-            command.spawn().map_err(|e| format!("{}: {e}", self.setup.program.display()))?;
+            command.spawn().map_err(|e| anyhow!("{}: {e}", self.setup.program.display()))?;
         self.child = Some(child);
         Ok(())
     }
@@ -156,21 +157,21 @@ impl Server {
     }
 
     /// Starts the server, and waits until it serves.
-    pub async fn start(&mut self) -> Result<(), String> {
+    pub async fn start(&mut self) -> anyhow::Result<()> {
         self.launch()?;
         self.serves().await
     }
 
     /// Waits until the server serves. Otherwise the error includes the end of its log.
-    pub async fn serves(&mut self) -> Result<(), String> {
+    pub async fn serves(&mut self) -> anyhow::Result<()> {
         let serving = self.wait_serving().await;
         let why = |why| {
-            format!("{}, start {}: {why:?}\n{}", self.setup.name, self.starts, self.log_tail())
+            anyhow!("{}, start {}: {why:?}\n{}", self.setup.name, self.starts, self.log_tail())
         };
         serving.map_err(why)?;
         let pid = self.child.as_ref().and_then(Child::id);
         match (&self.setup.shim, pid) {
-            (Some(shim), Some(pid)) if !shim.is_loaded(pid) => Err(format!(
+            (Some(shim), Some(pid)) if !shim.is_loaded(pid) => Err(anyhow!(
                 "{} does not load the library that breaks disks and clocks: is it linked statically?",
                 self.setup.program.display()
             )),
@@ -220,27 +221,34 @@ impl Server {
     }
 
     /// Sends a signal to the process, by its id.
-    pub fn signal(&mut self, signal: Signal) -> Result<(), String> {
-        let id = self.child.as_ref().and_then(Child::id).ok_or("the server is not running")?;
-        let pid = i32::try_from(id).ok().and_then(Pid::from_raw).ok_or("not a process id")?;
-        kill_process(pid, signal).map_err(|e| format!("signal: {e}"))
+    pub fn signal(&mut self, signal: Signal) -> anyhow::Result<()> {
+        let id = self
+            .child
+            .as_ref()
+            .and_then(Child::id)
+            .ok_or_else(|| anyhow!("the server is not running"))?;
+        let pid = i32::try_from(id)
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or_else(|| anyhow!("not a process id"))?;
+        kill_process(pid, signal).map_err(|e| anyhow!("signal: {e}"))
     }
 
     /// Sends SIGKILL, and waits for the process to exit.
-    pub async fn kill(&mut self) -> Result<(), String> {
+    pub async fn kill(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)?;
         self.await_end(STOP, Expected::Killed).await.map(drop)
     }
 
     /// Sends SIGTERM, and waits for a graceful exit.
-    pub async fn terminate(&mut self) -> Result<(), String> {
+    pub async fn terminate(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::TERM)?;
         self.ends(Expected::Orderly).await
     }
 
     /// Waits for the process to exit after a signal. On a timeout, records a complaint and kills
     /// the process.
-    pub async fn ends(&mut self, expected: Expected) -> Result<(), String> {
+    pub async fn ends(&mut self, expected: Expected) -> anyhow::Result<()> {
         if self.await_end(STOP, expected).await? {
             return Ok(());
         }
@@ -250,11 +258,11 @@ impl Server {
 
     /// Waits up to `limit` for the process to exit, and checks the exit against `expected`. Returns
     /// false if the process still runs.
-    pub async fn await_end(&mut self, limit: Duration, expected: Expected) -> Result<bool, String> {
+    pub async fn await_end(&mut self, limit: Duration, expected: Expected) -> anyhow::Result<bool> {
         let Some(child) = self.child.as_mut() else { return Ok(true) };
         let status = match timeout(limit, child.wait()).await {
             Err(_) => return Ok(false),
-            Ok(status) => status.map_err(|e| format!("wait: {e}"))?,
+            Ok(status) => status.map_err(|e| anyhow!("wait: {e}"))?,
         };
         self.child = None;
         self.judge_end(status, expected);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
@@ -30,9 +31,9 @@ pub struct Proxy {
 }
 
 /// The members' flags for tokens that outlive restarts and jumps of the clock.
-pub fn member_flags(dir: &Path) -> Result<[String; 2], String> {
+pub fn member_flags(dir: &Path) -> anyhow::Result<[String; 2]> {
     let key = dir.join("token-key");
-    fs::write(&key, "a key for the tokens of one test run").map_err(|e| e.to_string())?;
+    fs::write(&key, "a key for the tokens of one test run")?;
     let tokens =
         format!("--auth-token=jwt,sign-method=HS256,ttl=876000h,priv-key={}", key.display());
     Ok([tokens, "--bcrypt-cost=4".to_owned()])
@@ -45,10 +46,10 @@ impl Proxy {
         dir: &Path,
         members: &[&str],
         world: &World,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let log = dir.join("proxy.log");
         let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-        let address = free.map_err(|e| e.to_string())?.to_string();
+        let address = free?.to_string();
         let child = Command::new(etch)
             .args([
                 "grpc-proxy",
@@ -60,10 +61,9 @@ impl Proxy {
                 &members.join(","),
             ])
             .stdin(Stdio::null())
-            .stderr(File::create(&log).map_err(|e| e.to_string())?)
+            .stderr(File::create(&log)?)
             .kill_on_drop(true)
-            .spawn()
-            .map_err(|e| e.to_string())?;
+            .spawn()?;
         let endpoint = format!("http://{address}");
         let tokens = timeout(LIMIT * 4, async {
             // An election can fail any of the steps.
@@ -74,17 +74,17 @@ impl Proxy {
                 }
             }
         });
-        let tokens = tokens.await.map_err(|_| "no logins through the proxy")?;
+        let tokens = tokens.await.map_err(|_| anyhow!("no logins through the proxy"))?;
         world.front.get_or_init(|| Front { endpoint, tokens });
         Ok(Self { child, log })
     }
 
     /// Fails if the proxy has exited or panicked.
-    pub fn check(mut self) -> Result<(), String> {
-        let log = fs::read_to_string(&self.log).map_err(|e| e.to_string())?;
+    pub fn check(mut self) -> anyhow::Result<()> {
+        let log = fs::read_to_string(&self.log)?;
         match self.child.try_wait() {
             Ok(None) if !log.contains("panicked") => Ok(()),
-            _ => Err(format!("the proxy has failed: see {}", self.log.display())),
+            _ => Err(anyhow!("the proxy has failed: see {}", self.log.display())),
         }
     }
 }

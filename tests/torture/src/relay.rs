@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,14 +28,14 @@ pub struct Relays {
 
 impl Relays {
     /// Starts a relay in front of each host, and makes it the host's advertised peer URL.
-    pub async fn start(hosts: &mut [Host]) -> Result<Relays, String> {
+    pub async fn start(hosts: &mut [Host]) -> anyhow::Result<Relays> {
         let cut = watch::Sender::new(Vec::new());
         let mut tasks = JoinSet::new();
         let mut listeners = Vec::new();
         for host in hosts.iter_mut() {
             let port = crate::network::free_port()?;
             let listener = TcpListener::bind(("127.0.0.1", port)).await;
-            listeners.push(listener.map_err(|e| format!("relay: {e}"))?);
+            listeners.push(listener.map_err(|e| anyhow!("relay: {e}"))?);
             host.advertised = format!("http://127.0.0.1:{port}");
         }
         let known = hosts.iter().map(|host| (host.advertised.clone(), host.number));

@@ -38,7 +38,7 @@ pub struct ReplicaFaults<'a> {
 
 impl ReplicaFaults<'_> {
     /// Makes faults until `is_over`, and at least two. Then all replicas must serve.
-    pub async fn all(&mut self, is_over: &AtomicBool) -> Result<(), String> {
+    pub async fn all(&mut self, is_over: &AtomicBool) -> anyhow::Result<()> {
         if self.replicas.is_empty() {
             return Ok(());
         }
@@ -52,7 +52,7 @@ impl ReplicaFaults<'_> {
         Ok(())
     }
 
-    async fn one(&mut self) -> Result<(), String> {
+    async fn one(&mut self) -> anyhow::Result<()> {
         let nth = self.rng.between(0, self.replicas.len() as u64 - 1) as usize;
         let replica = &mut self.replicas[nth];
         let time = Duration::from_millis(self.rng.between(200, 1500));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_sim::history::{History, Observation, Outcome};
 use etch_sim::judge::{self, Checked};
 use etch_sim::rng::Rng;
@@ -86,12 +87,12 @@ pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32)
     let began = Instant::now();
     let mut report = Report::default();
     match RunDirs::make(bench, &plan) {
-        Err(why) => report.violations.push(why),
+        Err(why) => report.violations.push(why.to_string()),
         Ok(mut dirs) => {
             let made = timeout(RUN, make(bench, &plan, &dirs, network, attempt, &mut report)).await;
             match made {
                 Err(_) => report.violations.push(format!("the run has not ended within {RUN:?}")),
-                Ok(Err(why)) => report.violations.push(why),
+                Ok(Err(why)) => report.violations.push(why.to_string()),
                 Ok(Ok(())) => {}
             }
             if report.violations.is_empty() && !bench.keep {
@@ -113,7 +114,7 @@ async fn make(
     network: &mut Network,
     attempt: u32,
     report: &mut Report,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let limit = if plan.profile == Profile::Large { 1000 } else { 200 };
     let urls = |hosts: &[Host]| hosts.iter().map(|host| host.client_url.clone()).collect();
     let pause = if plan.members == 1 { 9 } else { 25 };
@@ -132,7 +133,7 @@ async fn make(
     let history = conclude(&mut cluster, lived, report).await;
     report.violations.extend(cluster.complaints());
     if bench.keep || !report.violations.is_empty() {
-        dump::write(&dirs.dir, plan, report, &history).map_err(|e| format!("dump: {e}"))?;
+        dump::write(&dirs.dir, plan, report, &history).map_err(|e| anyhow!("dump: {e}"))?;
     }
     Ok(())
 }
@@ -154,7 +155,7 @@ async fn live(
     cluster: &mut Cluster<'_>,
     attempt: u32,
     report: &mut Report,
-) -> Result<Life, String> {
+) -> anyhow::Result<Life> {
     let rng = &mut plan.rng.clone();
     let world = Arc::clone(&cluster.world);
     cluster.found().await?;
@@ -180,11 +181,13 @@ async fn live(
     report.reached("no more faults", &world);
     sleep(if plan.members == 1 { AFTERWARDS } else { AFTERWARDS / 2 }).await;
     world.phase.send_replace(Phase::Rest);
-    timeout(CLIENTS_END, clients.join_all()).await.map_err(|_| "a client hangs")?;
+    timeout(CLIENTS_END, clients.join_all()).await.map_err(|_| anyhow!("a client hangs"))?;
     let last = settle::last_write(&world, rng.fork()).await?;
     report.reached("no more requests", &world);
     world.phase.send_replace(Phase::Drain(last));
-    timeout(Duration::from_secs(45), watchers.join_all()).await.map_err(|_| "a watcher hangs")?;
+    timeout(Duration::from_secs(45), watchers.join_all())
+        .await
+        .map_err(|_| anyhow!("a watcher hangs"))?;
     report.reached("no more events", &world);
     proxy.map_or(Ok(()), Proxy::check)?;
     let mut seen = cluster.observe().await?;
@@ -214,7 +217,7 @@ async fn sabotage(
     cluster: &mut Cluster<'_>,
     rng: Rng,
     report: &mut Report,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut replicas = std::mem::take(&mut cluster.replicas);
     let is_over = AtomicBool::new(false);
     let mut faults = ReplicaFaults {
@@ -242,7 +245,7 @@ async fn sabotage_members(
     cluster: &mut Cluster<'_>,
     rng: Rng,
     report: &mut Report,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let notes = std::mem::take(&mut report.notes);
     let leapt = Duration::ZERO;
     if plan.members > 1 {
@@ -299,7 +302,7 @@ fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
         log::merge(&current, &former)
     });
     match merged {
-        Err(why) => return report.violations.push(why),
+        Err(why) => return report.violations.push(why.to_string()),
         Ok(entries) => history.log = entries,
     }
     report.violations.extend(lists::judge(history));
@@ -312,7 +315,7 @@ fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
 /// Gathers the history and has it judged.
 async fn conclude(
     cluster: &mut Cluster<'_>,
-    lived: Result<Life, String>,
+    lived: anyhow::Result<Life>,
     report: &mut Report,
 ) -> History {
     let world = Arc::clone(&cluster.world);
@@ -330,7 +333,7 @@ async fn conclude(
     report.events =
         history.watches.iter().flat_map(|w| &w.responses).map(|(_, r)| r.events.len()).sum();
     match lived {
-        Err(why) => report.violations.push(why),
+        Err(why) => report.violations.push(why.to_string()),
         Ok(life) => {
             history.healed_ns = Some(life.healed);
             history.observations = life.seen;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use rustix::mount::{MountFlags, mount};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -40,26 +41,25 @@ pub fn is_inside() -> bool {
 
 /// The directory for what runs leave behind: the one that the process outside has made, or a new one. It is not removed
 /// on drop, since the files of failed runs are kept.
-pub fn scratch() -> Result<PathBuf, String> {
+pub fn scratch() -> anyhow::Result<PathBuf> {
     if let Some(dir) = env::var_os(SCRATCH) {
         return Ok(dir.into());
     }
     let made = tempfile::TempDir::with_prefix("etch-torture-");
-    made.map(tempfile::TempDir::keep).map_err(|e| e.to_string())
+    made.map(tempfile::TempDir::keep).map_err(anyhow::Error::from)
 }
 
 /// Runs this program in new namespaces, and returns its exit code. Fails if namespaces are
 /// unavailable.
-pub fn run() -> Result<ExitCode, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| e.to_string())?;
+pub fn run() -> anyhow::Result<ExitCode> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut flags = NAMESPACES.to_vec();
         if let Err(why) = try_out(&flags).await {
             flags.splice(0..0, OWN_USERS.iter().copied());
             try_out(&flags).await.map_err(|_| why)?;
         }
-        let program = env::current_exe().map_err(|e| e.to_string())?;
+        let program = env::current_exe()?;
         let arguments: Vec<OsString> = env::args_os().skip(1).collect();
         let scratch = scratch()?;
         let inside = Command::new("unshare")
@@ -73,32 +73,32 @@ pub fn run() -> Result<ExitCode, String> {
             .stdin(Stdio::piped())
             // A Ctrl-C is for this process alone.
             .process_group(0)
-            .spawn();
-        guard(inside.map_err(|e| e.to_string())?, &scratch).await
+            .spawn()?;
+        guard(inside, &scratch).await
     })
 }
 
 /// Checks that `unshare` works with these flags.
-async fn try_out(flags: &[&str]) -> Result<(), String> {
+async fn try_out(flags: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("unshare");
     command.args(flags).args(["--", "ip", "link", "set", "lo", "up"]).stdin(Stdio::null());
-    let output = command.output().await.map_err(|e| format!("unshare: {e}"))?;
+    let output = command.output().await.map_err(|e| anyhow!("unshare: {e}"))?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+        false => Err(anyhow!("{}", String::from_utf8_lossy(&output.stderr).trim())),
     }
 }
 
 /// Waits for the sandboxed process, and stops it on SIGINT, SIGTERM or SIGHUP.
-async fn guard(mut inside: Child, scratch: &Path) -> Result<ExitCode, String> {
+async fn guard(mut inside: Child, scratch: &Path) -> anyhow::Result<ExitCode> {
     let life = inside.stdin.take();
-    let listen = |kind| signal(kind).map_err(|e| e.to_string());
+    let listen = |kind| signal(kind).map_err(anyhow::Error::from);
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     let mut hang_up = listen(SignalKind::hangup())?;
     tokio::select! {
         status = inside.wait() => {
-            let code = status.map_err(|e| e.to_string())?.code();
+            let code = status?.code();
             return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1).into());
         }
         _ = interrupt.recv() => {}
@@ -107,7 +107,7 @@ async fn guard(mut inside: Child, scratch: &Path) -> Result<ExitCode, String> {
     }
     drop(life);
     if timeout(Duration::from_secs(10), inside.wait()).await.is_err() {
-        inside.kill().await.map_err(|e| e.to_string())?;
+        inside.kill().await?;
     }
     sweep(scratch);
     Ok(INTERRUPTED.into())
@@ -130,7 +130,7 @@ fn sweep(dir: &Path) {
 }
 
 /// Sets up mounts and loopback in the sandbox, and makes this process exit when its parent does.
-pub fn begin() -> Result<(), String> {
+pub fn begin() -> anyhow::Result<()> {
     let scratch = scratch()?;
     std::thread::spawn(move || {
         // Nothing is ever written: the read returns at the end of the input, or fails.
@@ -141,13 +141,13 @@ pub fn begin() -> Result<(), String> {
     // Private mounts make named network namespaces and in-memory data disappear with the sandbox.
     for dir in ["/run", "/dev/shm"] {
         mount("tmpfs", dir, "tmpfs", MountFlags::empty(), None)
-            .map_err(|e| format!("{dir}: {e}"))?;
+            .map_err(|e| anyhow!("{dir}: {e}"))?;
     }
     let up = std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status();
     match up {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("ip link set lo up: {status}")),
-        Err(e) => Err(format!("ip: {e}")),
+        Ok(status) => Err(anyhow!("ip link set lo up: {status}")),
+        Err(e) => Err(anyhow!("ip: {e}")),
     }
 }
 

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use etch_sim::history::{Observation, Request, Response};
 use etch_sim::rng::Rng;
@@ -20,7 +21,7 @@ use crate::world::World;
 const LIMIT: Duration = Duration::from_secs(15);
 
 /// Makes the last write of a run. Returns its revision, which all watchers must reach.
-pub async fn last_write(world: &Arc<World>, rng: Rng) -> Result<i64, String> {
+pub async fn last_write(world: &Arc<World>, rng: Rng) -> anyhow::Result<i64> {
     let mut client = Client::new(world, rng);
     for _ in 0..20 {
         let value = format!("v{}", world.unique());
@@ -29,13 +30,14 @@ pub async fn last_write(world: &Arc<World>, rng: Rng) -> Result<i64, String> {
             return Ok(done.header.map_or(0, |h| h.revision));
         }
     }
-    Err("a server that is well again takes no write".into())
+    Err(anyhow!("a server that is well again takes no write"))
 }
 
 /// Reads the revision, keys and hash of the member on `host`.
-pub async fn observe(world: &World, host: usize) -> Result<Observation, String> {
-    let failed =
-        |what: &str, why: String| format!("a server that is well again answers no {what}: {why}");
+pub async fn observe(world: &World, host: usize) -> anyhow::Result<Observation> {
+    let failed = |what: &str, why: anyhow::Error| {
+        anyhow!("a server that is well again answers no {what}: {why}")
+    };
     let mut link = Link::connect(world, world.endpoint(host), LIMIT)
         .await
         .map_err(|e| failed("connection", e))?;
@@ -43,13 +45,13 @@ pub async fn observe(world: &World, host: usize) -> Result<Observation, String> 
     let all: pb::RangeResponse = link
         .unary("/etcdserverpb.KV/Range", range, LIMIT)
         .await
-        .map_err(|e| failed("range", e.to_string()))?;
+        .map_err(|e| failed("range", e.into()))?;
     let header = all.header.unwrap_or_default();
     let at = pb::HashKvRequest { revision: header.revision };
     let hash: pb::HashKvResponse = link
         .unary("/etcdserverpb.Maintenance/HashKV", at, LIMIT)
         .await
-        .map_err(|e| failed("HashKV", e.to_string()))?;
+        .map_err(|e| failed("HashKV", e.into()))?;
     Ok(Observation {
         member: header.member_id,
         at_ns: world.now_ns(),

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use anyhow::anyhow;
+
 const SOURCE: &str = include_str!("shim.c");
 
 /// Bit flags that select the files that a fault affects.
@@ -164,20 +166,20 @@ pub struct Shim {
 }
 
 /// Builds the shim once for all runs.
-pub fn build(dir: &Path) -> Result<PathBuf, String> {
+pub fn build(dir: &Path) -> anyhow::Result<PathBuf> {
     let source = dir.join("shim.c");
     let library = dir.join("shim.so");
-    fs::write(&source, SOURCE).map_err(|e| format!("{}: {e}", source.display()))?;
+    fs::write(&source, SOURCE).map_err(|e| anyhow!("{}: {e}", source.display()))?;
     let built = Command::new("cc")
         .args(["-O2", "-Wall", "-shared", "-fPIC", "-o"])
         .args([&library, &source])
         .args(["-ldl", "-lpthread"])
         .output()
-        .map_err(|e| format!("a C compiler is needed for the shim, and cc did not start: {e}"))?;
+        .map_err(|e| anyhow!("a C compiler is needed for the shim, and cc did not start: {e}"))?;
     if built.status.success() {
         return Ok(library);
     }
-    Err(format!("cc failed:\n{}", String::from_utf8_lossy(&built.stderr)))
+    Err(anyhow!("cc failed:\n{}", String::from_utf8_lossy(&built.stderr)))
 }
 
 impl Shim {

@@ -72,7 +72,7 @@ pub async fn run(world: Arc<World>, mut rng: Rng, prefix: &'static str) {
 
 impl Watcher {
     /// One stream with one watch, from its creation to its end.
-    async fn once(&mut self, deadline: &mut Option<Instant>) -> Result<End, String> {
+    async fn once(&mut self, deadline: &mut Option<Instant>) -> anyhow::Result<End> {
         let client = self.world.client_number();
         let request = self.request();
         let host = self.world.any_host(&mut self.rng);
@@ -80,8 +80,7 @@ impl Watcher {
         let sent_ns = self.world.now_ns();
         let create =
             pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.clone())) };
-        let (sender, mut stream) =
-            link.stream(PATH, create, OPEN).await.map_err(|s| s.to_string())?;
+        let (sender, mut stream) = link.stream(PATH, create, OPEN).await?;
         let member = self.world.member(host);
         // The last progress notification already proves that no event is missing. `drained` stays
         // false, because it would also require the events of leases that expire later.

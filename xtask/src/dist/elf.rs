@@ -1,5 +1,7 @@
 //! Reads the CPU architecture, the dynamic loader and the build ID from an ELF executable.
 
+use anyhow::anyhow;
+
 /// A CPU architecture, with its ELF machine number and its names in Rust and Go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Processor {
@@ -37,8 +39,8 @@ pub struct Elf {
 }
 
 /// Reads the headers of a program for 64-bit Linux.
-pub fn read(file: &[u8]) -> Result<Elf, String> {
-    parse(file).ok_or_else(|| "not a program for 64-bit Linux on x86-64 or arm64".to_owned())
+pub fn read(file: &[u8]) -> anyhow::Result<Elf> {
+    parse(file).ok_or_else(|| anyhow!("not a program for 64-bit Linux on x86-64 or arm64"))
 }
 
 fn parse(file: &[u8]) -> Option<Elf> {

@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
@@ -54,15 +55,15 @@ pub struct Images<'a> {
 
 impl Images<'_> {
     /// Writes each image as a tar archive, and all images together as an OCI layout directory.
-    pub fn write(&self, out: &Path, name: &str) -> Result<(), String> {
-        let mut layers = vec![self.programs().map_err(|e| e.to_string())?];
+    pub fn write(&self, out: &Path, name: &str) -> anyhow::Result<()> {
+        let mut layers = vec![self.programs()?];
         let mut images = vec![self.image(&layers, "")];
         if let Some(busybox) = &self.busybox {
-            layers.push(self.shell(busybox).map_err(|e| e.to_string())?);
+            layers.push(self.shell(busybox)?);
             images.push(self.image(&layers, "-shell"));
         }
         for image in &images {
-            let archive = self.archive(image, &layers).map_err(|e| e.to_string())?;
+            let archive = self.archive(image, &layers)?;
             super::write(&out.join(format!("{name}-image{}.tar", image.suffix)), &archive)?;
         }
         let dir = out.join(format!("{name}-image"));
@@ -73,7 +74,7 @@ impl Images<'_> {
             path.parent()
                 .map_or(Ok(()), fs::create_dir_all)
                 .and_then(|()| fs::write(&path, bytes))
-                .map_err(|e| format!("{}: {e}", path.display()))?;
+                .map_err(|e| anyhow!("{}: {e}", path.display()))?;
         }
         println!("{}", dir.display());
         Ok(())
@@ -185,7 +186,7 @@ impl Images<'_> {
 }
 
 /// Merges OCI layout directories into one archive, in which each tag is a multi-architecture index.
-pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
+pub fn merge(layouts: &[PathBuf], time: u64) -> anyhow::Result<Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut tags = BTreeMap::<String, (Value, Vec<Value>)>::new();
     for layout in layouts {
@@ -193,8 +194,7 @@ pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
             files.insert(format!("blobs/sha256/{name}"), read(&path)?);
         }
         files.insert("oci-layout".into(), read(&layout.join("oci-layout"))?);
-        let mut index: Value = serde_json::from_slice(&read(&layout.join("index.json"))?)
-            .map_err(|e| e.to_string())?;
+        let mut index: Value = serde_json::from_slice(&read(&layout.join("index.json"))?)?;
         for entry in
             index["manifests"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut)
         {
@@ -213,10 +213,9 @@ pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
     }
     files.insert("index.json".into(), index(tagged).to_string().into_bytes());
     let mut tar = Tar::new(time);
-    files
-        .iter()
-        .try_for_each(|(path, bytes)| tar.file(path, 0o644, bytes))
-        .map_err(|e| e.to_string())?;
+    for (path, bytes) in &files {
+        tar.file(path, 0o644, bytes)?;
+    }
     Ok(tar.finish().bytes)
 }
 
@@ -315,10 +314,10 @@ pub struct Busybox {
 impl Busybox {
     /// Reads a BusyBox binary, and checks that it is static and has the same architecture as
     /// `beside`.
-    pub fn read(path: &Path, beside: &Elf) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{}: {why}", path.display());
+    pub fn read(path: &Path, beside: &Elf) -> anyhow::Result<Self> {
+        let wrong = |why: &str| anyhow!("{}: {why}", path.display());
         let bytes = read(path)?;
-        let elf = elf::read(&bytes).map_err(|why| wrong(&why))?;
+        let elf = elf::read(&bytes).map_err(|why| wrong(&why.to_string()))?;
         if elf.loader.is_some() {
             return Err(wrong(
                 "needs shared libraries; that of Debian's package busybox-static does not",

@@ -14,6 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{anyhow, bail};
+
 use self::image::{Busybox, Images};
 use self::packages::About;
 use self::program::Program;
@@ -72,17 +74,17 @@ impl<'a> Run<'a> {
 }
 
 /// Builds the program that ships for this machine, and gives its path.
-pub fn build(root: &Path) -> Result<PathBuf, String> {
+pub fn build(root: &Path) -> anyhow::Result<PathBuf> {
     program::build(root, None, PROFILE)
 }
 
 /// Builds a static program for a target in a profile, and gives its path.
-pub fn build_for(root: &Path, target: &str, profile: &str) -> Result<PathBuf, String> {
+pub fn build_for(root: &Path, target: &str, profile: &str) -> anyhow::Result<PathBuf> {
     program::build(root, Some(target), profile)
 }
 
 /// Builds all tarballs, packages and images for one architecture.
-pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
+pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let Some(options) = options(args)? else {
         print!("{HELP}");
         return Ok(());
@@ -105,7 +107,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
         target_dir(root).join("debug").join("etch")
     };
     let out = options.out.unwrap_or_else(|| target_dir(root).join("dist"));
-    fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
+    fs::create_dir_all(&out).map_err(|e| anyhow!("{}: {e}", out.display()))?;
     let run = Run::new(root, time(root));
     let licenses = licenses(root)?;
     let name = format!("etch-{VERSION}-linux-{}", processor.rust);
@@ -135,7 +137,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
 /// The files that must accompany every copy of the program, by name.
 type Licenses = [(&'static str, Vec<u8>); 3];
 
-fn licenses(root: &Path) -> Result<Licenses, String> {
+fn licenses(root: &Path) -> anyhow::Result<Licenses> {
     let crates =
         said(Command::new("python3").arg(root.join("packaging/sbom.py")).arg("--notices"))?;
     Ok([
@@ -145,11 +147,11 @@ fn licenses(root: &Path) -> Result<Licenses, String> {
     ])
 }
 
-fn options(args: &[String]) -> Result<Option<Options>, String> {
+fn options(args: &[String]) -> anyhow::Result<Option<Options>> {
     let mut options = Options::default();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or(format!("{arg} needs a value"));
+        let mut value = || args.next().ok_or_else(|| anyhow!("{arg} needs a value"));
         match arg.as_str() {
             "--target" => options.target = Some(value()?.clone()),
             "--profile" => options.profile = Some(value()?.clone()),
@@ -157,14 +159,12 @@ fn options(args: &[String]) -> Result<Option<Options>, String> {
             "--busybox" => options.busybox = Some(value()?.into()),
             "--out" => options.out = Some(value()?.into()),
             "--help" | "-h" => return Ok(None),
-            other => return Err(format!("unknown flag `{other}`\n\n{HELP}")),
+            other => bail!("unknown flag `{other}`\n\n{HELP}"),
         }
     }
     let builds = options.target.is_some() || options.profile.is_some();
     if builds && options.bin.is_some() {
-        return Err(
-            "--bin names a program, and --target and --profile are for building one".to_owned()
-        );
+        bail!("--bin names a program, and --target and --profile are for building one");
     }
     if !builds && options.bin.is_none() {
         options.bin = env::var_os("ETCH_BIN").map(PathBuf::from);
@@ -184,12 +184,12 @@ fn time(root: &Path) -> u64 {
     given.or_else(committed).and_then(|time| time.trim().parse().ok()).unwrap_or(0)
 }
 
-fn write(path: &Path, bytes: &[u8]) -> Result<(), String> {
-    fs::write(path, bytes).map_err(|e| format!("{}: {e}", path.display()))?;
+fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    fs::write(path, bytes).map_err(|e| anyhow!("{}: {e}", path.display()))?;
     println!("{} ({} bytes)", path.display(), bytes.len());
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|e| format!("{}: {e}", path.display()))
+fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+    fs::read(path).map_err(|e| anyhow!("{}: {e}", path.display()))
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::{anyhow, bail};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
@@ -35,7 +36,7 @@ pub fn items(
     program: &Program,
     speaker: &Path,
     licenses: &Licenses,
-) -> Result<Vec<Item>, String> {
+) -> anyhow::Result<Vec<Item>> {
     let mut items = vec![file("bin/etch", 0o755, program.bytes.clone())];
     for name in ["etchctl", "etchutl"] {
         items.push(link(&format!("bin/{name}"), "etch"));
@@ -65,7 +66,7 @@ pub fn items(
 
 /// Returns the contents of the debug package, with the line tables at the path where debuggers and
 /// panic backtraces look for them.
-pub fn debug_items(root: &Path, program: &Program) -> Result<Vec<Item>, String> {
+pub fn debug_items(root: &Path, program: &Program) -> anyhow::Result<Vec<Item>> {
     Ok(vec![
         file(&program.debug_path()?, 0o644, program.debug.clone()),
         file("share/doc/etch-dbgsym/LICENSE", 0o644, read(&root.join("LICENSE"))?),
@@ -74,9 +75,9 @@ pub fn debug_items(root: &Path, program: &Program) -> Result<Vec<Item>, String> 
 
 /// Adds the documentation in `folder`: only the Markdown files for the workspace root, otherwise
 /// all files recursively. The layout is kept so that relative links work.
-fn pages(root: &Path, folder: &str, items: &mut Vec<Item>) -> Result<(), String> {
+fn pages(root: &Path, folder: &str, items: &mut Vec<Item>) -> anyhow::Result<()> {
     let dir = root.join(folder);
-    let found = fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    let found = fs::read_dir(&dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
     let mut names: Vec<String> =
         found.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort();
@@ -102,17 +103,17 @@ fn link(path: &str, target: &str) -> Item {
 }
 
 /// Runs the binary through a symbolic link called `name`, and returns its standard output.
-fn output(bin: &Path, name: &str, words: &[&str]) -> Result<Vec<u8>, String> {
-    let bin = bin.canonicalize().map_err(|e| format!("{}: {e}", bin.display()))?;
+fn output(bin: &Path, name: &str, words: &[&str]) -> anyhow::Result<Vec<u8>> {
+    let bin = bin.canonicalize().map_err(|e| anyhow!("{}: {e}", bin.display()))?;
     let run = || {
         let dir = tempfile::tempdir()?;
         let called = dir.path().join(name);
         symlink(&bin, &called)?;
         Command::new(&called).args(words).output()
     };
-    let ran = run().map_err(|e| format!("{}: {e}", bin.display()))?;
+    let ran = run().map_err(|e| anyhow!("{}: {e}", bin.display()))?;
     if !ran.status.success() || ran.stdout.is_empty() {
-        return Err(format!("{name} {} says nothing of use: {}", words.join(" "), ran.status));
+        bail!("{name} {} says nothing of use: {}", words.join(" "), ran.status);
     }
     Ok(ran.stdout)
 }
@@ -133,33 +134,32 @@ fn server_page(help: &[u8]) -> Vec<u8> {
     format!("{head}.SH OPTIONS\n.nf\n{}.fi\n", lines.collect::<String>()).into_bytes()
 }
 
-fn page(name: &str, page: &[u8]) -> Result<Item, String> {
-    let packed = gzip(page).map_err(|e| e.to_string())?;
+fn page(name: &str, page: &[u8]) -> anyhow::Result<Item> {
+    let packed = gzip(page)?;
     Ok(file(&format!("share/man/man1/{name}.1.gz"), 0o644, packed))
 }
 
-fn pack(items: &[Item], below: &str, tar: &mut Tar) -> Result<(), String> {
+fn pack(items: &[Item], below: &str, tar: &mut Tar) -> anyhow::Result<()> {
     for item in items {
-        let packed = match item {
+        match item {
             Item::File { path, mode, content } => {
-                tar.file(&format!("{below}{path}"), *mode, content)
+                tar.file(&format!("{below}{path}"), *mode, content)?;
             }
-            Item::Link { path, target } => tar.link(&format!("{below}{path}"), target),
-        };
-        packed.map_err(|e| e.to_string())?;
+            Item::Link { path, target } => tar.link(&format!("{below}{path}"), target)?,
+        }
     }
     Ok(())
 }
 
 /// Builds a tarball whose top-level directory is `name`.
-pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> Result<Vec<u8>, String> {
+pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> anyhow::Result<Vec<u8>> {
     let mut tar = Tar::new(run.time);
     for file in ["LICENSE", "README.md"] {
         let content = read(&run.root.join(file))?;
-        tar.file(&format!("{name}/{file}"), 0o644, &content).map_err(|e| e.to_string())?;
+        tar.file(&format!("{name}/{file}"), 0o644, &content)?;
     }
     pack(items, &format!("{name}/"), &mut tar)?;
-    run.pack(tar).map_err(|e| e.to_string())
+    Ok(run.pack(tar)?)
 }
 
 /// The control metadata of a Debian package.
@@ -205,19 +205,18 @@ impl About {
 
 /// The files that Debian's policy requires in every package: `copyright` (12.5) and a changelog (12.7). And the
 /// deviations from it, for lintian.
-fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 3], String> {
-    let time =
-        OffsetDateTime::from_unix_timestamp(run.time.cast_signed()).map_err(|e| e.to_string())?;
+fn policy_items(run: &Run<'_>, package: &str) -> anyhow::Result<[Item; 3]> {
+    let time = OffsetDateTime::from_unix_timestamp(run.time.cast_signed())?;
     let mut copyright = format!("Copyright {} The etch authors\n\n", time.year()).into_bytes();
     copyright.extend(read(&run.root.join("packaging").join("NOTICE"))?);
     copyright
         .extend(b"\nOn Debian, /usr/share/common-licenses has the texts: Apache-2.0, LGPL-2.1.\n");
-    let date = time.format(&Rfc2822).map_err(|e| e.to_string())?;
+    let date = time.format(&Rfc2822)?;
     let changelog = format!(
         "etch ({VERSION}) unstable; urgency=medium\n\n  \
          * The changes are listed in /usr/share/doc/etch/CHANGELOG.md.\n\n -- {MAINTAINER}  {date}\n"
     );
-    let changelog = gzip(changelog.as_bytes()).map_err(|e| e.to_string())?;
+    let changelog = gzip(changelog.as_bytes())?;
     Ok([
         file(&format!("share/doc/{package}/copyright"), 0o644, copyright),
         file(&format!("share/doc/{package}/changelog.gz"), 0o644, changelog),
@@ -230,7 +229,7 @@ fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 3], String> {
 }
 
 /// A Debian package.
-pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, String> {
+pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> anyhow::Result<Vec<u8>> {
     let policy = policy_items(run, about.name)?;
     let sizes = items.iter().chain(&policy).map(|item| match item {
         Item::File { content, .. } => content.len().div_ceil(1024),
@@ -245,9 +244,7 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, Stri
         about.fields
     );
     let mut head = Tar::new(run.time);
-    let mut add = |name: &str, mode, content: &[u8]| {
-        head.file(&format!("./{name}"), mode, content).map_err(|e| e.to_string())
-    };
+    let mut add = |name: &str, mode, content: &[u8]| head.file(&format!("./{name}"), mode, content);
     add("control", 0o644, control.as_bytes())?;
     for script in about.scripts {
         add(script, 0o755, &read(&run.root.join("packaging").join("debian").join(script))?)?;
@@ -255,9 +252,8 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, Stri
     let mut data = Tar::new(run.time);
     pack(items, "./usr/", &mut data)?;
     pack(&policy, "./usr/", &mut data)?;
-    let packed = |tar| run.pack(tar).map_err(|e| e.to_string());
-    let head = packed(head)?;
-    let data = packed(data)?;
+    let head = run.pack(head)?;
+    let data = run.pack(data)?;
     let parts: [(&str, &[u8]); 3] =
         [("debian-binary", b"2.0\n"), ("control.tar.gz", &head), ("data.tar.gz", &data)];
     Ok(ar(&parts, run.time))

@@ -4,6 +4,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{anyhow, bail};
+
 use super::elf::{self, Elf};
 use crate::{cargo_command, finish, target_dir};
 
@@ -20,10 +22,10 @@ pub struct Program {
 
 impl Program {
     /// Reads the binary at `path`, and splits off its debug information with `objcopy`.
-    pub fn of(path: &Path) -> Result<Self, String> {
+    pub fn of(path: &Path) -> anyhow::Result<Self> {
         let whole = super::read(path)?;
-        let elf = elf::read(&whole).map_err(|why| format!("{}: {why}", path.display()))?;
-        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+        let elf = elf::read(&whole).map_err(|why| anyhow!("{}: {why}", path.display()))?;
+        let dir = tempfile::tempdir()?;
         let part = |name: &str, flags: &[&str]| {
             let part = dir.path().join(name);
             let mut objcopy = Command::new(tool(elf.processor.rust, "objcopy"));
@@ -37,20 +39,22 @@ impl Program {
     }
 
     /// Returns the path, relative to `/usr`, at which debuggers look for the debug information.
-    pub fn debug_path(&self) -> Result<String, String> {
-        let id = self.elf.build_id.as_deref().ok_or("the program has no build id")?;
-        let (first, rest) = id.split_at_checked(2).ok_or("the program's build id is too short")?;
+    pub fn debug_path(&self) -> anyhow::Result<String> {
+        let id =
+            self.elf.build_id.as_deref().ok_or_else(|| anyhow!("the program has no build id"))?;
+        let (first, rest) =
+            id.split_at_checked(2).ok_or_else(|| anyhow!("the program's build id is too short"))?;
         Ok(format!("lib/debug/.build-id/{first}/{rest}.debug"))
     }
 }
 
 /// Builds the program in a profile and gives its path. Without a target it is for this machine.
-pub fn build(root: &Path, target: Option<&str>, profile: &str) -> Result<PathBuf, String> {
+pub fn build(root: &Path, target: Option<&str>, profile: &str) -> anyhow::Result<PathBuf> {
     let processor = match target {
         None => env::consts::ARCH,
         Some(target) => target
             .strip_suffix("-unknown-linux-gnu")
-            .ok_or_else(|| format!("{target}: only PROCESSOR-unknown-linux-gnu is supported"))?,
+            .ok_or_else(|| anyhow!("{target}: only PROCESSOR-unknown-linux-gnu is supported"))?,
     };
     let is_own = processor == env::consts::ARCH;
     let compiler = if is_own { "cc".to_owned() } else { tool(processor, "gcc") };
@@ -73,7 +77,7 @@ pub fn build(root: &Path, target: Option<&str>, profile: &str) -> Result<PathBuf
 }
 
 /// Checks the toolchain for a static build, and reports all missing parts in one error.
-fn check(target: Option<&str>, processor: &str, compiler: &str) -> Result<(), String> {
+fn check(target: Option<&str>, processor: &str, compiler: &str) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     if let Some(target) = target {
         let ask = ["--print", "target-libdir", "--target", target];
@@ -97,7 +101,7 @@ fn check(target: Option<&str>, processor: &str, compiler: &str) -> Result<(), St
     if missing.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "a static program for {} cannot be built here. Missing:\n  {}",
         target.unwrap_or("this machine"),
         missing.join("\n  ")
@@ -113,11 +117,11 @@ fn tool(processor: &str, name: &str) -> String {
 }
 
 /// Runs a command and returns its standard output, or its standard error if it fails.
-pub fn said(command: &mut Command) -> Result<String, String> {
+pub fn said(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let ran = command.output().map_err(|e| format!("{name}: {e}"))?;
+    let ran = command.output().map_err(|e| anyhow!("{name}: {e}"))?;
     if !ran.status.success() {
-        return Err(format!("{name}: {}", String::from_utf8_lossy(&ran.stderr).trim()));
+        bail!("{name}: {}", String::from_utf8_lossy(&ran.stderr).trim());
     }
     Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }

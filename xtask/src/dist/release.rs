@@ -6,6 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::{anyhow, bail};
+
 use super::{VERSION, image, read, said, time, write};
 use crate::target_dir;
 
@@ -19,24 +21,21 @@ chart, a bill of materials, and SHA256SUMS. It needs helm and python3.
 ";
 
 /// Builds the multi-architecture image, the Helm chart, the bill of materials and `SHA256SUMS`.
-pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
+pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let mut dir = target_dir(root).join("dist");
     for pair in args.chunks(2) {
         match pair {
             [flag, value] if flag == "--dir" => dir = value.into(),
             [flag, tag] if flag == "--tag" && *tag == format!("v{VERSION}") => {}
             [flag, tag] if flag == "--tag" => {
-                return Err(format!("the tag is {tag}, and the version {VERSION}"));
+                bail!("the tag is {tag}, and the version {VERSION}");
             }
             [flag, ..] if flag == "--help" || flag == "-h" => {
                 print!("{HELP}");
                 return Ok(());
             }
             _ => {
-                return Err(format!(
-                    "unknown flag or missing value in `{}`\n\n{HELP}",
-                    pair.join(" ")
-                ));
+                bail!("unknown flag or missing value in `{}`\n\n{HELP}", pair.join(" "));
             }
         }
     }
@@ -49,10 +48,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
         .map(|(_, path)| path)
         .collect();
     if layouts.is_empty() {
-        return Err(format!(
-            "{} has no image of {VERSION}: run `cargo xtask dist` first",
-            dir.display()
-        ));
+        bail!("{} has no image of {VERSION}: run `cargo xtask dist` first", dir.display());
     }
     write(&dir.join(format!("etch-{VERSION}-image.tar")), &image::merge(&layouts, time(root))?)?;
 
@@ -77,8 +73,8 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
 }
 
 /// The paths in a directory, by name.
-pub(super) fn entries(dir: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
-    let found = fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+pub(super) fn entries(dir: &Path) -> anyhow::Result<BTreeMap<String, PathBuf>> {
+    let found = fs::read_dir(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
     Ok(found
         .flatten()
         .map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))

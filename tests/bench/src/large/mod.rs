@@ -7,6 +7,7 @@ mod phases;
 use std::str::FromStr;
 use std::thread;
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 
 use self::phases::{AIMS, Run};
@@ -38,19 +39,19 @@ pub struct Store {
 }
 
 impl FromStr for Store {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         let (members, gib) = text.split_once('x').unwrap_or(("1", text));
         match (members.parse(), gib.parse()) {
             (Ok(members @ 1..=7), Ok(gib @ 1..=256)) => Ok(Self { members, gib }),
-            _ => Err(format!("--large: `{text}` is neither GIB nor MEMBERSxGIB")),
+            _ => Err(anyhow!("--large: `{text}` is neither GIB nor MEMBERSxGIB")),
         }
     }
 }
 
 /// Fills a store, measures both servers on it, and deletes it. Returns the table.
-pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> Result<String, String> {
+pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> anyhow::Result<String> {
     let bytes = store.gib * options.scale.gib;
     let mut server = Server::start(etch, &options.dir)?;
     server.add_flag(format!("--quota-backend-bytes={}", 2 * bytes + (1 << 30)));
@@ -63,7 +64,7 @@ pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> Resu
         (run.all(), run.sample)
     };
     let (ended, ours) = measure(etch);
-    ended.map_err(|why| format!("a large store on etch: {why}"))?;
+    ended.map_err(|why| anyhow!("a large store on etch: {why}"))?;
     let (ended, theirs) = measure(etcd);
     let note = ended.err().map(|why| format!(" etcd has not finished: {why}."));
     let of_etcd =
@@ -78,7 +79,7 @@ pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> Resu
 }
 
 /// Writes until the database has this size, and returns the number of objects.
-fn fill(server: &Server, bytes: u64) -> Result<u64, String> {
+fn fill(server: &Server, bytes: u64) -> anyhow::Result<u64> {
     let addr = server.addr();
     let mut objects = 0;
     thread::scope(|scope| {
@@ -102,14 +103,14 @@ fn fill(server: &Server, bytes: u64) -> Result<u64, String> {
             }
         }
         for compaction in compactions {
-            compaction.join().map_err(|_| "a compaction has panicked")??;
+            compaction.join().map_err(|_| anyhow!("a compaction has panicked"))??;
         }
         Ok(objects)
     })
 }
 
 /// Updates about `count` objects, from all over the file.
-fn update(server: &Server, objects: u64, count: u64) -> Result<(), String> {
+fn update(server: &Server, objects: u64, count: u64) -> anyhow::Result<()> {
     // With a prime as the step, no transaction has a key twice.
     let mut at = revision(server)? as u64;
     write(server, (count / objects::PER_TXN).max(1), move || {
@@ -118,16 +119,16 @@ fn update(server: &Server, objects: u64, count: u64) -> Result<(), String> {
     })
 }
 
-fn write(server: &Server, txns: u64, next: impl FnMut() -> u64 + 'static) -> Result<(), String> {
+fn write(server: &Server, txns: u64, next: impl FnMut() -> u64 + 'static) -> anyhow::Result<()> {
     let lane = Lane { path: TXN, connections: 4, streams: 4, requests: objects::txns(next) };
     closed::run(&mut Engine::connect(server.addr(), 4)?, vec![lane], Until::Calls(txns)).map(drop)
 }
 
-fn revision(server: &Server) -> Result<i64, String> {
+fn revision(server: &Server) -> anyhow::Result<i64> {
     Ok(server.status()?.header.unwrap_or_default().revision)
 }
 
 /// Builds a physical compaction request for the current revision.
-fn compaction(server: &Server) -> Result<pb::CompactionRequest, String> {
+fn compaction(server: &Server) -> anyhow::Result<pb::CompactionRequest> {
     Ok(pb::CompactionRequest { revision: revision(server)?, physical: true })
 }

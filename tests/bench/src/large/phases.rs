@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use rustix::process::Signal;
 
@@ -75,7 +76,7 @@ pub struct Run<'a> {
 
 impl Run<'_> {
     /// Runs the phases, until one fails.
-    pub fn all(&mut self) -> Result<(), String> {
+    pub fn all(&mut self) -> anyhow::Result<()> {
         self.start(START, Signal::TERM)?;
         self.record_memory(START_MEMORY);
         self.reads()?;
@@ -95,7 +96,7 @@ impl Run<'_> {
         let learner = self.server.add_learner()?;
         self.beside_puts(CATCHING_UP, || {
             let is_level = catch_up::wait_until_level(learner, addr, call::LIMIT)?;
-            is_level.then_some(()).ok_or_else(|| "the new member has not caught up".into())
+            is_level.then_some(()).ok_or_else(|| anyhow!("the new member has not caught up"))
         })?;
         self.record_memory(MEMORY);
         self.server.remove_learner()
@@ -114,14 +115,14 @@ impl Run<'_> {
         self.record(measure, self.server.peak_of_asked().anonymous as f64 / 1e6);
     }
 
-    fn start(&mut self, measure: Measure, signal: Signal) -> Result<(), String> {
+    fn start(&mut self, measure: Measure, signal: Signal) -> anyhow::Result<()> {
         let took = self.server.restart_cold(self.subject, signal)?;
         self.record(measure, took.as_secs_f64());
         Ok(())
     }
 
     /// 1,000 gets a second of a few objects: alone, and beside 1,000 gets and 2 pages a second from all over the store.
-    fn reads(&mut self) -> Result<(), String> {
+    fn reads(&mut self) -> anyhow::Result<()> {
         let addr = self.server.addr();
         let all = self.objects;
         let time = self.time * 2;
@@ -143,7 +144,7 @@ impl Run<'_> {
             let cold = scope.spawn(|| load(objects::gets, all, 1000.0));
             let pages = scope.spawn(|| load(objects::pages, all, 2.0));
             let beside = load(objects::gets, few, 1000.0)?.percentile(99.0);
-            Ok::<_, String>((beside, join(cold)?, join(pages)?))
+            anyhow::Ok((beside, join(cold)?, join(pages)?))
         })?;
         self.record(HOT, rest);
         self.record(HOT_BESIDE, beside);
@@ -157,13 +158,13 @@ impl Run<'_> {
     fn beside_puts(
         &mut self,
         [duration, tail]: [Measure; 2],
-        work: impl FnOnce() -> Result<(), String>,
-    ) -> Result<(), String> {
+        work: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let addr = self.server.addr();
         let all = self.objects;
         let term = self.server.status()?.raft_term;
         let is_done = AtomicBool::new(false);
-        let puts = || -> Result<Outcome, String> {
+        let puts = || -> anyhow::Result<Outcome> {
             let pace = Pace { rate: 500.0, burst: 1, time: call::LIMIT };
             let requests = objects::puts(all, term);
             closed::offer_paced(&mut Engine::connect(addr, 10)?, PUT, requests, pace, &is_done)
@@ -174,24 +175,24 @@ impl Run<'_> {
             let began = Instant::now();
             let took = work().map(|()| began.elapsed());
             is_done.store(true, Ordering::Relaxed);
-            Ok::<_, String>((took, join(puts)?, join(lease)?))
+            anyhow::Ok((took, join(puts)?, join(lease)?))
         })?;
         self.record(tail, puts.percentile(99.9) / 1e3);
         self.record(ELECTIONS, (self.server.status()?.raft_term - term) as f64);
         self.record(LOST_LEASES, u8::from(is_lost).into());
         self.record(REFUSED, puts.refused as f64);
-        let took = took.map_err(|why| format!("{}: {why}", duration.label()))?;
+        let took = took.map_err(|why| anyhow!("{}: {why}", duration.label()))?;
         self.record(duration, took.as_secs_f64());
         Ok(())
     }
 }
 
-fn join<T>(load: thread::ScopedJoinHandle<'_, Result<T, String>>) -> Result<T, String> {
-    load.join().map_err(|_| "a load has panicked")?
+fn join<T>(load: thread::ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
+    load.join().map_err(|_| anyhow!("a load has panicked"))?
 }
 
 /// Renews a lease until `is_done` is set, and says whether it has expired.
-fn loses_lease(addr: SocketAddr, is_done: &AtomicBool) -> Result<bool, String> {
+fn loses_lease(addr: SocketAddr, is_done: &AtomicBool) -> anyhow::Result<bool> {
     let request = pb::LeaseGrantRequest { ttl: LEASE.0, id: 0 };
     let id = call::unary::<pb::LeaseGrantResponse>(addr, GRANT, &request)?.id;
     while !is_done.load(Ordering::Relaxed) {

@@ -6,6 +6,8 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 /// The resource use of a group of processes.
 pub struct Cost {
     /// User and system CPU time.
@@ -26,16 +28,16 @@ pub struct Meter {
 
 impl Meter {
     /// Begins to measure these processes.
-    pub fn start(pids: Vec<u32>) -> Result<Meter, String> {
+    pub fn start(pids: Vec<u32>) -> anyhow::Result<Meter> {
         Ok(Meter { sent: sent(&sockets()?, &pids), cpu: cpu_ns(&pids)?, pids })
     }
 
     /// The cost since the start.
-    pub fn stop(self) -> Result<Cost, String> {
+    pub fn stop(self) -> anyhow::Result<Cost> {
         let cpu = Duration::from_nanos(growth(&self.cpu, &cpu_ns(&self.pids)?));
         let sent_bytes = growth(&self.sent, &sent(&sockets()?, &self.pids));
         if !self.pids.is_empty() && (cpu.is_zero() || sent_bytes == 0) {
-            return Err("the kernel has no counters for `ss -i`, or no /proc/PID/schedstat".into());
+            bail!("the kernel has no counters for `ss -i`, or no /proc/PID/schedstat");
         }
         Ok(Cost { cpu, sent_bytes })
     }
@@ -45,10 +47,10 @@ fn growth(before: &Counters, after: &Counters) -> u64 {
     after.iter().map(|(key, now)| now.saturating_sub(*before.get(key).unwrap_or(&0))).sum()
 }
 
-fn cpu_ns(pids: &[u32]) -> Result<Counters, String> {
+fn cpu_ns(pids: &[u32]) -> anyhow::Result<Counters> {
     let mut all = Counters::new();
     for dir in pids.iter().map(|pid| format!("/proc/{pid}/task")) {
-        for thread in fs::read_dir(&dir).map_err(|e| format!("{dir}: {e}"))?.flatten() {
+        for thread in fs::read_dir(&dir).map_err(|e| anyhow!("{dir}: {e}"))?.flatten() {
             let text = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
             let ns = text.split(' ').next().and_then(|ns| ns.parse().ok());
             all.insert(thread.path().display().to_string(), ns.unwrap_or(0));
@@ -58,9 +60,9 @@ fn cpu_ns(pids: &[u32]) -> Result<Counters, String> {
 }
 
 /// One line for each TCP connection on loopback.
-fn sockets() -> Result<String, String> {
+fn sockets() -> anyhow::Result<String> {
     let output = Command::new("ss").args(["-tinpOH", "src", "127.0.0.1"]).output();
-    let output = output.map_err(|e| format!("ss, of iproute2: {e}"))?;
+    let output = output.map_err(|e| anyhow!("ss, of iproute2: {e}"))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

@@ -9,6 +9,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
+
 use self::cost::Meter;
 use self::storm::{KEYS, MISSED_MAX, Storm, VALUE_BYTES, WATCHERS};
 use crate::catch_up::wait_until_level;
@@ -31,7 +33,7 @@ struct Replicas(Vec<Member>);
 impl Replicas {
     /// Starts `count` replicas. Their sources are assigned round-robin, so that runs are
     /// comparable.
-    fn start(cluster: &Server, count: usize) -> Result<Replicas, String> {
+    fn start(cluster: &Server, count: usize) -> anyhow::Result<Replicas> {
         let mut all = Replicas(Vec::new());
         for (nth, source) in cluster.members().iter().cycle().take(count).enumerate() {
             let at = cluster.members().len() + nth;
@@ -46,10 +48,10 @@ impl Replicas {
         Ok(all)
     }
 
-    fn catch_up(&self, cluster: &Server) -> Result<(), String> {
+    fn catch_up(&self, cluster: &Server) -> anyhow::Result<()> {
         for addr in self.addrs() {
             if !wait_until_level(addr, cluster.addr(), LIMIT)? {
-                return Err(format!("the replica at {addr} has not caught up"));
+                bail!("the replica at {addr} has not caught up");
             }
         }
         Ok(())
@@ -72,12 +74,12 @@ impl Drop for Replicas {
     }
 }
 
-fn meter(processes: &[Member]) -> Result<Meter, String> {
+fn meter(processes: &[Member]) -> anyhow::Result<Meter> {
     Meter::start(processes.iter().filter_map(|p| Some(p.running.as_ref()?.0.id())).collect())
 }
 
 /// Runs the read replica benchmarks, and prints their three tables.
-pub fn run(watchers: usize, [etcd, etch]: &[Subject; 2], options: &Options) -> Result<(), String> {
+pub fn run(watchers: usize, [etcd, etch]: &[Subject; 2], options: &Options) -> anyhow::Result<()> {
     let clients = watchers.div_ceil(WATCHERS);
     let time = options.scale.time;
     println!(
@@ -122,7 +124,7 @@ fn heading(columns: &[&str]) {
 }
 
 /// Three new members with keys and history.
-fn prepare(subject: &Subject, options: &Options) -> Result<Server, String> {
+fn prepare(subject: &Subject, options: &Options) -> anyhow::Result<Server> {
     let mut cluster = Server::start(subject, &options.dir)?;
     cluster.begin(3)?;
     loads::fill(&cluster, KEYS, VALUE_BYTES)?;
@@ -132,7 +134,7 @@ fn prepare(subject: &Subject, options: &Options) -> Result<Server, String> {
     Ok(cluster)
 }
 
-fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, String> {
+fn resume(cluster: &Server, replicas: usize, clients: usize) -> anyhow::Result<String> {
     let replicas = Replicas::start(cluster, replicas)?;
     let addrs = if replicas.0.is_empty() { cluster.addrs() } else { replicas.addrs() };
     let mut storm = Storm::new(clients, cluster.status()?.header.unwrap_or_default().revision);
@@ -142,7 +144,7 @@ fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, S
     let outcome = engine.run(&mut storm, LIMIT);
     let took = began.elapsed().as_secs_f64();
     let cost = voters.stop()?;
-    let rest = match outcome.map_err(|why| format!("only {} were served: {why}", storm.served)) {
+    let rest = match outcome.map_err(|why| anyhow!("only {} were served: {why}", storm.served)) {
         Ok(()) => String::new(),
         Err(why) if cluster.is_etch() => return Err(why),
         // If etcd does not serve all clients, its figures understate its cost.
@@ -152,7 +154,7 @@ fn resume(cluster: &Server, replicas: usize, clients: usize) -> Result<String, S
     Ok(format!("{megabytes:.3} | {} | {took:.2}{rest}", cost.cpu.as_millis()))
 }
 
-fn write(cluster: &Server, count: usize, time: Duration) -> Result<String, String> {
+fn write(cluster: &Server, count: usize, time: Duration) -> anyhow::Result<String> {
     let replicas = Replicas::start(cluster, count)?;
     let mut engine = Engine::connect(cluster.addr(), 20)?;
     let followers = meter(&replicas.0)?;
@@ -170,7 +172,7 @@ fn write(cluster: &Server, count: usize, time: Duration) -> Result<String, Strin
     ))
 }
 
-fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> Result<String, String> {
+fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> anyhow::Result<String> {
     let replica = Replicas::start(cluster, 1)?;
     // Discard the memory peak of the replica's initial database copy.
     replica.peak();
@@ -179,7 +181,7 @@ fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> Resul
     let mut engine = Engine::connect_all(&replica.addrs(), clients + 1)?;
     let begin = || begun = Some((replica.peak(), meter(&replica.0)));
     let events = streams::fan_out(&mut engine, each, 1, time, begin)?.events as f64;
-    let (idle, meter) = begun.ok_or("the watches were not created")?;
+    let (idle, meter) = begun.ok_or_else(|| anyhow!("the watches were not created"))?;
     let cost = meter?.stop()?;
     let [idle, busy] = [idle, replica.peak()].map(|peak| (peak - empty) / (clients * each) as f64);
     let cpu = cost.cpu.as_micros() as f64 / events;
