@@ -91,7 +91,7 @@ impl Images<'_> {
         let [file, names @ ..] = PROGRAMS.map(|name| format!("usr/local/bin/{name}"));
         tar.file(&file, 0o755, &self.program.bytes)?;
         for name in names {
-            tar.name(&name, 0o755, &file)?;
+            tar.hard_link(&name, 0o755, &file)?;
         }
         for (name, text) in self.licenses {
             tar.file(&format!("usr/share/doc/etch/{name}"), 0o644, text)?;
@@ -107,13 +107,13 @@ impl Images<'_> {
         let mut tar = Tar::new(self.run.time);
         tar.file("bin/busybox", 0o755, &busybox.bytes)?;
         for name in &busybox.names {
-            tar.link(&format!("bin/{name}"), "busybox")?;
+            tar.symlink(&format!("bin/{name}"), "busybox")?;
         }
         self.layer(tar, "a shell")
     }
 
     fn layer(&self, tar: Tar, made_by: &'static str) -> io::Result<Layer> {
-        let archive = tar.finish();
+        let archive = tar.finish()?;
         let blob = Blob::new(self.run.packer.borrow_mut().pack(&archive)?);
         Ok(Layer { blob, content: digest(&archive.bytes), made_by })
     }
@@ -181,7 +181,7 @@ impl Images<'_> {
             tar.file(&path, 0o644, &bytes)?;
         }
         tar.file("manifest.json", 0o644, list.to_string().as_bytes())?;
-        Ok(tar.finish().bytes)
+        Ok(tar.finish()?.bytes)
     }
 }
 
@@ -216,7 +216,7 @@ pub fn merge(layouts: &[PathBuf], time: u64) -> anyhow::Result<Vec<u8>> {
     for (path, bytes) in &files {
         tar.file(path, 0o644, bytes)?;
     }
-    Ok(tar.finish().bytes)
+    Ok(tar.finish()?.bytes)
 }
 
 fn index(manifests: Vec<Value>) -> Value {

@@ -69,7 +69,7 @@ impl<'a> Run<'a> {
     }
 
     fn pack(&self, tar: Tar) -> io::Result<Vec<u8>> {
-        self.packer.borrow_mut().pack(&tar.finish())
+        self.packer.borrow_mut().pack(&tar.finish()?)
     }
 }
 

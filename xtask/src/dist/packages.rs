@@ -145,7 +145,7 @@ fn pack(items: &[Item], below: &str, tar: &mut Tar) -> anyhow::Result<()> {
             Item::File { path, mode, content } => {
                 tar.file(&format!("{below}{path}"), *mode, content)?;
             }
-            Item::Link { path, target } => tar.link(&format!("{below}{path}"), target)?,
+            Item::Link { path, target } => tar.symlink(&format!("{below}{path}"), target)?,
         }
     }
     Ok(())
@@ -256,7 +256,7 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> anyhow::Result<Vec<u
     let data = run.pack(data)?;
     let parts: [(&str, &[u8]); 3] =
         [("debian-binary", b"2.0\n"), ("control.tar.gz", &head), ("data.tar.gz", &data)];
-    Ok(ar(&parts, run.time))
+    Ok(ar(&parts, run.time)?)
 }
 
 #[cfg(test)]
