@@ -135,8 +135,10 @@ fn generate(root: &Path) -> anyhow::Result<()> {
 
 /// Runs `cargo package`, with further arguments, on `etch-client`, `etch-server` and the crates that they use.
 fn crates(root: &Path) -> anyhow::Result<()> {
-    let metadata =
-        dist::said(&mut cargo_command(root, &["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata = dist::command_output(&mut cargo_command(
+        root,
+        &["metadata", "--no-deps", "--format-version=1"],
+    ))?;
     let metadata: serde_json::Value = serde_json::from_str(&metadata)?;
     let public =
         metadata["packages"].as_array().into_iter().flatten().filter(|p| p["publish"].is_null());

@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 
 use anyhow::anyhow;
 
-use crate::dist::said;
+use crate::dist::command_output;
 
 /// A process that is killed on drop.
 struct Member(Child);
@@ -49,7 +49,7 @@ fn steps(etch: &Path, dir: &Path) -> anyhow::Result<()> {
     let start_all = || (0..3).map(start).collect::<Result<Vec<_>, _>>();
     let ctl = |n: usize, words: &[&str]| {
         let flags = ["ctl", "--command-timeout=60s", "--endpoints", &clients[n]];
-        said(Command::new(etch).args(flags).args(words))
+        command_output(Command::new(etch).args(flags).args(words))
     };
 
     let members = start_all()?;

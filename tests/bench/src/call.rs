@@ -14,15 +14,15 @@ use crate::link::{Event, Link};
 pub const LIMIT: Duration = Duration::from_secs(480);
 
 /// Makes a unary call on a connection of its own.
-pub fn unary<Answer: Message + Default>(
+pub fn unary<Response: Message + Default>(
     to: SocketAddr,
     path: &'static str,
     request: &impl Message,
-) -> anyhow::Result<Answer> {
+) -> anyhow::Result<Response> {
     let mut call = Call::new(path, request);
     Engine::connect(to, 1)?.run(&mut call, LIMIT)?;
     let message = call.kept.get(5..).ok_or_else(|| anyhow!("{path} was refused"))?;
-    Answer::decode(message).map_err(|e| anyhow!("{path}: {e}"))
+    Response::decode(message).map_err(|e| anyhow!("{path}: {e}"))
 }
 
 /// Makes a call and discards the response, adding its bytes to `taken` as they arrive.

@@ -53,12 +53,13 @@ pub fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
         }
         watching.join().map_err(|_| anyhow!("who watched the new member has panicked"))
     })?;
-    let seen = Seen { rests, meanwhile: meanwhile.percentile(99.0), took, level: level?, refused };
+    let seen =
+        CatchUp { rests, meanwhile: meanwhile.percentile(99.0), took, level: level?, refused };
     seen.sample(server.is_etch())
 }
 
 /// The measurements of one catch-up.
-struct Seen {
+struct CatchUp {
     /// The p99 of each baseline load.
     rests: [f64; RESTS],
     /// The p99 during the catch-up.
@@ -70,7 +71,7 @@ struct Seen {
     refused: u64,
 }
 
-impl Seen {
+impl CatchUp {
     /// Under this load etcd sometimes refuses puts, or its new member never catches up. Its figures are then better than
     /// the truth, which can only make etch's ratios worse, so they count. From etch either is a failure.
     fn sample(mut self, is_etch: bool) -> anyhow::Result<Sample> {
@@ -121,9 +122,9 @@ pub fn wait_until_level(
 mod tests {
     use super::*;
 
-    fn seen(level: bool, refused: u64) -> Seen {
+    fn seen(level: bool, refused: u64) -> CatchUp {
         let rests = [4.0, 6.0, 900.0, 5.0, 3.0];
-        Seen { rests, meanwhile: 15.0, took: Duration::from_secs(120), level, refused }
+        CatchUp { rests, meanwhile: 15.0, took: Duration::from_secs(120), level, refused }
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub fn run(engine: &mut Engine, lanes: Vec<Lane>, until: Until) -> anyhow::Resul
         lane_of.extend(std::iter::repeat_n(at, lane.connections));
     }
     assert_eq!(lane_of.len(), engine.connections(), "lanes take all connections");
-    let mut driver = Closed {
+    let mut driver = ClosedLoop {
         sent: vec![0; lanes.len()],
         outcomes: lanes.iter().map(|_| Outcome::new()).collect(),
         under_way: lane_of.iter().map(|_| Vec::new()).collect(),
@@ -115,7 +115,7 @@ fn checked(outcomes: Vec<Outcome>) -> anyhow::Result<Vec<Outcome>> {
 }
 
 /// A call that waits for its answer.
-pub struct UnderWay {
+pub struct PendingCall {
     /// The HTTP/2 stream ID.
     pub id: u32,
     /// When the request was sent or, in an open loop, was due.
@@ -124,18 +124,18 @@ pub struct UnderWay {
     pub bytes: u64,
 }
 
-struct Closed {
+struct ClosedLoop {
     lanes: Vec<Lane>,
     lane_of: Vec<usize>,
     until: Until,
     stop: Option<Instant>,
     sent: Vec<u64>,
-    under_way: Vec<Vec<UnderWay>>,
+    under_way: Vec<Vec<PendingCall>>,
     outcomes: Vec<Outcome>,
     message: Vec<u8>,
 }
 
-impl Closed {
+impl ClosedLoop {
     fn goes_on(&self, now: Instant, lane: usize) -> bool {
         match self.until {
             Until::Time(_) => self.stop.is_some_and(|at| now < at),
@@ -144,14 +144,14 @@ impl Closed {
     }
 }
 
-impl Driver for Closed {
+impl Driver for ClosedLoop {
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         let at = self.lane_of[conn];
         while self.under_way[conn].len() < self.lanes[at].streams && self.goes_on(now, at) {
             self.message.clear();
             (self.lanes[at].requests)(&mut self.message);
             let id = link.open(self.lanes[at].path, &self.message, true);
-            self.under_way[conn].push(UnderWay { id, since: now, bytes: 0 });
+            self.under_way[conn].push(PendingCall { id, since: now, bytes: 0 });
             self.sent[at] += 1;
         }
     }
@@ -172,7 +172,7 @@ impl Driver for Closed {
 
 /// Updates a connection's pending calls and `outcome` for a received event.
 pub fn settle(
-    under_way: &mut Vec<UnderWay>,
+    under_way: &mut Vec<PendingCall>,
     outcome: &mut Outcome,
     now: Instant,
     event: &Event<'_>,
@@ -243,7 +243,7 @@ pub fn offer_paced(
     stop: &AtomicBool,
 ) -> anyhow::Result<Outcome> {
     let start = Instant::now();
-    let mut driver = Open {
+    let mut driver = OpenLoop {
         burst,
         stop,
         path,
@@ -262,7 +262,7 @@ pub fn offer_paced(
     Ok(driver.outcome)
 }
 
-struct Open<'s> {
+struct OpenLoop<'s> {
     burst: u32,
     stop: &'s AtomicBool,
     path: &'static str,
@@ -272,19 +272,19 @@ struct Open<'s> {
     total: u32,
     connections: usize,
     sent: u32,
-    under_way: Vec<Vec<UnderWay>>,
+    under_way: Vec<Vec<PendingCall>>,
     outcome: Outcome,
     message: Vec<u8>,
 }
 
-impl Open<'_> {
+impl OpenLoop<'_> {
     /// When the next request is due.
     fn due(&self) -> Instant {
         self.start + self.gap * (self.sent - self.sent % self.burst)
     }
 }
 
-impl Driver for Open<'_> {
+impl Driver for OpenLoop<'_> {
     /// Sends this connection's due requests. Requests are assigned to connections round-robin.
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         if self.sent > 0 && self.stop.load(Ordering::Relaxed) {
@@ -298,7 +298,7 @@ impl Driver for Open<'_> {
             (self.requests)(&mut self.message);
             let id = link.open(self.path, &self.message, true);
             let since = self.due();
-            self.under_way[conn].push(UnderWay { id, since, bytes: 0 });
+            self.under_way[conn].push(PendingCall { id, since, bytes: 0 });
             self.sent += 1;
         }
     }

@@ -7,7 +7,7 @@ use anyhow::bail;
 use etch_api::pb::etcdserverpb as pb;
 use prost::Message as _;
 
-use crate::closed::{Outcome, Requests, UnderWay, settle};
+use crate::closed::{Outcome, PendingCall, Requests, settle};
 use crate::engine::{Driver, Engine};
 use crate::link::{Event, Link};
 use crate::requests;
@@ -33,7 +33,7 @@ pub fn run(
     keys: u64,
     time: Duration,
 ) -> anyhow::Result<Outcome> {
-    let mut driver = Mix {
+    let mut driver = KubernetesLoad {
         watching,
         opened: vec![false; watching],
         kinds: [
@@ -59,12 +59,12 @@ pub fn run(
     Ok(outcome)
 }
 
-struct Mix {
+struct KubernetesLoad {
     watching: usize,
     opened: Vec<bool>,
     kinds: [(&'static str, Requests); 4],
     sent: usize,
-    under_way: Vec<Vec<UnderWay>>,
+    under_way: Vec<Vec<PendingCall>>,
     outcome: Outcome,
     /// Watches that have ended, which none should.
     ended: usize,
@@ -72,7 +72,7 @@ struct Mix {
     message: Vec<u8>,
 }
 
-impl Mix {
+impl KubernetesLoad {
     /// The kind of the next request: the shares are spread evenly over each hundred.
     fn next_kind(&mut self) -> usize {
         // 37 is coprime to 100, so each value in `0..100` occurs once per 100 requests.
@@ -88,7 +88,7 @@ impl Mix {
     }
 }
 
-impl Driver for Mix {
+impl Driver for KubernetesLoad {
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         if conn < self.watching {
             if !std::mem::replace(&mut self.opened[conn], true) {
@@ -107,7 +107,7 @@ impl Driver for Mix {
             let (path, requests) = &mut self.kinds[kind];
             requests(&mut self.message);
             let id = link.open(path, &self.message, true);
-            self.under_way[conn].push(UnderWay { id, since: now, bytes: 0 });
+            self.under_way[conn].push(PendingCall { id, since: now, bytes: 0 });
         }
     }
 

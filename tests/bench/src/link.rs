@@ -33,7 +33,7 @@ const READ_AT_ONCE: usize = 256 << 10;
 /// The index of the newest entry in HPACK's dynamic table. The static table ends at 61.
 const DYNAMIC: usize = 62;
 
-/// What came in on a stream.
+/// An event received on a stream.
 pub enum Event<'a> {
     /// A stream ID and a DATA payload, which includes gRPC's five-byte message prefixes.
     Data(u32, &'a [u8]),
@@ -174,7 +174,7 @@ impl Link {
         Ok(())
     }
 
-    /// Reads what has come in, and hands every piece of an answer to `on`.
+    /// Reads the available bytes from the socket, and passes each stream event to `on`.
     pub fn read(&mut self, on: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
         loop {
             if self.filled == self.input.len() {
@@ -336,7 +336,7 @@ impl Link {
         self.output.extend_from_slice(&id.to_be_bytes());
     }
 
-    /// The headers of a call, as a client of gRPC sends them: in full once, by their index from then on.
+    /// Encodes the headers of a call like a gRPC client: as literals first, and then as HPACK indexes.
     fn header_block(&mut self, path: &'static str) {
         // `:method: POST` and `:scheme: http` stand in the static table; so do the names of most others.
         self.output.extend_from_slice(&[0x83, 0x86]);

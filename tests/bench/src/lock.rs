@@ -27,7 +27,7 @@ pub fn hand_overs(server: &Server, time: Duration) -> anyhow::Result<Outcome> {
         call::unary::<pb::LeaseGrantResponse>(server.addr(), GRANT, &request)?;
     }
     let start = Instant::now();
-    let mut driver = Turns {
+    let mut driver = LockLoad {
         clients: addrs.iter().map(|_| Client::Idle).collect(),
         due: start + PERIOD,
         released: None,
@@ -49,7 +49,7 @@ enum Client {
     Unlocking,
 }
 
-struct Turns {
+struct LockLoad {
     clients: Vec<Client>,
     /// When the next release is due.
     due: Instant,
@@ -59,7 +59,7 @@ struct Turns {
     outcome: Outcome,
 }
 
-impl Driver for Turns {
+impl Driver for LockLoad {
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         self.clients[conn] = match &self.clients[conn] {
             Client::Idle => {

@@ -17,7 +17,7 @@ pub enum Measure {
     P99,
     /// The 99.9th percentile of the latency, in microseconds.
     P999,
-    /// What a small write and its flush take by themselves on the same disk, before and after the load: the median.
+    /// The median latency of a small write and its sync on the idle disk, before and after the load.
     Flush,
     /// `P50` minus the disk's own sync time (`Flush`).
     BeyondFlush,

@@ -27,14 +27,14 @@ pub struct Member {
     pub dir: PathBuf,
     /// The client port and the peer port.
     ports: [u16; 2],
-    /// Delays what the others send to its peer port, and its answers.
+    /// The relay that delays the traffic on this member's peer port in both directions.
     relay: Option<Relay>,
     /// The running process and its memory sampler.
     pub running: Option<(Child, Memory)>,
 }
 
 impl Member {
-    /// Member number `at`. The others reach it with this round-trip time.
+    /// Creates member number `at`, which its peers reach with the round-trip time `rtt`.
     pub fn new(at: usize, ports: [u16; 2], under: &Path, rtt: Duration) -> anyhow::Result<Member> {
         let dir = under.join(format!("m{at}"));
         fs::create_dir_all(&dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
@@ -53,7 +53,7 @@ impl Member {
         call::unary(self.addr(), STATUS, &pb::StatusRequest {})
     }
 
-    /// Whether it is the leader.
+    /// Whether this member is the leader.
     pub fn leads(&self) -> anyhow::Result<bool> {
         let status = self.status()?;
         Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
@@ -103,7 +103,7 @@ impl Member {
         }
     }
 
-    /// Removes its files from the page cache. It must not be running.
+    /// Evicts the member's files from the page cache. The member must not be running.
     pub fn evict(&self) -> anyhow::Result<()> {
         let evict = |dir: &str| -> std::io::Result<()> {
             for entry in fs::read_dir(self.dir.join("data/member").join(dir))? {
@@ -117,7 +117,7 @@ impl Member {
     }
 }
 
-/// Sends a signal and waits for the process to end. One that does not is killed.
+/// Sends a signal and waits for the process to exit. Kills the process if it does not exit in time.
 pub fn stop(child: &mut Child, signal: Signal) {
     let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else { return };
     for signal in [signal, Signal::KILL] {

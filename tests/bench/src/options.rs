@@ -9,7 +9,7 @@ use crate::loads::Scale;
 use crate::rows::{self, Row};
 use crate::{large, page};
 
-/// What `--help` says.
+/// The output of `--help`.
 pub const HELP: &str = "\
 cargo xtask bench [OPTIONS]
 

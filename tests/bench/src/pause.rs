@@ -23,7 +23,7 @@ pub fn longest(
     kill: impl FnOnce(),
 ) -> anyhow::Result<Duration> {
     let start = Instant::now();
-    let mut driver = Steady {
+    let mut driver = SteadyPuts {
         requests,
         kill: Some(kill),
         start,
@@ -39,7 +39,7 @@ pub fn longest(
     Ok(driver.longest.max(driver.last.elapsed()))
 }
 
-struct Steady<K> {
+struct SteadyPuts<K> {
     requests: Requests,
     kill: Option<K>,
     start: Instant,
@@ -53,7 +53,7 @@ struct Steady<K> {
     message: Vec<u8>,
 }
 
-impl<K: FnOnce()> Driver for Steady<K> {
+impl<K: FnOnce()> Driver for SteadyPuts<K> {
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         if now > self.start + QUIET
             && let Some(kill) = self.kill.take()

@@ -42,17 +42,17 @@ pub struct Server {
     members: Vec<Member>,
     /// The member that clients talk to: in a cluster its leader.
     asked: usize,
-    front: Option<Front>,
+    front: Option<Proxy>,
 }
 
 /// A proxy in front of the server. Loads and measurements then target the proxy.
-struct Front {
+struct Proxy {
     port: u16,
     child: Child,
     memory: Memory,
 }
 
-impl Drop for Front {
+impl Drop for Proxy {
     fn drop(&mut self) {
         member::stop(&mut self.child, Signal::KILL);
     }
@@ -113,20 +113,20 @@ impl Server {
         Ok(())
     }
 
-    /// Starts etch anew with an access log; etcd, which has none, goes on as it is.
+    /// Restarts etch with an access log. Does nothing for etcd, which has no access log.
     pub fn log_access(&mut self) -> anyhow::Result<()> {
         let path = self.dir.join("access.log");
         self.begin_with(format!("--access-log={}", path.display()))
     }
 
-    /// Starts etch anew with these limits; etcd, which has none, goes on as it is.
+    /// Restarts etch with these limits. Does nothing for etcd, which has no such limits.
     pub fn limit(&mut self, limits: &str) -> anyhow::Result<()> {
         let path = self.dir.with_extension("limits");
         fs::write(&path, limits).map_err(|e| anyhow!("{}: {e}", path.display()))?;
         self.begin_with(format!("--limits-file={}", path.display()))
     }
 
-    /// Starts etch anew without its counts by key, user and client; etcd, which has none, goes on as it is.
+    /// Restarts etch without its request counts by key, user and client. Does nothing for etcd.
     pub fn count_no_requests(&mut self) -> anyhow::Result<()> {
         self.begin_with("--usage-depth=0".to_owned())
     }
@@ -136,7 +136,7 @@ impl Server {
         self.flags.push(flag);
     }
 
-    /// Whether it is etch, not etcd.
+    /// Whether the server is etch rather than etcd.
     pub fn is_etch(&self) -> bool {
         self.is_etch
     }
@@ -158,7 +158,7 @@ impl Server {
             .try_for_each(|member| member.launch(Command::new(program), &cluster, flags))
     }
 
-    /// All members, as `--initial-cluster` has them.
+    /// Returns all members in the format of `--initial-cluster`.
     fn cluster(&self) -> String {
         let members: Vec<String> = self.members.iter().map(Member::peer).collect();
         members.join(",")
@@ -248,7 +248,7 @@ impl Server {
             .ok()
             .and_then(Pid::from_raw)
             .ok_or_else(|| anyhow!("no process"))?;
-        kill_process(pid, Signal::STOP).map_err(anyhow::Error::from)
+        Ok(kill_process(pid, Signal::STOP)?)
     }
 
     /// Adds and starts a learner, and returns its client address.
@@ -301,7 +301,7 @@ impl Server {
             .current_dir(&self.dir);
         let child = spawn(command, &self.dir.join("proxy-log"))?;
         let memory = Memory::watch(child.id());
-        self.front = Some(Front { port, child, memory });
+        self.front = Some(Proxy { port, child, memory });
         self.wait_serving()
     }
 

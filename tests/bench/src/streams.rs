@@ -62,7 +62,7 @@ pub fn fan_out(
     begin: impl FnOnce(),
 ) -> anyhow::Result<FanOut> {
     let watching = engine.connections() - 1;
-    let mut driver = Watched {
+    let mut driver = WatchLoad {
         watching,
         each,
         depth,
@@ -90,7 +90,7 @@ pub fn fan_out(
     Ok(FanOut { events: driver.events, time, latency: driver.latency })
 }
 
-struct Watched {
+struct WatchLoad {
     watching: usize,
     each: usize,
     depth: usize,
@@ -108,7 +108,7 @@ struct Watched {
     message: Vec<u8>,
 }
 
-impl Watched {
+impl WatchLoad {
     fn watch(&mut self, conn: usize, link: &mut Link) {
         if std::mem::replace(&mut self.opened[conn], true) {
             return;
@@ -140,7 +140,7 @@ impl Watched {
     fn take(&mut self, now: Instant, conn: usize, piece: &[u8]) {
         let mut messages = std::mem::take(&mut self.messages[conn]);
         messages.push(piece, |message| {
-            let seen = WatchAnswer::read(message);
+            let seen = WatchSummary::read(message);
             self.created += usize::from(seen.created);
             self.events += seen.events;
             if let (0, Some(since)) = (conn, seen.put_at) {
@@ -152,7 +152,7 @@ impl Watched {
     }
 }
 
-impl Driver for Watched {
+impl Driver for WatchLoad {
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
         if conn < self.watching {
             self.watch(conn, link);
@@ -187,7 +187,7 @@ impl Driver for Watched {
 
 /// The fields of a `WatchResponse` that the load generator needs.
 #[derive(Default)]
-pub struct WatchAnswer {
+pub struct WatchSummary {
     created: bool,
     /// The number of its events.
     pub events: u64,
@@ -195,10 +195,10 @@ pub struct WatchAnswer {
     put_at: Option<u64>,
 }
 
-impl WatchAnswer {
+impl WatchSummary {
     /// Reads one message.
-    pub fn read(message: &[u8]) -> WatchAnswer {
-        let mut answer = WatchAnswer::default();
+    pub fn read(message: &[u8]) -> WatchSummary {
+        let mut answer = WatchSummary::default();
         each_field(message, |number, field| match (number, field) {
             (3, Field::Number(n)) => answer.created = n != 0,
             (11, Field::Bytes(event)) => {
@@ -264,7 +264,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 }
 
 /// The results of a keep-alive load.
-pub struct KeptAlive {
+pub struct KeepAliveResults {
     /// Keep-alives that were answered.
     pub answers: u64,
     /// How long it took.
@@ -279,7 +279,7 @@ pub fn keep_alive(
     leases: Vec<i64>,
     depth: usize,
     time: Duration,
-) -> anyhow::Result<KeptAlive> {
+) -> anyhow::Result<KeepAliveResults> {
     let start = Instant::now();
     let connections = engine.connections();
     let mut driver = KeepAlive {
@@ -299,7 +299,7 @@ pub fn keep_alive(
     if driver.failed > 0 || driver.answers == 0 {
         bail!("{} answers, {} streams ended", driver.answers, driver.failed);
     }
-    Ok(KeptAlive { answers: driver.answers, time: start.elapsed(), latency: driver.latency })
+    Ok(KeepAliveResults { answers: driver.answers, time: start.elapsed(), latency: driver.latency })
 }
 
 struct KeepAlive {
@@ -385,9 +385,9 @@ mod tests {
             events: vec![event(7), event(8)],
             ..Default::default()
         };
-        let seen = WatchAnswer::read(&answer.encode_to_vec());
+        let seen = WatchSummary::read(&answer.encode_to_vec());
         assert_eq!((seen.events, seen.put_at, seen.created), (2, Some(8), false));
         let created = pb::WatchResponse { created: true, ..Default::default() };
-        assert!(WatchAnswer::read(&created.encode_to_vec()).created);
+        assert!(WatchSummary::read(&created.encode_to_vec()).created);
     }
 }

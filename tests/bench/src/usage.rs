@@ -15,12 +15,12 @@ const TICK: Duration = Duration::from_millis(10);
 /// The interval between memory samples.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// What a process has used so far.
+/// The resources that a process has used so far.
 #[derive(Clone, Copy, Default)]
 pub struct Usage {
     /// User and system CPU time.
     pub cpu: Duration,
-    /// Bytes that it made the kernel write to the disk.
+    /// The bytes that the kernel wrote to the disk for the process.
     pub written: u64,
     /// Flushes of the log.
     pub log_flushes: u64,
@@ -40,7 +40,7 @@ impl Usage {
         Ok(Usage { cpu: cpu(pid)?, written, log_flushes, commits })
     }
 
-    /// What two processes have used together.
+    /// Returns the combined usage of two processes.
     pub fn plus(self, other: Usage) -> Usage {
         Usage {
             cpu: self.cpu + other.cpu,
@@ -50,7 +50,7 @@ impl Usage {
         }
     }
 
-    /// What was used since `earlier`.
+    /// Returns the usage since `earlier`.
     pub fn since(self, earlier: Usage) -> Usage {
         Usage {
             cpu: self.cpu.saturating_sub(earlier.cpu),

@@ -18,7 +18,7 @@ pub fn login() -> pb::AuthenticateRequest {
     pb::AuthenticateRequest { name: NAME.into(), password: PASSWORD.into() }
 }
 
-/// Makes users, turns auth on, and logs one of them in. Returns the token.
+/// Creates users, enables authentication, and returns the auth token of the loads' user.
 pub fn begin(server: &Server) -> anyhow::Result<String> {
     let to = server.addr();
     let add = |name: &str| {

@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use etch_sim::history::Observation;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::{Bench, RunDirs};
+use crate::bench::{Environment, RunDirs};
 use crate::world::World;
 
 /// The time for the last write to reach the archive, which includes that for another member to take over the upload.
@@ -32,7 +32,7 @@ pub fn prepare(dirs: &RunDirs) -> anyhow::Result<Vec<String>> {
 /// Restores a revision as soon as the archive has it, and returns its hash. `archive verify --all`
 /// must pass too.
 pub async fn restore(
-    bench: &Bench,
+    bench: &Environment,
     dirs: &RunDirs,
     world: &World,
     revision: i64,

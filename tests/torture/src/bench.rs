@@ -16,7 +16,7 @@ use crate::plan::{Kind, Plan};
 const SMALL_DISK: &str = "size=224m,mode=0700";
 
 /// The paths and settings shared by all runs.
-pub struct Bench {
+pub struct Environment {
     /// The path of the etch binary.
     pub program: PathBuf,
     /// The path of the etcd binary, for mixed clusters.
@@ -29,11 +29,11 @@ pub struct Bench {
     pub memory: Option<PathBuf>,
     /// Whether to keep the directories of runs that pass.
     pub keep: bool,
-    /// Flags of the server beside those of the plan.
+    /// Server flags that are passed in addition to the plan's flags.
     pub more_flags: Vec<String>,
 }
 
-impl Bench {
+impl Environment {
     /// Runs one of the tools in the server's program, and returns its output.
     pub async fn tool(&self, args: &[&str]) -> anyhow::Result<String> {
         let ran = Command::new(&self.program).args(args).kill_on_drop(true).output().await;
@@ -47,7 +47,7 @@ impl Bench {
 }
 
 /// The directories of one member.
-pub struct Home {
+pub struct MemberDirs {
     /// The directory for the server's logs and the shim's control file.
     pub dir: PathBuf,
     /// The parent of the member's data directory.
@@ -67,7 +67,7 @@ pub struct RunDirs {
 
 impl RunDirs {
     /// Creates empty directories for a run.
-    pub fn make(bench: &Bench, plan: &Plan) -> anyhow::Result<Self> {
+    pub fn make(bench: &Environment, plan: &Plan) -> anyhow::Result<Self> {
         let name = format!("run-{}", plan.seed);
         let dir = bench.scratch.join(&name);
         let base = match &bench.memory {
@@ -93,9 +93,9 @@ impl RunDirs {
 
     /// Creates and returns the directories of a member. A single member uses the run's own
     /// directories.
-    pub fn home(&self, name: &str) -> anyhow::Result<Home> {
+    pub fn home(&self, name: &str) -> anyhow::Result<MemberDirs> {
         let of = |dir: &Path| if self.alone { dir.to_owned() } else { dir.join(name) };
-        let home = Home { dir: of(&self.dir), base: of(&self.base) };
+        let home = MemberDirs { dir: of(&self.dir), base: of(&self.base) };
         for dir in [&home.dir, &home.base] {
             fs::create_dir_all(dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         }

@@ -48,7 +48,7 @@ impl Link {
         request
     }
 
-    /// A call with one request and one answer.
+    /// Makes a unary call.
     pub async fn unary<Q, A>(
         &mut self,
         path: &'static str,
@@ -69,7 +69,7 @@ impl Link {
         timed(limit, call).await.map(tonic::Response::into_inner)
     }
 
-    /// A call with one request and a stream of answers, gathered.
+    /// Makes a server-streaming call, and collects the responses.
     pub async fn gather<Q, A>(
         &mut self,
         path: &'static str,

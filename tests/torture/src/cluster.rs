@@ -8,20 +8,20 @@ use anyhow::{anyhow, bail};
 use etch_sim::history::Observation;
 use rustix::process::Signal;
 
-use crate::bench::{Bench, RunDirs};
+use crate::bench::{Environment, RunDirs};
 use crate::faults::ballast;
 use crate::log::Log;
 use crate::members::Operator;
 use crate::network::Network;
 use crate::plan::{Kind, Plan};
-use crate::process::{Expected, Server, Setup};
+use crate::process::{ExpectedExit, Server, Setup};
 use crate::shim::{Counters, Shim};
 use crate::world::World;
 use crate::{archive, proxy, replicas, settle};
 
 /// The members and read replicas of a run, with their configuration.
 pub struct Cluster<'a> {
-    bench: &'a Bench,
+    bench: &'a Environment,
     /// The plan of the run.
     pub plan: &'a Plan,
     dirs: &'a RunDirs,
@@ -40,7 +40,7 @@ pub struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// The members of a plan, not started yet.
     pub fn new(
-        bench: &'a Bench,
+        bench: &'a Environment,
         plan: &'a Plan,
         dirs: &'a RunDirs,
         network: &'a mut Network,
@@ -173,7 +173,8 @@ impl<'a> Cluster<'a> {
         self.members[host].launch()
     }
 
-    /// What the archive restores for this revision, if the run has one.
+    /// Restores `revision` from the archive and returns its hash. Returns `None` if the run has no
+    /// archive.
     pub async fn restore(&self, revision: i64) -> anyhow::Result<Option<Observation>> {
         if !self.plan.archive {
             return Ok(None);
@@ -218,7 +219,7 @@ impl<'a> Cluster<'a> {
         let server = self.make(host, name, all, true)?;
         let mut old = std::mem::replace(&mut self.members[host], server);
         // The old member exits by itself if it learns of its removal.
-        if !old.await_end(Duration::from_millis(300), Expected::Removed).await? {
+        if !old.await_end(Duration::from_millis(300), ExpectedExit::Removed).await? {
             old.kill().await?;
         }
         self.former.push(old);
@@ -253,7 +254,7 @@ impl<'a> Cluster<'a> {
     /// kill -9 for all at once.
     pub async fn kill(&mut self) -> anyhow::Result<()> {
         let all: Vec<usize> = (0..self.members.len()).collect();
-        self.end(&all, Signal::KILL, Expected::Killed).await
+        self.end(&all, Signal::KILL, ExpectedExit::Killed).await
     }
 
     /// Stops the members with SIGTERM one at a time, so that a leader can hand over to a running
@@ -281,7 +282,7 @@ impl<'a> Cluster<'a> {
         &mut self,
         hosts: &[usize],
         signal: Signal,
-        expected: Expected,
+        expected: ExpectedExit,
     ) -> anyhow::Result<()> {
         for host in hosts {
             self.members[*host].signal(signal)?;
@@ -330,7 +331,7 @@ impl<'a> Cluster<'a> {
         shims.filter_map(|shim| shim.counters().ok()).sum()
     }
 
-    /// What was wrong with processes: panics, and ends that were not expected.
+    /// Returns the panics and unexpected exits of all server processes.
     pub fn complaints(&mut self) -> Vec<String> {
         let mut all = Vec::new();
         for server in self.members.iter_mut().chain(&mut self.former).chain(&mut self.replicas) {

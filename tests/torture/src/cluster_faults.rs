@@ -12,8 +12,8 @@ use crate::cluster::Cluster;
 use crate::faults::Saboteur;
 use crate::partition;
 use crate::plan::{Kind, SHORT_LOG, choose};
-use crate::process::Expected;
-use crate::shim::{Action, DiskFault, Loss, Moment, calls, files};
+use crate::process::ExpectedExit;
+use crate::shim::{Action, CrashPoint, DiskFault, Loss, calls, files};
 
 /// The duration of a single-member fault in a cluster, in percent of its duration in a
 /// single-member run.
@@ -25,7 +25,7 @@ pub struct ClusterFaults<'c, 'a> {
     pub cluster: &'c mut Cluster<'a>,
     /// The random number generator for the faults.
     pub rng: Rng,
-    /// What was done, for the report.
+    /// Descriptions of the injected faults, for the report.
     pub notes: Vec<String>,
     /// The host that gets disk faults, and whether its data is on a small tmpfs.
     pub victim: (usize, bool),
@@ -52,8 +52,10 @@ impl ClusterFaults<'_, '_> {
             Kind::Replace if self.cluster.plan.auto_join => self.wipe().await,
             Kind::Replace => self.replace().await,
             Kind::Transfer => self.transfer().await,
-            Kind::Kill if several => self.end_several(Signal::KILL, Expected::Killed).await,
-            Kind::Terminate if several => self.end_several(Signal::TERM, Expected::Orderly).await,
+            Kind::Kill if several => self.end_several(Signal::KILL, ExpectedExit::Killed).await,
+            Kind::Terminate if several => {
+                self.end_several(Signal::TERM, ExpectedExit::Orderly).await
+            }
             Kind::Pause if several => self.pause_several().await,
             Kind::PowerCut => self.power_cut().await,
             _ => self.of_one(kind).await,
@@ -129,7 +131,7 @@ impl ClusterFaults<'_, '_> {
                 // Restart a member during the partition, when it may be unable to learn the commit
                 // index.
                 let host = self.any();
-                self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?;
+                self.cluster.end(&[host], Signal::KILL, ExpectedExit::Killed).await?;
                 self.cluster.members[host].launch()?;
                 self.ms(0, 300).await;
                 self.note(format!("and {host} was killed"));
@@ -145,7 +147,7 @@ impl ClusterFaults<'_, '_> {
         let host = self.target().await;
         let way = self.rng.between(0, 2);
         match way {
-            0 => self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?,
+            0 => self.cluster.end(&[host], Signal::KILL, ExpectedExit::Killed).await?,
             1 => self.cluster.members[host].signal(Signal::STOP)?,
             _ => {
                 let others: Vec<usize> = (0..self.members()).filter(|s| *s != host).collect();
@@ -169,7 +171,7 @@ impl ClusterFaults<'_, '_> {
         if self.rng.percent(40) {
             // Try to kill the member while it installs the snapshot.
             self.ms(0, 250).await;
-            self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?;
+            self.cluster.end(&[host], Signal::KILL, ExpectedExit::Killed).await?;
             self.cluster.members[host].launch()?;
             self.note("and was killed soon after".into());
         }
@@ -180,7 +182,7 @@ impl ClusterFaults<'_, '_> {
         let host = self.target().await;
         let is_dead = self.rng.percent(50);
         if is_dead {
-            self.cluster.end(&[host], Signal::KILL, Expected::Killed).await?;
+            self.cluster.end(&[host], Signal::KILL, ExpectedExit::Killed).await?;
             self.ms(0, 200).await;
         }
         let is_learner = self.rng.percent(50);
@@ -200,7 +202,7 @@ impl ClusterFaults<'_, '_> {
         if self.rng.percent(50) {
             self.ms(0, 1500).await;
             let killed = self.target().await;
-            self.cluster.end(&[killed], Signal::KILL, Expected::Killed).await?;
+            self.cluster.end(&[killed], Signal::KILL, ExpectedExit::Killed).await?;
             self.note(format!("and {killed} was killed"));
         }
         self.cluster.revive().await?;
@@ -232,7 +234,7 @@ impl ClusterFaults<'_, '_> {
         choose(&mut self.rng, members, count)
     }
 
-    async fn end_several(&mut self, signal: Signal, expected: Expected) -> anyhow::Result<()> {
+    async fn end_several(&mut self, signal: Signal, expected: ExpectedExit) -> anyhow::Result<()> {
         self.ms(0, 200).await;
         let hosts = self.several();
         self.cluster.end(&hosts, signal, expected).await?;
@@ -276,7 +278,7 @@ impl ClusterFaults<'_, '_> {
         self.cut_power(*last, &fault)?;
         for host in &hosts {
             let member = &mut self.cluster.members[*host];
-            if !member.await_end(Duration::from_millis(500), Expected::Killed).await? {
+            if !member.await_end(Duration::from_millis(500), ExpectedExit::Killed).await? {
                 // The crash did not trigger, because the member made no matching disk call.
                 member.kill().await?;
             }
@@ -300,7 +302,7 @@ impl ClusterFaults<'_, '_> {
     /// Returns a fault that crashes the process at its next disk call or sync, and loses unsynced
     /// writes.
     fn no_power(&mut self) -> DiskFault {
-        let moment = self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
+        let moment = self.rng.pick(&[CrashPoint::Before, CrashPoint::After, CrashPoint::Within]);
         DiskFault {
             files: files::ANY,
             calls: self.rng.pick(&[calls::ANY, calls::FLUSH]),
@@ -316,7 +318,7 @@ impl ClusterFaults<'_, '_> {
         let member = &mut self.cluster.members[host];
         member.is_troubled = true;
         match member.shim() {
-            Some(shim) => shim.arm(fault).map_err(anyhow::Error::from),
+            Some(shim) => Ok(shim.arm(fault)?),
             None => member.signal(Signal::KILL),
         }
     }

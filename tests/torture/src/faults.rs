@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::plan::Kind;
-use crate::process::{Expected, NotServing, Server};
-use crate::shim::{Action, DiskFault, Loss, Moment, Shim, calls, files};
+use crate::process::{ExpectedExit, NotServing, Server};
+use crate::shim::{Action, CrashPoint, DiskFault, Loss, Shim, calls, files};
 
 /// Linux `errno` values.
 const EIO: u64 = 5;
@@ -25,7 +25,7 @@ pub struct Saboteur<'a> {
     pub server: &'a mut Server,
     /// The random number generator for the faults.
     pub rng: Rng,
-    /// What was done, for the report.
+    /// Descriptions of the injected faults, for the report.
     pub notes: Vec<String>,
     /// Whether the data directory is on a small tmpfs that can really be filled.
     pub small_disk: bool,
@@ -87,11 +87,11 @@ impl Saboteur<'_> {
 
     fn arm(&mut self, fault: &DiskFault) -> anyhow::Result<()> {
         self.server.is_troubled = true;
-        self.shim()?.arm(fault).map_err(anyhow::Error::from)
+        Ok(self.shim()?.arm(fault)?)
     }
 
     fn disarm(&self) -> anyhow::Result<()> {
-        self.shim()?.disarm().map_err(anyhow::Error::from)
+        Ok(self.shim()?.disarm()?)
     }
 
     fn fault(&mut self, action: Action) -> DiskFault {
@@ -167,23 +167,23 @@ impl Saboteur<'_> {
             self.arm(&DiskFault { calls: calls::WRITE | calls::CREATE, ..fault })?;
             self.note("ENOSPC from the shim".into());
         }
-        self.outlive(2500, Expected::Failed).await?;
+        self.outlive(2500, ExpectedExit::Failed).await?;
         if !self.server.is_running() && self.rng.percent(50) {
-            self.start_with_trouble(Expected::Failed).await?;
+            self.start_with_trouble(ExpectedExit::Failed).await?;
         }
         Ok(())
     }
 
     /// Lets the server run with its fault for a while, and returns whether it exited. An exit must
     /// match `expected`.
-    async fn outlive(&mut self, ms: u64, expected: Expected) -> anyhow::Result<bool> {
+    async fn outlive(&mut self, ms: u64, expected: ExpectedExit) -> anyhow::Result<bool> {
         let ended = self.server.await_end(self.span(ms), expected).await?;
         self.note(if ended { "it ended".into() } else { "it went on".into() });
         Ok(ended)
     }
 
     /// Starts the server while the fault is active. It must either serve, or exit as `expected`.
-    async fn start_with_trouble(&mut self, expected: Expected) -> anyhow::Result<()> {
+    async fn start_with_trouble(&mut self, expected: ExpectedExit) -> anyhow::Result<()> {
         self.server.launch()?;
         match self.server.wait_serving().await {
             Ok(()) => {
@@ -238,7 +238,8 @@ impl Saboteur<'_> {
         self.note(format!(
             "EIO {kind} {after}. call, files {which}, calls {of}, then {loss:?} lost"
         ));
-        let expected = if loss == Loss::None { Expected::Failed } else { Expected::FailedOrKilled };
+        let expected =
+            if loss == Loss::None { ExpectedExit::Failed } else { ExpectedExit::FailedOrKilled };
         let ended = self.outlive(2000, expected).await?;
         if ended && lasting {
             self.start_with_trouble(expected).await?;
@@ -249,7 +250,7 @@ impl Saboteur<'_> {
 
     /// Waits until the server serves or exits. A call that failed just before the fault was cleared
     /// may still make it exit.
-    async fn meet_the_last(&mut self, expected: Expected) -> anyhow::Result<()> {
+    async fn meet_the_last(&mut self, expected: ExpectedExit) -> anyhow::Result<()> {
         let server = &mut *self.server;
         if server.is_running() && matches!(server.wait_serving().await, Err(NotServing::Ended)) {
             server.await_end(Duration::from_secs(1), expected).await?;
@@ -304,11 +305,11 @@ impl Saboteur<'_> {
             let fault = self.crash(lose);
             self.arm(&fault)?;
             let patience = self.span(1500);
-            let mut ended = self.server.await_end(patience, Expected::Killed).await?;
+            let mut ended = self.server.await_end(patience, ExpectedExit::Killed).await?;
             let by = if ended { "" } else { ", which did not come: at the next call of any kind" };
             if !ended {
                 self.arm(&DiskFault { files: files::ANY, calls: calls::ANY, after: 0, ..fault })?;
-                ended = self.server.await_end(patience, Expected::Killed).await?;
+                ended = self.server.await_end(patience, ExpectedExit::Killed).await?;
             }
             self.note(format!(
                 "{:?} call {} (files {}, calls {}){by}; {:?} lost",
@@ -328,7 +329,7 @@ impl Saboteur<'_> {
     }
 
     fn crash(&mut self, lose: bool) -> DiskFault {
-        let moment = self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
+        let moment = self.rng.pick(&[CrashPoint::Before, CrashPoint::After, CrashPoint::Within]);
         let (which, of, most) = self.rng.pick(&[
             (files::ANY, calls::ANY, 400),
             (files::WAL, calls::WRITE, 300),
@@ -353,7 +354,7 @@ impl Saboteur<'_> {
         let fault = self.crash(lose);
         self.arm(&DiskFault { files: files::ANY, calls: calls::ANY, after, ..fault })?;
         self.server.launch()?;
-        let ended = self.server.await_end(self.span(1500), Expected::Killed).await?;
+        let ended = self.server.await_end(self.span(1500), ExpectedExit::Killed).await?;
         if !ended {
             self.server.kill().await?;
         }
@@ -364,7 +365,7 @@ impl Saboteur<'_> {
     /// Removes the files that the shim kept to undo directory changes. The next process does not
     /// need them.
     fn sweep(&self) -> anyhow::Result<()> {
-        self.shim()?.sweep().map_err(anyhow::Error::from)
+        Ok(self.shim()?.sweep()?)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::ask;
 use crate::client::Client;
 use crate::plan::choose;
 
-/// What the keys of lists begin with.
+/// The key prefix of the lists.
 pub const PREFIX: &str = "key-list-";
 /// How many lists there are.
 const LISTS: usize = 3;

@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_millis(150);
 
 /// A list outside of the store.
 #[derive(Debug, Default)]
-struct Guarded {
+struct ProtectedList {
     /// The highest fencing token seen so far.
     token: i64,
     list: Vec<u64>,
@@ -39,15 +39,15 @@ struct Guarded {
 
 /// The lists that the lock protects, and the fencing tokens issued so far.
 #[derive(Debug, Default)]
-pub struct Shared {
-    fenced: Mutex<Guarded>,
+pub struct LockState {
+    fenced: Mutex<ProtectedList>,
     /// A list that is updated without checking the fencing token.
-    bare: Mutex<Guarded>,
+    bare: Mutex<ProtectedList>,
     tokens: Mutex<BTreeSet<i64>>,
     wrong: Mutex<Vec<String>>,
 }
 
-impl Guarded {
+impl ProtectedList {
     fn allows(&mut self, token: i64) -> bool {
         let allowed = token >= self.token;
         self.token = self.token.max(token);
@@ -65,7 +65,7 @@ impl Guarded {
     }
 }
 
-impl Shared {
+impl LockState {
     fn held(&self, token: i64) {
         if !lock(&self.tokens).insert(token) {
             lock(&self.wrong).push(format!("two holders of the lock have the token {token}"));
@@ -111,14 +111,14 @@ impl Shared {
 }
 
 /// A holder of the lock.
-struct Held {
+struct LockHolder {
     key: Bytes,
     lease: i64,
     token: i64,
 }
 
-/// Takes the lock, uses it and gives it back until the load ends.
-pub async fn run(mut client: Client, shared: Arc<Shared>) {
+/// Repeatedly acquires the lock, updates the lists and releases the lock, until the load ends.
+pub async fn run(mut client: Client, shared: Arc<LockState>) {
     while client.world.loading() {
         if let Some(held) = take(&mut client).await {
             shared.held(held.token);
@@ -138,7 +138,7 @@ async fn end(client: &mut Client, id: i64) {
 
 /// Acquires the lock. Returns `None` if joining the queue fails, the lease is lost, or the load
 /// ends.
-async fn take(client: &mut Client) -> Option<Held> {
+async fn take(client: &mut Client) -> Option<LockHolder> {
     let lease = i64::try_from(client.world.unique()).unwrap_or(1);
     client.ask(Request::LeaseGrant(pb::LeaseGrantRequest { ttl: TTL, id: lease })).await?;
     let prefix = lock_queue::prefix(LOCK);
@@ -162,7 +162,11 @@ async fn take(client: &mut Client) -> Option<Held> {
             let Some(Response::Range(own)) = client.ask(Request::Range(whole)).await else {
                 continue;
             };
-            return lock_queue::still_stands(&own, token).then_some(Held { key, lease, token });
+            return lock_queue::still_stands(&own, token).then_some(LockHolder {
+                key,
+                lease,
+                token,
+            });
         };
         if before.0 != holder.create_revision {
             before = (holder.create_revision, Instant::now());
@@ -175,7 +179,7 @@ async fn take(client: &mut Client) -> Option<Held> {
 }
 
 /// Appends an element to each list, sometimes after a delay that can cost the lock.
-async fn change(client: &mut Client, held: &Held, shared: &Shared) {
+async fn change(client: &mut Client, held: &LockHolder, shared: &LockState) {
     let element = client.world.unique();
     let key = format!("{}lock", lists::PREFIX);
     let fenced = shared.read(held.token);
@@ -206,8 +210,8 @@ mod tests {
     use super::*;
 
     /// Simulates two lock holders, where the first writes only after the second has written.
-    fn overlap(first: i64, second: i64) -> Shared {
-        let shared = Shared::default();
+    fn overlap(first: i64, second: i64) -> LockState {
+        let shared = LockState::default();
         shared.held(first);
         let list = shared.read(first).expect("is the first");
         shared.held(second);

@@ -13,20 +13,20 @@ use etch_disk::wal::{self, RecordKind};
 use etch_sim::history::LogEntry;
 use prost::Message;
 
-/// An entry as a member has it.
+/// An entry in one member's WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
+struct StoredEntry {
     term: u64,
     is_change: bool,
     data: Bytes,
 }
 
-/// What one member's log holds.
+/// The contents of one member's WAL.
 #[derive(Debug, Default)]
 pub struct Log {
     name: String,
-    entries: BTreeMap<u64, Held>,
-    /// The last index that it has an entry or a snapshot of.
+    entries: BTreeMap<u64, StoredEntry>,
+    /// The last index that an entry or a snapshot of this log covers.
     last: u64,
     /// The highest commit index in the WAL.
     committed: u64,
@@ -72,8 +72,11 @@ impl Log {
     fn entry(&mut self, entry: raftpb::Entry) {
         let index = entry.index.unwrap_or(0);
         let is_change = entry.r#type() != EntryType::EntryNormal;
-        let held =
-            Held { term: entry.term.unwrap_or(0), is_change, data: entry.data.unwrap_or_default() };
+        let held = StoredEntry {
+            term: entry.term.unwrap_or(0),
+            is_change,
+            data: entry.data.unwrap_or_default(),
+        };
         self.entries.split_off(&index);
         self.entries.insert(index, held);
         self.last = index;
@@ -101,7 +104,7 @@ impl Log {
 /// Merges the WALs of the `current` and the removed (`former`) members into the committed log.
 pub fn merge(current: &[Log], former: &[Log]) -> anyhow::Result<Vec<LogEntry>> {
     let committed = current.iter().chain(former).map(|log| log.committed).max().unwrap_or(0);
-    let mut all: BTreeMap<u64, (&str, &Held)> = BTreeMap::new();
+    let mut all: BTreeMap<u64, (&str, &StoredEntry)> = BTreeMap::new();
     for log in current.iter().chain(former) {
         for (index, held) in log.entries.range(..=log.committed) {
             let (name, first) = *all.entry(*index).or_insert((&log.name, held));

@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bench::Bench;
+use bench::Environment;
 use network::Network;
 use options::Options;
 use plan::Plan;
@@ -95,7 +95,7 @@ async fn all(options: Options) -> anyhow::Result<bool> {
     let scratch = sandbox::scratch()?;
     // Not every system has `/dev/shm`.
     let memory = tempfile::TempDir::with_prefix_in("etch-torture-", "/dev/shm").ok();
-    let bench = Arc::new(Bench {
+    let bench = Arc::new(Environment {
         program: options.etch.clone(),
         etcd: options.etcd.clone(),
         library: shim::build(&scratch)?,
@@ -135,7 +135,7 @@ async fn all(options: Options) -> anyhow::Result<bool> {
 
 /// Executes runs one after another until the run count or the time limit is reached.
 async fn work(
-    bench: Arc<Bench>,
+    bench: Arc<Environment>,
     options: Arc<Options>,
     next: Arc<AtomicU64>,
     began: Instant,

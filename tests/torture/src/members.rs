@@ -38,7 +38,7 @@ impl Operator<'_> {
         link.unary(path, request, LIMIT).await
     }
 
-    /// Asks the members in turn until `done` accepts an answer, or the time is up.
+    /// Sends the request to each member in turn, until `done` accepts a response or the timeout expires.
     async fn insist<Q, A, T>(
         &self,
         path: &'static str,
@@ -119,7 +119,7 @@ impl Operator<'_> {
         self.list().await
     }
 
-    /// Gives a learner a vote, once it has caught up.
+    /// Promotes a learner to a voter, retrying until the learner has caught up.
     pub async fn promote(&self, id: u64) -> anyhow::Result<()> {
         let done = Error::MemberNotLearner.message();
         let request = pb::MemberPromoteRequest { id };
@@ -133,7 +133,7 @@ impl Operator<'_> {
         .await
     }
 
-    /// Asks the leader, which is at this endpoint, to let another member lead. It may refuse.
+    /// Asks the leader at `endpoint` to transfer leadership to `target_id`. The leader may refuse.
     pub async fn transfer(&self, endpoint: &str, target_id: u64) -> anyhow::Result<()> {
         let request = pb::MoveLeaderRequest { target_id };
         let path = "/etcdserverpb.Maintenance/MoveLeader";

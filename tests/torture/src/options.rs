@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{anyhow, bail};
 
-use crate::plan::{Kind, Wish};
+use crate::plan::{Kind, PlanConstraints};
 
-/// What `--help` says.
+/// The output of `--help`.
 pub const HELP: &str = "\
 cargo xtask torture [OPTIONS]
 
@@ -39,7 +39,7 @@ pub struct Options {
     /// No run starts after this many seconds.
     pub seconds: Option<u64>,
     /// The cluster setup and fault selection for all runs.
-    pub wish: Wish,
+    pub wish: PlanConstraints,
     /// Runs at a time.
     pub jobs: u64,
     /// The path of the etch binary.
@@ -59,7 +59,7 @@ impl Options {
             runs: 100,
             seed: 1,
             seconds: None,
-            wish: Wish::ALONE,
+            wish: PlanConstraints::ALONE,
             jobs: 0,
             etch: PathBuf::new(),
             etcd: std::env::var_os("ETCD_BIN").unwrap_or_default().into(),
@@ -113,7 +113,8 @@ impl Options {
             let alone = self.wish.members == 1;
             self.wish.fault = Some(if alone { Kind::LostWrites } else { Kind::PowerCut });
         }
-        let Wish { members, etcds, fault, auto_join, archive, proxy, replicas } = self.wish;
+        let PlanConstraints { members, etcds, fault, auto_join, archive, proxy, replicas } =
+            self.wish;
         if replicas > 10 {
             bail!("--replicas: at most 10, not {replicas}");
         }

@@ -64,7 +64,7 @@ pub enum Kind {
     SlowDisk,
     /// Disk calls fail with `EIO`.
     FailingDisk,
-    /// Writes that come up short.
+    /// Writes that store fewer bytes than requested.
     ShortWrites,
     /// The process's clocks leap.
     Clock,
@@ -72,7 +72,7 @@ pub enum Kind {
     CrashPoint,
     /// The process crashes at a disk call, and loses some unsynced writes.
     LostWrites,
-    /// No power for several members at the same moment, and what was not flushed is lost in part.
+    /// Several members lose power at the same moment, and lose some of their unsynced writes.
     PowerCut,
     /// Some links between members drop all traffic.
     Partition,
@@ -158,7 +158,7 @@ impl Kind {
         )
     }
 
-    /// Whether what was not flushed is lost.
+    /// Whether this fault loses unsynced writes.
     pub fn loses_writes(self) -> bool {
         matches!(self, Kind::LostWrites | Kind::PowerCut | Kind::FailingDisk)
     }
@@ -177,7 +177,7 @@ impl Kind {
         )
     }
 
-    /// Whether it is a fault of the disk or the clock, which can be injected only through libc.
+    /// Whether this is a disk or clock fault, which only the shim can inject.
     pub fn needs_libc(self) -> bool {
         self.needs_shim() || self == Kind::FullDisk
     }
@@ -193,7 +193,7 @@ impl Kind {
 
 /// The parts of a run's plan that the command line fixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct PlanConstraints {
     /// How many members.
     pub members: usize,
     /// The number of members that run etcd.
@@ -210,9 +210,9 @@ pub struct Wish {
     pub replicas: usize,
 }
 
-impl Wish {
+impl PlanConstraints {
     /// One member, with any fault.
-    pub const ALONE: Wish = Wish {
+    pub const ALONE: PlanConstraints = PlanConstraints {
         members: 1,
         etcds: 0,
         fault: None,
@@ -258,7 +258,7 @@ pub struct Plan {
 
 impl Plan {
     /// The plan of a seed.
-    pub fn draw(seed: u64, wish: Wish) -> Plan {
+    pub fn draw(seed: u64, wish: PlanConstraints) -> Plan {
         let mut rng = Rng::from_state(seed);
         let members = wish.members;
         let profile = rng.weighted(Profile::ALL);
@@ -384,11 +384,11 @@ fn cluster_flags(rng: &mut Rng, faults: &[Kind], auto_join: bool, flags: &mut Ve
 mod tests {
     use super::*;
 
-    const ALONE: Wish = Wish::ALONE;
+    const ALONE: PlanConstraints = PlanConstraints::ALONE;
 
     #[test]
     fn a_seed_is_a_plan_and_a_hundred_seeds_have_every_kind() {
-        for wish in [ALONE, Wish { members: 3, ..ALONE }] {
+        for wish in [ALONE, PlanConstraints { members: 3, ..ALONE }] {
             let plans: Vec<Plan> = (1..=100).map(|seed| Plan::draw(seed, wish)).collect();
             let again = Plan::draw(17, wish);
             assert_eq!(again.flags, plans[16].flags);
@@ -401,16 +401,16 @@ mod tests {
                 assert!(plans.iter().any(|p| p.profile == *profile), "{profile}");
             }
         }
-        let only = Plan::draw(17, Wish { fault: Some(Kind::Clock), ..ALONE });
+        let only = Plan::draw(17, PlanConstraints { fault: Some(Kind::Clock), ..ALONE });
         assert_eq!(only.faults, vec![Kind::Clock]);
     }
 
     #[test]
     fn disks_break_under_our_own_program_alone() {
         for seed in 1..=100 {
-            let plan = Plan::draw(seed, Wish { members: 3, etcds: 2, ..ALONE });
+            let plan = Plan::draw(seed, PlanConstraints { members: 3, etcds: 2, ..ALONE });
             assert!(plan.etcds.len() == 2 && !plan.etcds.contains(&plan.victim));
-            let plan = Plan::draw(seed, Wish { members: 3, etcds: 3, ..ALONE });
+            let plan = Plan::draw(seed, PlanConstraints { members: 3, etcds: 3, ..ALONE });
             assert!(!plan.faults.iter().any(|kind| kind.needs_libc()), "{}", plan.fault_names());
         }
     }

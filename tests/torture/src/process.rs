@@ -19,14 +19,14 @@ use crate::network::Host;
 use crate::shim::Shim;
 use crate::world::World;
 
-/// A start that takes longer has failed. Generous: the machine may be busy, and the disk as well.
+/// The timeout for starting a server. It is long because the machine and the disk may be busy.
 const SERVE: Duration = Duration::from_secs(30);
-/// An orderly stop that takes longer has failed.
+/// The timeout for a graceful shutdown.
 const STOP: Duration = Duration::from_secs(15);
 
 /// How a process was expected to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedExit {
     /// Killed by SIGKILL from the test or from the shim.
     Killed,
     /// A graceful shutdown after SIGTERM.
@@ -50,7 +50,7 @@ pub enum NotServing {
     TooLong,
 }
 
-/// What a server is started with.
+/// The configuration of a server process.
 pub struct Setup {
     /// The program.
     pub program: PathBuf,
@@ -60,7 +60,7 @@ pub struct Setup {
     pub name: String,
     /// The host on which the server runs.
     pub host: Host,
-    /// The members of the cluster, as `--initial-cluster` has them.
+    /// The members of the cluster, in the format of `--initial-cluster`.
     pub cluster: String,
     /// Whether the server joins an existing cluster.
     pub joins: bool,
@@ -114,7 +114,7 @@ impl Server {
             let troubled = self.is_troubled;
             self.judge_end(
                 status,
-                if troubled { Expected::FailedOrKilled } else { Expected::Never },
+                if troubled { ExpectedExit::FailedOrKilled } else { ExpectedExit::Never },
             );
         }
         self.starts += 1;
@@ -237,18 +237,18 @@ impl Server {
     /// Sends SIGKILL, and waits for the process to exit.
     pub async fn kill(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)?;
-        self.await_end(STOP, Expected::Killed).await.map(drop)
+        self.await_end(STOP, ExpectedExit::Killed).await.map(drop)
     }
 
     /// Sends SIGTERM, and waits for a graceful exit.
     pub async fn terminate(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::TERM)?;
-        self.ends(Expected::Orderly).await
+        self.ends(ExpectedExit::Orderly).await
     }
 
     /// Waits for the process to exit after a signal. On a timeout, records a complaint and kills
     /// the process.
-    pub async fn ends(&mut self, expected: Expected) -> anyhow::Result<()> {
+    pub async fn ends(&mut self, expected: ExpectedExit) -> anyhow::Result<()> {
         if self.await_end(STOP, expected).await? {
             return Ok(());
         }
@@ -258,7 +258,11 @@ impl Server {
 
     /// Waits up to `limit` for the process to exit, and checks the exit against `expected`. Returns
     /// false if the process still runs.
-    pub async fn await_end(&mut self, limit: Duration, expected: Expected) -> anyhow::Result<bool> {
+    pub async fn await_end(
+        &mut self,
+        limit: Duration,
+        expected: ExpectedExit,
+    ) -> anyhow::Result<bool> {
         let Some(child) = self.child.as_mut() else { return Ok(true) };
         let status = match timeout(limit, child.wait()).await {
             Err(_) => return Ok(false),
@@ -269,22 +273,22 @@ impl Server {
         Ok(true)
     }
 
-    fn judge_end(&mut self, status: ExitStatus, expected: Expected) {
+    fn judge_end(&mut self, status: ExitStatus, expected: ExpectedExit) {
         let killed = status.signal() == Some(9);
         let log = fs::read_to_string(self.log_path(self.starts)).unwrap_or_default();
         let said_why = log.contains("\"level\":\"error\"") || log.contains("\"level\":\"fatal\"");
         let failed = status.code() == Some(1) && said_why;
         let fits = match expected {
-            Expected::Killed => killed,
-            // etcd raises the signal again once it has stopped in order.
-            Expected::Orderly => {
+            ExpectedExit::Killed => killed,
+            // etcd raises the signal again after a graceful shutdown.
+            ExpectedExit::Orderly => {
                 log.contains("closed etcd server")
                     && (status.code() == Some(0) || status.signal() == Some(15))
             }
-            Expected::Failed => failed,
-            Expected::FailedOrKilled => failed || killed,
-            Expected::Never => false,
-            Expected::Removed => killed || status.code().is_some() && log.contains("removed"),
+            ExpectedExit::Failed => failed,
+            ExpectedExit::FailedOrKilled => failed || killed,
+            ExpectedExit::Never => false,
+            ExpectedExit::Removed => killed || status.code().is_some() && log.contains("removed"),
         };
         if !fits {
             self.complaints.push(format!(

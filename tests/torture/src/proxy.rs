@@ -17,7 +17,7 @@ const USERS: [&str; 3] = ["root", "ann", "bob"];
 const LIMIT: Duration = Duration::from_secs(15);
 
 /// The proxy's endpoint and the clients' auth tokens.
-pub struct Front {
+pub struct ProxyAccess {
     /// The proxy's URL.
     pub endpoint: String,
     /// One auth token per user.
@@ -75,7 +75,7 @@ impl Proxy {
             }
         });
         let tokens = tokens.await.map_err(|_| anyhow!("no logins through the proxy"))?;
-        world.front.get_or_init(|| Front { endpoint, tokens });
+        world.front.get_or_init(|| ProxyAccess { endpoint, tokens });
         Ok(Self { child, log })
     }
 

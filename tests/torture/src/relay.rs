@@ -17,7 +17,7 @@ use crate::network::{Host, Route};
 
 /// The maximum size of a request's HTTP headers.
 const HEAD_MAX: usize = 64 << 10;
-/// The header by which members tell each other where they are.
+/// The HTTP header in which a member sends its own peer URLs.
 const SENDER: &str = "x-peerurls:";
 
 /// The relays of one network. They stop when this value is dropped.

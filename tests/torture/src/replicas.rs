@@ -32,7 +32,7 @@ pub struct ReplicaFaults<'a> {
     pub hosts: usize,
     /// The random number generator for the faults.
     pub rng: Rng,
-    /// What was done, for the report.
+    /// Descriptions of the injected faults, for the report.
     pub notes: Vec<String>,
 }
 

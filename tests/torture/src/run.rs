@@ -13,12 +13,12 @@ use etch_sim::rng::Rng;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
-use crate::bench::{Bench, RunDirs};
+use crate::bench::{Environment, RunDirs};
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::cluster_faults::ClusterFaults;
 use crate::faults::Saboteur;
-use crate::locks::Shared;
+use crate::locks::LockState;
 use crate::network::{Host, Network};
 use crate::plan::{Plan, Profile};
 use crate::proxy::Proxy;
@@ -48,11 +48,11 @@ pub struct Report {
     pub refused: usize,
     /// The number of requests of unknown outcome.
     pub unknown: usize,
-    /// Events that watchers got.
+    /// The number of events that watchers received.
     pub events: usize,
     /// Entries of the log.
     pub entries: usize,
-    /// Snapshots that members got from others.
+    /// The number of snapshots that members received from their peers.
     pub snapshots: usize,
     /// The statistics of the history checkers.
     pub checked: Checked,
@@ -60,7 +60,7 @@ pub struct Report {
     pub lives: u32,
     /// The counters of the disk fault injection.
     pub shim: Counters,
-    /// What the faults did.
+    /// Descriptions of the injected faults, and other notes for the report.
     pub notes: Vec<String>,
     /// The sum of all jumps of monotonic clocks.
     pub leapt: Duration,
@@ -83,7 +83,7 @@ impl Report {
 }
 
 /// Executes a plan. Later attempts warm up for longer, in case the machine is busy.
-pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32) -> Report {
+pub async fn run(bench: &Environment, network: &mut Network, plan: Plan, attempt: u32) -> Report {
     let began = Instant::now();
     let mut report = Report::default();
     match RunDirs::make(bench, &plan) {
@@ -108,7 +108,7 @@ pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32)
 }
 
 async fn make(
-    bench: &Bench,
+    bench: &Environment,
     plan: &Plan,
     dirs: &RunDirs,
     network: &mut Network,
@@ -139,13 +139,13 @@ async fn make(
 }
 
 /// The results of a completed run, before they are checked.
-struct Life {
+struct RunResults {
     /// When the faults ended.
     healed: u64,
     /// The members' keys and hashes at the end.
     seen: Vec<Observation>,
     /// The state of the lock workload.
-    shared: Arc<Shared>,
+    shared: Arc<LockState>,
 }
 
 /// Starts the cluster, runs the load and the faults, reads the final state, and stops the cluster.
@@ -155,7 +155,7 @@ async fn live(
     cluster: &mut Cluster<'_>,
     attempt: u32,
     report: &mut Report,
-) -> anyhow::Result<Life> {
+) -> anyhow::Result<RunResults> {
     let rng = &mut plan.rng.clone();
     let world = Arc::clone(&cluster.world);
     cluster.found().await?;
@@ -171,7 +171,7 @@ async fn live(
     let rate = world.answered() * 1000 / began.elapsed().as_millis().max(1) as u64;
     report.void = rate < if plan.members == 1 { RATE } else { RATE / 2 };
     if report.void {
-        return Ok(Life { healed: 0, seen: Vec::new(), shared });
+        return Ok(RunResults { healed: 0, seen: Vec::new(), shared });
     }
     report.notes.push(format!("{rate} requests/s"));
     sabotage(plan, dirs, cluster, rng.fork(), report).await?;
@@ -207,10 +207,10 @@ async fn live(
     }
     cluster.terminate().await?;
     report.reached("no more members", &world);
-    Ok(Life { healed, seen, shared })
+    Ok(RunResults { healed, seen, shared })
 }
 
-/// Makes the faults, and ends them.
+/// Injects the plan's faults, and then clears them.
 async fn sabotage(
     plan: &Plan,
     dirs: &RunDirs,
@@ -271,10 +271,10 @@ fn populate(
     rng: &mut Rng,
     clients: &mut JoinSet<()>,
     watchers: &mut JoinSet<()>,
-) -> Arc<Shared> {
+) -> Arc<LockState> {
     let kube = plan.profile == Profile::Kubernetes;
     let cache = kube::Cache::default();
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(LockState::default());
     for nth in 0..plan.clients {
         let mut client = Client::new(world, rng.fork());
         // Pin one client to each member, so that an isolated member's responses are checked too.
@@ -312,10 +312,10 @@ fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
     }
 }
 
-/// Gathers the history and has it judged.
+/// Collects the history of the run, and checks it for violations.
 async fn conclude(
     cluster: &mut Cluster<'_>,
-    lived: anyhow::Result<Life>,
+    lived: anyhow::Result<RunResults>,
     report: &mut Report,
 ) -> History {
     let world = Arc::clone(&cluster.world);

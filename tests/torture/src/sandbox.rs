@@ -46,7 +46,7 @@ pub fn scratch() -> anyhow::Result<PathBuf> {
         return Ok(dir.into());
     }
     let made = tempfile::TempDir::with_prefix("etch-torture-");
-    made.map(tempfile::TempDir::keep).map_err(anyhow::Error::from)
+    Ok(made.map(tempfile::TempDir::keep)?)
 }
 
 /// Runs this program in new namespaces, and returns its exit code. Fails if namespaces are
@@ -92,10 +92,9 @@ async fn try_out(flags: &[&str]) -> anyhow::Result<()> {
 /// Waits for the sandboxed process, and stops it on SIGINT, SIGTERM or SIGHUP.
 async fn guard(mut inside: Child, scratch: &Path) -> anyhow::Result<ExitCode> {
     let life = inside.stdin.take();
-    let listen = |kind| signal(kind).map_err(anyhow::Error::from);
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut hang_up = listen(SignalKind::hangup())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
     tokio::select! {
         status = inside.wait() => {
             let code = status?.code();
@@ -113,7 +112,7 @@ async fn guard(mut inside: Child, scratch: &Path) -> anyhow::Result<ExitCode> {
     Ok(INTERRUPTED.into())
 }
 
-/// Removes what an interrupted program has left, but for runs that have a report.
+/// Removes the files that an interrupted process left behind, except for runs that have a report.
 fn sweep(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {

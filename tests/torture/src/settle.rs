@@ -62,7 +62,7 @@ pub async fn observe(world: &World, host: usize) -> anyhow::Result<Observation> 
     })
 }
 
-/// What `bbolt check` finds, where that program is given by `BBOLT_BIN`.
+/// Runs `bbolt check` on the server's database if `BBOLT_BIN` is set, and returns any problem.
 pub async fn check_file(server: &Server) -> Option<String> {
     let bbolt = PathBuf::from(std::env::var_os("BBOLT_BIN")?);
     let db = server.setup().data_dir.join("member/snap/db");

@@ -59,12 +59,12 @@ pub enum Action {
     /// A write comes up short.
     Short,
     /// The process is killed. [`Loss`] decides what happens to unsynced writes.
-    Crash(Moment),
+    Crash(CrashPoint),
 }
 
-/// When a crash comes.
+/// When the process crashes, relative to the affected call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum CrashPoint {
     /// Before the call has done anything.
     Before,
     /// After the call has completed.
@@ -116,7 +116,7 @@ mod word {
     pub const ALL: u64 = 64;
 }
 
-/// What the shim has counted.
+/// The shim's fault injection counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counters {
     /// Calls that matched a fault's filter.
@@ -129,7 +129,7 @@ pub struct Counters {
     pub kept: u64,
     /// Unsynced directory changes that a crash rolled back.
     pub names: u64,
-    /// Writes that were remembered until flushed.
+    /// Writes that the shim tracked until they were synced.
     pub tracked: u64,
 }
 
@@ -211,7 +211,7 @@ impl Shim {
         }
     }
 
-    /// Whether a process that runs has loaded the shim. One that has just ended has no mappings.
+    /// Whether a running process has loaded the shim. A process that has just exited has no mappings.
     pub fn is_loaded(&self, pid: u32) -> bool {
         let mappings = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
         let library = self.library.file_name().unwrap_or_default().as_encoded_bytes();
@@ -291,13 +291,13 @@ mod tests {
 
     use super::*;
 
-    /// A directory with a shim for one test, gone at the end.
-    struct Bench {
+    /// A temporary directory with a shim, for one test.
+    struct Fixture {
         dir: tempfile::TempDir,
         shim: Shim,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             let temp = tempfile::tempdir().expect("a directory");
             let dir = temp.path();
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_call_fails_once_and_only_the_one_that_is_meant() {
-        let bench = Bench::new();
+        let bench = Fixture::new();
         bench.arm(calls::CUT, Action::Fail(5), Loss::None);
         assert!(bench.run("sync -d").status.success(), "flushes are not meant");
         let failed = bench.run("truncate -s 10");
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_program_without_the_shim_is_noticed() {
-        let bench = Bench::new();
+        let bench = Fixture::new();
         assert!(!bench.shim.is_loaded(std::process::id()), "nobody gave it to the tests");
         let mut command = tokio::process::Command::new("cat");
         bench.shim.prepare(&mut command, bench.dir.path());
@@ -361,11 +361,11 @@ mod tests {
 
     #[test]
     fn a_power_cut_takes_back_what_was_not_flushed() {
-        let bench = Bench::new();
+        let bench = Fixture::new();
         for (moment, loss, left) in [
-            (Moment::Before, Loss::All, 1000),
-            (Moment::After, Loss::All, 1000),
-            (Moment::After, Loss::None, 10),
+            (CrashPoint::Before, Loss::All, 1000),
+            (CrashPoint::After, Loss::All, 1000),
+            (CrashPoint::After, Loss::None, 10),
         ] {
             bench.arm(calls::CUT, Action::Crash(moment), loss);
             assert_eq!(bench.run("truncate -s 10").status.signal(), Some(9), "{moment:?} {loss:?}");
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn clocks_leap() {
-        let bench = Bench::new();
+        let bench = Fixture::new();
         bench.shim.clocks(-1_000_000_000 * 86_400 * 365, 0).expect("is set");
         let year = |output: Output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();

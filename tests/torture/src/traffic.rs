@@ -21,9 +21,9 @@ pub const PREFIX: &str = "key-";
 /// Lease TTLs in seconds. The short ones expire during the run.
 const TTLS: &[i64] = &[7200, 7200, 1, 2];
 
-/// What a client asks next.
+/// The kind of a client's next request.
 #[derive(Clone, Copy)]
-enum Choice {
+enum RequestKind {
     Get,
     List,
     StaleGet,
@@ -43,53 +43,53 @@ enum Choice {
     LeaseLeft,
 }
 
-const PUT: &[(Choice, u64)] = &[
-    (Choice::Get, 15),
-    (Choice::List, 12),
-    (Choice::StaleGet, 10),
-    (Choice::StaleList, 10),
-    (Choice::Narrow, 5),
-    (Choice::ManyOps, 10),
-    (Choice::Put, 38),
+const PUT: &[(RequestKind, u64)] = &[
+    (RequestKind::Get, 15),
+    (RequestKind::List, 12),
+    (RequestKind::StaleGet, 10),
+    (RequestKind::StaleList, 10),
+    (RequestKind::Narrow, 5),
+    (RequestKind::ManyOps, 10),
+    (RequestKind::Put, 38),
 ];
-const PUT_DELETE_LEASE: &[(Choice, u64)] = &[
-    (Choice::Get, 12),
-    (Choice::List, 8),
-    (Choice::StaleGet, 8),
-    (Choice::StaleList, 8),
-    (Choice::Narrow, 4),
-    (Choice::Put, 20),
-    (Choice::PutOption, 4),
-    (Choice::Delete, 5),
-    (Choice::DeleteMany, 2),
-    (Choice::ManyOps, 8),
-    (Choice::CompareAndSet, 5),
-    (Choice::Lease, 3),
-    (Choice::LeasedPut, 6),
-    (Choice::Revoke, 3),
-    (Choice::KeepAlive, 3),
-    (Choice::LeaseLeft, 1),
+const PUT_DELETE_LEASE: &[(RequestKind, u64)] = &[
+    (RequestKind::Get, 12),
+    (RequestKind::List, 8),
+    (RequestKind::StaleGet, 8),
+    (RequestKind::StaleList, 8),
+    (RequestKind::Narrow, 4),
+    (RequestKind::Put, 20),
+    (RequestKind::PutOption, 4),
+    (RequestKind::Delete, 5),
+    (RequestKind::DeleteMany, 2),
+    (RequestKind::ManyOps, 8),
+    (RequestKind::CompareAndSet, 5),
+    (RequestKind::Lease, 3),
+    (RequestKind::LeasedPut, 6),
+    (RequestKind::Revoke, 3),
+    (RequestKind::KeepAlive, 3),
+    (RequestKind::LeaseLeft, 1),
 ];
-const NESTED: &[(Choice, u64)] = &[
-    (Choice::Get, 12),
-    (Choice::List, 10),
-    (Choice::StaleList, 8),
-    (Choice::Put, 10),
-    (Choice::Delete, 4),
-    (Choice::DeleteMany, 3),
-    (Choice::ManyOps, 10),
-    (Choice::Nested, 30),
-    (Choice::CompareAndSet, 8),
-    (Choice::LeasedPut, 5),
+const NESTED: &[(RequestKind, u64)] = &[
+    (RequestKind::Get, 12),
+    (RequestKind::List, 10),
+    (RequestKind::StaleList, 8),
+    (RequestKind::Put, 10),
+    (RequestKind::Delete, 4),
+    (RequestKind::DeleteMany, 3),
+    (RequestKind::ManyOps, 10),
+    (RequestKind::Nested, 30),
+    (RequestKind::CompareAndSet, 8),
+    (RequestKind::LeasedPut, 5),
 ];
 
 /// The request mix for large values. Lists are rare, because each returns all values.
-const LARGE: &[(Choice, u64)] = &[
-    (Choice::Get, 45),
-    (Choice::List, 2),
-    (Choice::StaleGet, 13),
-    (Choice::ManyOps, 5),
-    (Choice::Put, 35),
+const LARGE: &[(RequestKind, u64)] = &[
+    (RequestKind::Get, 45),
+    (RequestKind::List, 2),
+    (RequestKind::StaleGet, 13),
+    (RequestKind::ManyOps, 5),
+    (RequestKind::Put, 35),
 ];
 
 /// A client with its last seen revision and its current lease.
@@ -114,7 +114,7 @@ pub async fn run(client: Client, profile: Profile) {
     while worker.client.world.loading() {
         // After a failed request, read until a read succeeds. This limits consecutive writes of
         // unknown outcome.
-        let choice = if well { worker.client.rng.weighted(choices) } else { Choice::List };
+        let choice = if well { worker.client.rng.weighted(choices) } else { RequestKind::List };
         well = worker.step(choice).await;
         worker.client.rest().await;
     }
@@ -127,12 +127,12 @@ impl Worker {
         Some(response)
     }
 
-    async fn step(&mut self, choice: Choice) -> bool {
+    async fn step(&mut self, choice: RequestKind) -> bool {
         match choice {
-            Choice::CompareAndSet => self.compare_and_set().await,
-            Choice::LeasedPut => self.leased_put().await,
-            Choice::Lease => self.grant().await,
-            Choice::Revoke => self.revoke().await,
+            RequestKind::CompareAndSet => self.compare_and_set().await,
+            RequestKind::LeasedPut => self.leased_put().await,
+            RequestKind::Lease => self.grant().await,
+            RequestKind::Revoke => self.revoke().await,
             _ => {
                 let request = self.plain(choice);
                 // Both a refusal and an unknown outcome count as a failure.
@@ -142,29 +142,29 @@ impl Worker {
     }
 
     /// Builds a random request that needs no preceding request.
-    fn plain(&mut self, choice: Choice) -> Request {
+    fn plain(&mut self, choice: RequestKind) -> Request {
         let world = &self.client.world;
         let value = || value(world.unique(), self.large);
         let rng = &mut self.client.rng;
         let at = self.last_revision;
         match choice {
-            Choice::Get => Request::Range(ask::get(&key(rng), 0)),
-            Choice::List => Request::Range(ask::list(PREFIX, 0)),
-            Choice::StaleGet => Request::Range(ask::get(&key(rng), at)),
-            Choice::StaleList => Request::Range(ask::list(PREFIX, at)),
-            Choice::Narrow => Request::Range(narrow(rng, at)),
-            Choice::PutOption => Request::Put(put_option(rng, value())),
-            Choice::Delete => {
+            RequestKind::Get => Request::Range(ask::get(&key(rng), 0)),
+            RequestKind::List => Request::Range(ask::list(PREFIX, 0)),
+            RequestKind::StaleGet => Request::Range(ask::get(&key(rng), at)),
+            RequestKind::StaleList => Request::Range(ask::list(PREFIX, at)),
+            RequestKind::Narrow => Request::Range(narrow(rng, at)),
+            RequestKind::PutOption => Request::Put(put_option(rng, value())),
+            RequestKind::Delete => {
                 let prev_kv = rng.percent(50);
                 Request::DeleteRange(pb::DeleteRangeRequest { prev_kv, ..ask::delete(&key(rng)) })
             }
-            Choice::DeleteMany => Request::DeleteRange(delete_many(rng)),
-            Choice::ManyOps => Request::Txn(many_ops(rng, value)),
-            Choice::Nested => Request::Txn(nested(rng, &value, 2)),
-            Choice::KeepAlive => {
+            RequestKind::DeleteMany => Request::DeleteRange(delete_many(rng)),
+            RequestKind::ManyOps => Request::Txn(many_ops(rng, value)),
+            RequestKind::Nested => Request::Txn(nested(rng, &value, 2)),
+            RequestKind::KeepAlive => {
                 Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: self.lease.max(1) })
             }
-            Choice::LeaseLeft => {
+            RequestKind::LeaseLeft => {
                 let keys = rng.percent(50);
                 Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: self.lease.max(1), keys })
             }

@@ -37,7 +37,7 @@ struct Watcher {
 }
 
 /// How a stream ended.
-enum End {
+enum StreamEnd {
     /// The watch has reached the final revision.
     Drained,
     /// The watcher must open a new stream.
@@ -63,16 +63,16 @@ pub async fn run(world: Arc<World>, mut rng: Rng, prefix: &'static str) {
             }
         }
         match watcher.once(&mut deadline).await {
-            Ok(End::Drained) => return,
-            Ok(End::Again) => {}
+            Ok(StreamEnd::Drained) => return,
+            Ok(StreamEnd::Again) => {}
             Err(_) => sleep(Duration::from_millis(watcher.rng.between(10, 50))).await,
         }
     }
 }
 
 impl Watcher {
-    /// One stream with one watch, from its creation to its end.
-    async fn once(&mut self, deadline: &mut Option<Instant>) -> anyhow::Result<End> {
+    /// Opens a stream with one watch, and reads it until the stream ends.
+    async fn once(&mut self, deadline: &mut Option<Instant>) -> anyhow::Result<StreamEnd> {
         let client = self.world.client_number();
         let request = self.request();
         let host = self.world.any_host(&mut self.rng);
@@ -132,7 +132,7 @@ impl Watcher {
         sender: &mpsc::Sender<pb::WatchRequest>,
         stream: &mut Streaming<pb::WatchResponse>,
         deadline: &mut Option<Instant>,
-    ) -> End {
+    ) -> StreamEnd {
         // Sometimes abandon a healthy watch, and reopen it on a random member.
         let patience =
             self.rng.percent(40).then(|| Duration::from_millis(self.rng.between(100, 2500)));
@@ -141,18 +141,18 @@ impl Watcher {
             let phase = *self.phase.borrow_and_update();
             if let Phase::Drain(to) = phase {
                 if watch.request.start_revision > to {
-                    return End::Again;
+                    return StreamEnd::Again;
                 }
                 if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + DRAIN) {
-                    return End::Again;
+                    return StreamEnd::Again;
                 }
                 self.slow = None;
             } else if patience.is_some_and(|p| begun.elapsed() > p) {
-                return End::Again;
+                return StreamEnd::Again;
             }
             if self.slow.is_none() && (phase != Phase::Load || self.rng.percent(10)) {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                // A full channel has such requests in it already.
+                // If the channel is full, it already contains progress requests.
                 let _ = sender.try_send(pb::WatchRequest { request_union: Some(progress) });
             }
             let message = tokio::select! {
@@ -160,7 +160,7 @@ impl Watcher {
                 _ = self.phase.changed() => continue,
             };
             let Ok(message) = message else { continue };
-            let Ok(Some(response)) = message else { return End::Again };
+            let Ok(Some(response)) = message else { return StreamEnd::Again };
             let revision = response.header.as_ref().map_or(0, |h| h.revision);
             let canceled = response.canceled;
             let compacted = response.compact_revision;
@@ -169,13 +169,13 @@ impl Watcher {
             watch.responses.push((self.world.now_ns(), response));
             if canceled {
                 self.next = if compacted > 0 { compacted } else { 0 };
-                return End::Again;
+                return StreamEnd::Again;
             }
             if let Phase::Drain(to) = phase
                 && is_progress
                 && revision >= to
             {
-                return End::Drained;
+                return StreamEnd::Drained;
             }
             if let Some(slow) = self.slow {
                 sleep(slow).await;

@@ -11,7 +11,7 @@ use etch_sim::history::{Operation, Outcome, Watch};
 use etch_sim::rng::Rng;
 use tokio::sync::watch;
 
-use crate::proxy::Front;
+use crate::proxy::ProxyAccess;
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct World {
     /// Broadcasts the run's phase to clients and watchers.
     pub phase: watch::Sender<Phase>,
     /// Set once clients go through a proxy.
-    pub front: OnceLock<Front>,
+    pub front: OnceLock<ProxyAccess>,
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<Watch>>,
     complaints: Mutex<Vec<String>>,
@@ -56,7 +56,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world that begins now, with members at these endpoints.
+    /// Creates the shared state of a run with members at `endpoints`, and starts its clock.
     pub fn new(endpoints: Vec<String>, limit: Duration, pause: u64) -> Self {
         let host = |endpoint| Host { endpoint, ..Host::default() };
         Self {

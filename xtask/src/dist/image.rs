@@ -381,8 +381,10 @@ mod tests {
             .expect("written");
         let file = |path: &str| {
             let mut tar = std::process::Command::new("tar");
-            super::super::said(tar.args(["-xOf", "all.tar", path]).current_dir(temp.path()))
-                .expect(path)
+            super::super::command_output(
+                tar.args(["-xOf", "all.tar", path]).current_dir(temp.path()),
+            )
+            .expect(path)
         };
         let blob = |entry: &Value| {
             file(&format!("blobs/{}", entry["digest"].as_str().expect("text").replace(':', "/")))

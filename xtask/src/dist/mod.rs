@@ -17,9 +17,9 @@ use std::process::Command;
 use anyhow::{anyhow, bail};
 
 use self::image::{Busybox, Images};
-use self::packages::About;
+use self::packages::DebMetadata;
 use self::program::Program;
-pub use self::program::said;
+pub use self::program::command_output;
 use crate::archive::{Packer, Tar};
 use crate::{cargo, target_dir};
 
@@ -114,10 +114,14 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     for (items, about, name) in [
         (
             packages::items(root, &program, &speaker, &licenses)?,
-            About::program(&program),
+            DebMetadata::program(&program),
             name.clone(),
         ),
-        (packages::debug_items(root, &program)?, About::debug(&program), format!("{name}-debug")),
+        (
+            packages::debug_items(root, &program)?,
+            DebMetadata::debug(&program),
+            format!("{name}-debug"),
+        ),
     ] {
         write(&out.join(format!("{name}.tar.gz")), &packages::tarball(&run, &items, &name)?)?;
         write(&out.join(about.file_name()), &packages::deb(&run, &items, &about)?)?;
@@ -138,8 +142,9 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
 type Licenses = [(&'static str, Vec<u8>); 3];
 
 fn licenses(root: &Path) -> anyhow::Result<Licenses> {
-    let crates =
-        said(Command::new("python3").arg(root.join("packaging/sbom.py")).arg("--notices"))?;
+    let crates = command_output(
+        Command::new("python3").arg(root.join("packaging/sbom.py")).arg("--notices"),
+    )?;
     Ok([
         ("LICENSE", read(&root.join("LICENSE"))?),
         ("NOTICE", read(&root.join("packaging/NOTICE"))?),
@@ -178,8 +183,8 @@ fn time(root: &Path) -> u64 {
     let given = env::var("SOURCE_DATE_EPOCH").ok();
     let committed = || {
         let mut git = Command::new("git");
-        let said = git.args(["log", "-1", "--format=%ct"]).current_dir(root).output().ok()?;
-        String::from_utf8(said.stdout).ok()
+        let output = git.args(["log", "-1", "--format=%ct"]).current_dir(root).output().ok()?;
+        String::from_utf8(output.stdout).ok()
     };
     given.or_else(committed).and_then(|time| time.trim().parse().ok()).unwrap_or(0)
 }

@@ -163,7 +163,7 @@ pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> anyhow::Result<Vec<
 }
 
 /// The control metadata of a Debian package.
-pub struct About {
+pub struct DebMetadata {
     name: &'static str,
     processor: &'static str,
     /// Further lines of the control file.
@@ -172,7 +172,7 @@ pub struct About {
     scripts: &'static [&'static str],
 }
 
-impl About {
+impl DebMetadata {
     /// Returns the metadata of the main `etch` package.
     pub fn program(program: &Program) -> Self {
         let libc = if program.elf.loader.is_some() { "libc6, " } else { "" };
@@ -229,7 +229,7 @@ fn policy_items(run: &Run<'_>, package: &str) -> anyhow::Result<[Item; 3]> {
 }
 
 /// A Debian package.
-pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> anyhow::Result<Vec<u8>> {
+pub fn deb(run: &Run<'_>, items: &[Item], about: &DebMetadata) -> anyhow::Result<Vec<u8>> {
     let policy = policy_items(run, about.name)?;
     let sizes = items.iter().chain(&policy).map(|item| match item {
         Item::File { content, .. } => content.len().div_ceil(1024),

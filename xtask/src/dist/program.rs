@@ -30,7 +30,7 @@ impl Program {
             let part = dir.path().join(name);
             let mut objcopy = Command::new(tool(elf.processor.rust, "objcopy"));
             objcopy.args(flags).arg(path).arg(&part);
-            said(&mut objcopy)?;
+            command_output(&mut objcopy)?;
             super::read(&part)
         };
         let bytes = part("program", &["--strip-debug"])?;
@@ -81,12 +81,12 @@ fn check(target: Option<&str>, processor: &str, compiler: &str) -> anyhow::Resul
     let mut missing = Vec::new();
     if let Some(target) = target {
         let ask = ["--print", "target-libdir", "--target", target];
-        if !Path::new(said(Command::new("rustc").args(ask))?.trim()).is_dir() {
+        if !Path::new(command_output(Command::new("rustc").args(ask))?.trim()).is_dir() {
             missing.push(format!("Rust's libraries: `rustup target add {target}`"));
         }
     }
     // If the compiler cannot find the file, it prints the bare name instead of failing.
-    match said(Command::new(compiler).arg("-print-file-name=libc.a")) {
+    match command_output(Command::new(compiler).arg("-print-file-name=libc.a")) {
         Err(_) => missing.push(format!(
             "the C compiler `{compiler}`: Debian has it in gcc and, for other processors, gcc-{}-linux-gnu",
             processor.replace('_', "-")
@@ -117,7 +117,7 @@ fn tool(processor: &str, name: &str) -> String {
 }
 
 /// Runs a command and returns its standard output, or its standard error if it fails.
-pub fn said(command: &mut Command) -> anyhow::Result<String> {
+pub fn command_output(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let ran = command.output().map_err(|e| anyhow!("{name}: {e}"))?;
     if !ran.status.success() {

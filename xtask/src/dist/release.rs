@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{anyhow, bail};
 
-use super::{VERSION, image, read, said, time, write};
+use super::{VERSION, command_output, image, read, time, write};
 use crate::target_dir;
 
 const HELP: &str = "\
@@ -56,11 +56,11 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     helm.arg("package").arg(root.join("packaging/chart"));
     print!(
         "{}",
-        said(
+        command_output(
             helm.args(["--version", VERSION, "--app-version", VERSION, "--destination"]).arg(&dir)
         )?
     );
-    let materials = said(Command::new("python3").arg(root.join("packaging/sbom.py")))?;
+    let materials = command_output(Command::new("python3").arg(root.join("packaging/sbom.py")))?;
     write(&dir.join(format!("etch-{VERSION}.cdx.json")), materials.as_bytes())?;
 
     let mut sums = String::new();

@@ -28,7 +28,7 @@ const STAGES: u64 = 16;
 const COMPACTED_STAGES: [u64; 3] = [2, 4, 8];
 /// The objects that a stage creates for each one that it updates.
 const UPDATE_SHARE: u64 = 10;
-/// About what an object takes in the file.
+/// The approximate size of an object in the database file, in bytes.
 const OBJECT_BYTES: u64 = 5200;
 
 /// The member count and size of a large store.

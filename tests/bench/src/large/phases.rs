@@ -60,7 +60,7 @@ pub const AIMS: &[(Measure, Aim)] = &[
     (REFUSED, Own(0.0)),
 ];
 
-/// The measurement of etch or etcd on a filled store.
+/// The state of one measurement of etch or etcd on a filled store.
 pub struct Run<'a> {
     /// The cluster that holds the store.
     pub server: &'a mut Server,

@@ -10,7 +10,7 @@ use crate::engine::Driver;
 use crate::link::{Event, Link};
 use crate::loads::RANGE;
 use crate::requests;
-use crate::streams::{Messages, WATCH, WatchAnswer};
+use crate::streams::{Messages, WATCH, WatchSummary};
 
 /// The keys in a list.
 pub const KEYS: u64 = 1000;
@@ -90,7 +90,7 @@ impl Driver for Storm {
                 client.has_list = client.list_bytes > KEYS as usize * VALUE_BYTES;
             }
             Event::Data(_, piece) => client.messages.push(piece, |message| {
-                let events = WatchAnswer::read(message).events;
+                let events = WatchSummary::read(message).events;
                 client.missing_events = client.missing_events.saturating_sub(events);
             }),
             Event::End(_) => {}
