@@ -112,10 +112,13 @@ enum ReplicaAuthorization {
 
 /// Whether a user's certificate may be of a CA that the peer port trusts. A replica also relies on
 /// its source for this, since the replica may have no TLS settings for clients. An observer does not
-/// know which CA the voters trust, so it assumes the same CA if there are users.
+/// know which CA the voters trust. If there are users, and the observer has no CA for clients itself,
+/// it assumes the same CA.
 fn shares_ca(shared: &Shared) -> bool {
     let at_source = shared.join.as_ref().is_some_and(|join| join.current().source_shares_ca);
-    let is_unknown = shared.member.mode == Mode::Observer && shared.member.auth.is_enabled();
+    let has_users = shared.member.auth.is_enabled();
+    let is_unknown =
+        shared.member.mode == Mode::Observer && has_users && !shared.needs_certificates;
     at_source || is_unknown || shared.source.shares_ca()
 }
 
