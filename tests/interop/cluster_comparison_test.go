@@ -189,6 +189,11 @@ func TestComparisonAfterARefusedTransaction(t *testing.T) {
 	if _, err := send(0); err == nil || !strings.Contains(err.Error(), "permission denied") {
 		t.Fatalf("the transaction through etch: %v", err)
 	}
+	// etcd 3.5.19 does not look into a nested transaction, so it would carry this one out without a login.
+	nested := clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut("log", "nested")}, nil)
+	if _, err := c.clientOf(t, c.members[0].own()).Txn(timeout()).Then(nested).Commit(); err == nil {
+		t.Fatal("etch has accepted a transaction without a login")
+	}
 	if previous := ok[*clientv3.TxnResponse](t)(send(1)).Responses[0].GetResponsePut().PrevKv; previous != nil {
 		t.Fatal("etcd has carried out the transaction that etch denied")
 	}

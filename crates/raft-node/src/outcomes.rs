@@ -13,6 +13,19 @@ use crate::node::Node;
 use crate::observer;
 use crate::output::{Note, Output};
 
+/// Returns whether some releases of etcd 3.5 and 3.6 may carry out a transaction that fails here
+/// with this error. These releases do not check all parts of a transaction.
+fn old_etcd_may_accept(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::PermissionDenied
+            | Error::UserEmpty
+            | Error::AuthOldRevision
+            | Error::Compacted
+            | Error::FutureRev
+    )
+}
+
 impl<T: Caller> Node<T> {
     /// Answers the callers of applied entries, and acts on the entries' effects.
     pub(crate) fn handle_outcomes(&mut self, done: Vec<Applied>, out: &mut Output<T>) {
@@ -20,12 +33,7 @@ impl<T: Caller> Node<T> {
             // etcd's metrics do not count a compacted revision as a failure.
             let is_success = matches!(result, Ok(_) | Err(Error::Compacted));
             count(&mut out.applied, kind, is_success);
-            if kind == Some(RequestKind::Txn)
-                && matches!(
-                    result,
-                    Err(Error::PermissionDenied | Error::Compacted | Error::FutureRev)
-                )
-            {
+            if kind == Some(RequestKind::Txn) && result.as_ref().is_err_and(old_etcd_may_accept) {
                 self.view.set_refused_txns(self.view.refused_txns() + 1);
             }
             if let (Some(since_ms), Some(kind)) = (self.pending.take_own(id), kind) {

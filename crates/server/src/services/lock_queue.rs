@@ -142,10 +142,11 @@ impl Caller {
         let member = &self.net.member;
         let message = request.encode_to_vec().into();
         let done = match self.net.frontend().begin(method, claim, message, None)? {
-            Step::Propose(user, kind, body) => member.propose_for(user, kind, body).await?,
-            Step::ProposeReads(user, _, body) => {
+            Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body) => {
+                super::confirm_beside_old_etcd(&self.net, claim, &body).await?;
                 member.propose_for(user, RequestKind::Txn, body).await?
             }
+            Step::Propose(user, kind, body) => member.propose_for(user, kind, body).await?,
             Step::NoSpace => {
                 member.raise_no_space().await;
                 return Err(Error::NoSpace.into());

@@ -170,7 +170,7 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
         Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
         Ok(Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body))
-            if is_denied_beside_old_etcd(net, &call.claim, &body) =>
+            if check_beside_old_etcd(net, &call.claim, &body).is_err() =>
         {
             deny_or_propose(net, call, user, body);
         }
@@ -202,30 +202,33 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
     }
 }
 
-/// Whether this member would deny a transaction that other members may carry out. Some releases of
+/// Fails if this member would deny a transaction that other members may carry out. Some releases of
 /// etcd 3.5 and 3.6 check fewer permissions, so such a transaction must not enter the log.
-fn is_denied_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> bool {
+fn check_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> Result<(), Error> {
     let member = &net.member;
     if !member.auth.is_enabled() || member.members().version() >= Some(SAME_TXNS_FROM) {
-        return false;
+        return Ok(());
     }
-    decode_txn(body).is_ok_and(|txn| {
-        let checked =
-            net.frontend().require(claim, |view, who| view.check_txn(who, &member.lessor, &txn));
-        checked == Err(Error::PermissionDenied)
-    })
+    let Ok(txn) = decode_txn(body) else { return Ok(()) };
+    net.frontend().require(claim, |view, who| view.check_txn(who, &member.lessor, &txn))
 }
 
-/// Repeats [`is_denied_beside_old_etcd`] after catching up, since the permission may be new.
+/// Like [`check_beside_old_etcd`], but catches up before it fails, since the permission may be new.
+async fn confirm_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> Result<(), Error> {
+    if check_beside_old_etcd(net, claim, body).is_ok() {
+        return Ok(());
+    }
+    net.member.linearize().await?;
+    check_beside_old_etcd(net, claim, body)
+}
+
+/// Proposes a transaction if [`confirm_beside_old_etcd`] allows it.
 #[cold]
 fn deny_or_propose(net: &Rc<NetThreadState>, call: Call, user: Option<AuthInfo>, body: Bytes) {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
-        if let Err(error) = net.member.linearize().await {
+        if let Err(error) = confirm_beside_old_etcd(&net, &call.claim, &body).await {
             return net.end(call, Err(error.into()));
-        }
-        if is_denied_beside_old_etcd(&net, &call.claim, &body) {
-            return net.end(call, Err(Error::PermissionDenied.into()));
         }
         net.propose(call, user, RequestKind::Txn, body);
         net.flush();
