@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use etch_auto_join::health::{Archive, View};
+use etch_auto_join::health::{Archive, View, Vitals};
 use etch_auto_join::{Evidence, InitQuery, MemberStatus, Survey};
 use etch_cli::Failure;
 use etch_client::EtcdError;
@@ -88,22 +88,39 @@ fn check_restored(
     let looks_restored =
         |member: &MemberStatus| member.recoveries.is_none() && member.revision > OLD_RESTORE_RAISE;
     let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
-    // The meaning of `latest` changes over time. If the members write to an archive, only that
-    // archive can tell whether the cluster still has the latest data.
-    let is_outdated = wants_latest && archives(survey).next().is_some();
-    let has_recorded_source = recorded == Some(source) && !is_outdated;
     let has_unrecorded_restore =
         wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member));
-    let has_latest_data = wants_latest && continues_archive(survey);
-    if has_recorded_source || has_unrecorded_restore || has_latest_data {
+    if has_unrecorded_restore || wants_latest && continues_archive(survey) {
         return Ok(());
     }
+    if recorded == Some(source) {
+        return if wants_latest { check_still_latest(survey) } else { Ok(()) };
+    }
     let why = match recorded {
-        Some(same) if same == source => "the archive may have newer data than this cluster was restored from; see `etch archive list`".into(),
         Some(other) => format!("it was not restored from {source}, but from {other}"),
         None => "it was not restored".into(),
     };
     Err((format!("{why}. {HOW_TO_REPLACE}"), wants_latest))
+}
+
+/// Checks a cluster that was restored from `latest`, but is not known to continue the archive. The
+/// meaning of `latest` changes over time, so the cluster may be left from an earlier restore.
+fn check_still_latest(survey: &Survey) -> Result<(), (String, bool)> {
+    let why = if led_vitals(survey).next().is_none() {
+        "it has no leader yet".to_owned()
+    } else if archives(survey).any(|archive| archive.is_shared) {
+        format!(
+            "the archive may have newer data than this cluster was restored from; see `etch archive list`. {HOW_TO_REPLACE}"
+        )
+    } else if archives(survey).next().is_some() {
+        "it was restored from the archive, but it has no backup yet, so it is not known whether the archive has newer data. \
+         Keep the cluster, check its backup with `etchctl cluster status`, and repeat this command later"
+            .to_owned()
+    } else {
+        // The members do not write to an archive, as in a practice restore.
+        return Ok(());
+    };
+    Err((why, true))
 }
 
 /// Returns `true` if the archive holds only this cluster's history, so that the cluster already has
@@ -114,8 +131,13 @@ fn continues_archive(survey: &Survey) -> bool {
 
 /// The state of the archive, as each voter that has a leader reports it.
 fn archives(survey: &Survey) -> impl Iterator<Item = &Archive> {
+    led_vitals(survey).filter_map(|vitals| vitals.archive.as_ref())
+}
+
+/// The vitals of each voter that has a leader.
+fn led_vitals(survey: &Survey) -> impl Iterator<Item = &Vitals> {
     let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
-    led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref()?.archive.as_ref())
+    led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref())
 }
 
 async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
@@ -169,6 +191,24 @@ mod tests {
             let vitals = c.checks.get_or_insert_default().vitals.get_or_insert_default();
             vitals.archive = Some(Archive { oldest: 1, is_shared, ..Archive::default() });
             assert_eq!(holds("from-archive=latest", c, None), !is_shared);
+        }
+    }
+
+    #[test]
+    fn an_unconfirmed_restore_of_latest_is_neither_accepted_nor_discarded() {
+        let query = &InitQuery::parse("from-archive=latest").expect("a query");
+        let source = query.source(None);
+        let wanted = RequestedCluster { query, source: source.as_deref(), may_have_founded: false };
+        for (leader, cause) in [(0, "no leader"), (1, "no backup yet")] {
+            let members = ["a", "b", "c"].map(|name| {
+                let mut status = voter(name, leader, 7);
+                status.member.as_mut().expect("it runs").restored_from = source.clone();
+                let vitals = status.checks.get_or_insert_default().vitals.get_or_insert_default();
+                vitals.archive = Some(Archive::default());
+                etch(status)
+            });
+            let (why, is_temporary) = compare(&survey(members), &wanted, || None).unwrap_err();
+            assert!(is_temporary && why.contains(cause) && !why.contains(HOW_TO_REPLACE), "{why}");
         }
     }
 

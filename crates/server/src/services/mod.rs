@@ -214,7 +214,11 @@ fn check_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> R
 }
 
 /// Like [`check_beside_old_etcd`], but catches up before it fails, since the permission may be new.
-async fn confirm_beside_old_etcd(net: &NetThreadState, claim: &Claim, body: &Bytes) -> Result<(), Error> {
+async fn confirm_beside_old_etcd(
+    net: &NetThreadState,
+    claim: &Claim,
+    body: &Bytes,
+) -> Result<(), Error> {
     if check_beside_old_etcd(net, claim, body).is_ok() {
         return Ok(());
     }
