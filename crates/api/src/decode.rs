@@ -477,7 +477,7 @@ mod tests {
         while let Some(Some(Request::RequestTxn(inner))) = txn.success.first().map(|op| &op.request)
         {
             txn = inner;
-            levels = levels + 1;
+            levels += 1;
         }
         (levels, txn)
     }

@@ -43,7 +43,7 @@ impl Levels {
                 is_inside = true;
             } else if std::mem::take(&mut is_inside) {
                 end = i + 1;
-                levels = levels + 1;
+                levels += 1;
                 if levels == self.depth {
                     return Ok(end);
                 }

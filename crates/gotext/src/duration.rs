@@ -117,7 +117,7 @@ fn fraction_of(unit: u64, digits: &str) -> u128 {
     for digit in digits.bytes() {
         let Some(next) = push_digit(number, digit) else { break };
         number = next;
-        scale = scale * 10.0;
+        scale *= 10.0;
     }
     (number as f64 * (unit as f64 / scale)) as u128
 }

@@ -187,7 +187,7 @@ impl Histogram {
             if count > 0.0 && below + count >= wanted {
                 return Some(low + (high - low) * (wanted - below) / count);
             }
-            below = below + count;
+            below += count;
             low = high;
         }
         (wanted > 0.0).then_some(low)
