@@ -20,7 +20,7 @@ pub(super) struct SystemResolver;
 
 impl NameResolver for SystemResolver {
     async fn address(&self, host: &str, port: u16) -> anyhow::Result<SocketAddr> {
-        Ok(etch_net::lowest_address(host, port).await?)
+        etch_net::lowest_address(host, port).await
     }
 
     async fn services(&self, service: &str, domain: &str) -> anyhow::Result<Vec<Service>> {
