@@ -90,7 +90,7 @@ pub struct Command {
     pub persistent: Vec<Flag>,
     /// The number of positional arguments that the command accepts.
     pub args: Args,
-    /// Whether its usage line ends without `[flags]`.
+    /// Whether the help omits the `[flags]` suffix from the command's usage line.
     pub hides_flags: bool,
     /// The arguments that completion offers.
     pub valid_args: &'static [&'static str],
@@ -101,7 +101,7 @@ pub struct Command {
 }
 
 impl Command {
-    /// A command that takes any arguments.
+    /// Creates a command that accepts any number of positional arguments.
     pub fn new(usage: &'static str, short: &'static str, run: Run) -> Self {
         Self { run: Some(run), ..Self::parent(usage, short, Vec::new()) }
     }

@@ -16,7 +16,7 @@ pub fn nearest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Opti
     names.into_iter().filter(|name| is_near(word, name)).min_by_key(|name| distance(word, name))
 }
 
-/// Levenshtein's distance.
+/// Returns the Levenshtein edit distance between two words.
 fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();

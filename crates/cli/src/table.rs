@@ -1,7 +1,7 @@
 //! Draws tables with borders as etcd's tools do: headings are centred and in capitals, and cells
 //! are right-aligned.
 
-/// The table with these headings and rows. A row may be shorter than the headings.
+/// Formats the headings and rows as a table. A row may have fewer cells than there are headings.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let headings: Vec<String> = headings.iter().map(|h| h.to_uppercase()).collect();
     let width = |column: usize| {

@@ -25,7 +25,7 @@ pub struct Archive {
     pub base_interval: Duration,
     /// How far into the past a restore can reach. Zero keeps everything.
     pub retention: Duration,
-    /// The time between two trial restores; zero is never.
+    /// The time between two trial restores, which verify the archive. Zero disables trial restores.
     pub verify_interval: Duration,
 }
 

@@ -45,7 +45,7 @@ pub(super) fn report(config: &Config, validated: anyhow::Result<()>, notes: &[No
 struct Report {
     warnings: Vec<String>,
     errors: Vec<String>,
-    /// Lines about the files that are valid.
+    /// The lines of the `--check-config` report that describe the valid settings and files.
     summary: String,
 }
 

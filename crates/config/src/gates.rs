@@ -33,7 +33,7 @@ pub const GATES: [Gate; 11] = [
     gate("TxnModeWriteWithSharedBuffer", "BETA", true),
 ];
 
-/// Which gates were set, and to what.
+/// The feature gates that the configuration sets, with their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureGates {
     set: [Option<bool>; GATES.len()],

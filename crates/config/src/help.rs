@@ -55,7 +55,8 @@ pub(super) fn flags() -> String {
     out
 }
 
-/// The lines of `--version`: etcd's, for scripts that parse them, and our own.
+/// Returns the output of `--version`. It has etcd's lines, for scripts that parse them, and etch's own
+/// version.
 pub(super) fn version() -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n\

@@ -8,7 +8,7 @@ use crate::table::{Flag, own};
 /// The settings of checksums, scrubbing and the comparison of members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Integrity {
-    /// `on` or `off`.
+    /// The value of `--integrity-checks`: `on` or `off`.
     pub checks: String,
     /// The time between the starts of two scrubs (full checks of the database file). Zero disables
     /// scrubbing.

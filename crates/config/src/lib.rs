@@ -61,11 +61,12 @@ pub struct Config {
     pub wal_dir: String,
     /// Entries applied between two snapshots; more than 0.
     pub snapshot_count: u64,
-    /// Entries kept behind a snapshot for members that lag; more than 0.
+    /// The number of raft log entries that are kept after a snapshot, so that slow followers can catch up.
+    /// Always greater than 0.
     pub snapshot_catchup_entries: u64,
-    /// Snapshot files kept; 0 is all.
+    /// The maximum number of snapshot files to keep. 0 keeps all files.
     pub max_snapshots: u64,
-    /// WAL files kept; 0 is all.
+    /// The maximum number of WAL files to keep. 0 keeps all files.
     pub max_wals: u64,
     /// The heartbeat interval in milliseconds, which is also the length of a raft tick.
     pub heartbeat_interval: u64,
@@ -105,7 +106,8 @@ pub struct Config {
     pub max_request_bytes: u64,
     /// The path of the limits file; empty is no limits.
     pub limits_file: String,
-    /// Bytes of memory near which large requests are refused; 0 is the limit of the cgroup.
+    /// The memory limit in bytes. Large requests are refused when memory use is near this limit. 0 means the
+    /// cgroup's limit.
     pub memory_limit: u64,
     /// The maximum number of concurrent streams on one connection.
     pub max_concurrent_streams: u32,
@@ -147,7 +149,7 @@ pub struct Config {
     pub auto_compaction_mode: String,
     /// The unparsed flag value. [`Config::auto_compaction`] interprets it.
     pub auto_compaction_retention: String,
-    /// Accepted, and always `write-only`.
+    /// etcd's deprecation stage of the v2 store. The flag is accepted, but the stage is always `write-only`.
     pub v2_deprecation: String,
     /// The settings for discovering the initial members.
     pub discovery: Discovery,
@@ -290,7 +292,7 @@ pub struct Discovery {
     pub srv: String,
     /// The suffix of the service name in the SRV records.
     pub srv_name: String,
-    /// Only `exit` is accepted.
+    /// What to do if discovery fails. Only `exit` is accepted.
     pub fallback: String,
 }
 

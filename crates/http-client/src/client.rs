@@ -172,7 +172,7 @@ impl Client {
         Ok(Response::from_parts(head, body))
     }
 
-    /// The pool of this URL. Also evicts unused pools.
+    /// Returns the connection pool for `url`. Also evicts unused pools.
     fn pool(&self, url: &Address) -> Arc<Pool> {
         let mut pools = lock(&self.pools);
         pools.retain(|_, pool| pool.prune() || Arc::strong_count(pool) > 1);

@@ -137,7 +137,8 @@ impl Drop for RunDirs {
     }
 }
 
-/// Copies the directories of data. Files are sparse or zero for the most part, and small enough.
+/// Copies the directory `from` to `to` recursively, except for the `ballast` file, which only serves to fill
+/// the disk.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {

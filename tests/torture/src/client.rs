@@ -158,7 +158,7 @@ impl Client {
         self.ask_within(request, self.world.limit).await
     }
 
-    /// Waits as long as clients do between two requests.
+    /// Pauses between two requests for a random time, from 1 ms up to the run's maximum pause.
     pub async fn rest(&mut self) {
         let pause = self.rng.between(1, self.world.pause);
         sleep(Duration::from_millis(pause)).await;
@@ -281,7 +281,7 @@ async fn keep_alive(
     answer.ok_or_else(|| Status::unavailable("the stream ended without an answer"))
 }
 
-/// The pieces of a streamed range, put together.
+/// Merges the responses of a `RangeStream` call into a single range response.
 fn join(parts: Vec<pb::RangeStreamResponse>) -> pb::RangeResponse {
     let mut all = pb::RangeResponse::default();
     for part in parts.into_iter().filter_map(|p| p.range_response) {
@@ -293,7 +293,7 @@ fn join(parts: Vec<pb::RangeStreamResponse>) -> pb::RangeResponse {
     all
 }
 
-/// The revision in an answer's header; 0 where there is none.
+/// Returns the revision in the response's header, or 0 if the response has no header.
 pub fn revision_of(response: &Response) -> i64 {
     response.header().map_or(0, |h| h.revision)
 }

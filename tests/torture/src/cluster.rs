@@ -38,7 +38,7 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// The members of a plan, not started yet.
+    /// Creates the members that the plan describes, without starting them.
     pub fn new(
         bench: &'a Environment,
         plan: &'a Plan,
@@ -74,7 +74,8 @@ impl<'a> Cluster<'a> {
         let archive = if plan.archive { archive::prepare(self.dirs)? } else { Vec::new() };
         let users =
             if plan.proxy { proxy::member_flags(&self.dirs.dir)?.to_vec() } else { Vec::new() };
-        // The list of `--auto-join` stays the same, so only the directory has a new name.
+        // With `--auto-join`, the member list never changes. A replacement therefore keeps the name of the
+        // host's first member, and only its directory gets a new name.
         let name = if plan.auto_join { self::name(host, 0) } else { name };
         let setup = Setup {
             program: program.clone(),
@@ -251,7 +252,7 @@ impl<'a> Cluster<'a> {
         Ok(seen)
     }
 
-    /// kill -9 for all at once.
+    /// Kills all members at once with SIGKILL, and waits for them to exit.
     pub async fn kill(&mut self) -> anyhow::Result<()> {
         let all: Vec<usize> = (0..self.members.len()).collect();
         self.end(&all, Signal::KILL, ExpectedExit::Killed).await
@@ -320,7 +321,7 @@ impl<'a> Cluster<'a> {
         wrong
     }
 
-    /// How often processes were started.
+    /// Returns the total number of process starts of all current and former members.
     pub fn lives(&self) -> u32 {
         self.members.iter().chain(&self.former).map(Server::starts).sum()
     }
@@ -342,7 +343,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// The name of the first member on a host, or of the nth that joins later.
+/// Returns the name of a member on `host`: `m2` for the first member of host 2 (`nth` is 0), and `m2-1` if
+/// `nth` is 1, for a member that joins later.
 fn name(host: usize, nth: usize) -> String {
     if nth == 0 { format!("m{host}") } else { format!("m{host}-{nth}") }
 }

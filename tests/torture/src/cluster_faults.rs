@@ -193,7 +193,8 @@ impl ClusterFaults<'_, '_> {
         Ok(())
     }
 
-    /// A member loses its disk, and repairs itself. It or another member may be killed at any step of that.
+    /// Restarts a member on an empty disk, and checks that the member rejoins under a new member ID. In half
+    /// of the cases, also kills that member or another member during the repair.
     async fn wipe(&mut self) -> anyhow::Result<()> {
         let host = self.target().await;
         let old = self.cluster.world.member(host);

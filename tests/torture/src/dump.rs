@@ -11,7 +11,7 @@ use etch_sim::history::History;
 use crate::plan::Plan;
 use crate::run::Report;
 
-/// Longer lines are cut: values may be large.
+/// The length in bytes at which an output line is truncated, because values may be large.
 const LINE: usize = 1500;
 
 /// Writes `report.txt` and `history.txt` into the run's directory.

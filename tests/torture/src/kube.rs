@@ -70,7 +70,8 @@ async fn read(client: &mut Client, cache: &Cache) {
     }
 }
 
-/// A list in pages, all at the revision of the first.
+/// Lists all objects page by page at `revision`. If `revision` is 0, uses the revision of the first page, and
+/// stores the result in `cache` if the cache is older.
 async fn list(client: &mut Client, cache: &Cache, mut revision: i64) {
     let fresh = revision == 0;
     let mut from = PREFIX.as_bytes().to_vec();

@@ -78,7 +78,8 @@ fn values(op: &pb::ResponseOp) -> &[KeyValue] {
     }
 }
 
-/// Every list that was read, and every one that was written for certain.
+/// Returns the key and value of each non-empty list in the history that was read, or that a successful
+/// transaction wrote.
 fn seen(history: &History) -> Vec<(Bytes, Bytes)> {
     let mut all = Vec::new();
     let mut saw = |kvs: &[KeyValue]| {

@@ -27,7 +27,7 @@ const TTL: i64 = 1;
 /// After waiting this long for the same holder, a client revokes that holder's lease.
 const PATIENCE: Duration = Duration::from_millis(150);
 
-/// A list outside of the store.
+/// A list that lock holders update. The list is kept in the test's memory, not in the server under test.
 #[derive(Debug, Default)]
 struct ProtectedList {
     /// The highest fencing token seen so far.

@@ -93,7 +93,7 @@ impl Operator<'_> {
         self.insist("/etcdserverpb.Cluster/MemberRemove", request, |told: Result<_, Status>| {
             match told {
                 Ok(pb::MemberRemoveResponse { .. }) => Ok(()),
-                // The answer of an earlier try was lost.
+                // An earlier attempt has already removed the member, but its response was lost.
                 Err(why) if why.message() == gone => Ok(()),
                 Err(why) => Err(why.into()),
             }

@@ -28,7 +28,7 @@ pub struct Route {
 /// A machine for one member. A new member may follow one that was removed, at the same addresses.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Its number, from 0 on.
+    /// The host's number, counted from 0.
     pub number: usize,
     /// The host's network namespace, or `None` on loopback.
     pub namespace: Option<String>,
@@ -44,7 +44,7 @@ pub struct Host {
 enum Links {
     /// A single member has no links.
     None,
-    /// By rules in the network's own table of nftables.
+    /// Rules in the network's own nftables table drop the packets of a cut link.
     Rules,
     /// TCP relays hold back the data of a cut link.
     Relays(Relays),
@@ -80,7 +80,7 @@ fn table(nth: u8) -> String {
 }
 
 impl Network {
-    /// One host for each member and each replica.
+    /// Creates a network with one host for each member and each read replica.
     pub async fn new(members: usize, replicas: usize) -> anyhow::Result<Network> {
         let mut network = Self::of(members + replicas).await?;
         network.replicas = network.hosts.split_off(members);
@@ -225,7 +225,7 @@ impl Chain {
     }
 }
 
-/// Has nftables carry out all of these commands at once.
+/// Runs the nftables `commands` as one batch.
 async fn nft(commands: &str) -> anyhow::Result<()> {
     batch("nft", &["-f", "-"], commands).await
 }

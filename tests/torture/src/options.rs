@@ -32,7 +32,7 @@ cargo xtask torture [OPTIONS]
 /// The command-line options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How many runs.
+    /// The number of test runs to execute.
     pub runs: u64,
     /// The seed of the first run.
     pub seed: u64,
@@ -40,7 +40,7 @@ pub struct Options {
     pub seconds: Option<u64>,
     /// The cluster setup and fault selection for all runs.
     pub wish: PlanConstraints,
-    /// Runs at a time.
+    /// The number of test runs that execute in parallel.
     pub jobs: u64,
     /// The path of the etch binary.
     pub etch: PathBuf,

@@ -28,7 +28,8 @@ pub fn both(a: &[usize], b: &[usize]) -> Vec<Route> {
     [routes(a, b), routes(b, a)].concat()
 }
 
-/// A partition of `members` members. The `leader` is hit more often than others.
+/// Picks a random network partition for a cluster of `members` members. The choice is biased toward
+/// partitions that affect the `leader`.
 pub fn draw(rng: &mut Rng, members: usize, leader: Option<usize>) -> Partition {
     let all: Vec<usize> = (0..members).collect();
     let any = rng.between(0, members as u64 - 1) as usize;

@@ -48,7 +48,7 @@ impl Host {
             || !self.addresses_of(&url).is_empty()
     }
 
-    /// Whether a connection to `url` arrives at `listened`.
+    /// Returns whether a connection to `url` reaches a listener that is bound to the URL `listened`.
     fn arrives(&self, url: &Url, listened: &Url) -> bool {
         let Some((host, port)) = listened.split_host().filter(|_| !listened.is_unix()) else {
             return url == listened;
@@ -220,7 +220,7 @@ fn listened(url: &Url, host: &Host, has_remote: bool) -> Vec<Url> {
     if urls.is_empty() { vec![at(url, "0.0.0.0", port)] } else { urls }
 }
 
-/// The URL with another host.
+/// Returns a copy of `url` with the given host and port.
 fn at(url: &Url, host: &str, port: &str) -> Url {
     let host = port.parse().map_or_else(|_| url.host.clone(), |port| join_host_port(host, port));
     Url { host, ..url.clone() }
