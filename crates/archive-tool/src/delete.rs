@@ -17,7 +17,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let mut is_current = false;
     if let Some(timeline) = timelines.iter().find(|timeline| timeline.number == number) {
         let line = Line::read(archive, timeline).map_err(failed)?;
-        // A cluster that has just begun the newest timeline has not uploaded a base yet.
+        // The newest timeline may be in use even without a base snapshot: a cluster that has just begun the
+        // timeline has not uploaded one yet.
         let has_just_begun =
             line.range.bases.is_empty() && timelines.iter().next_back() == Some(timeline);
         print(table(&[line]).as_bytes())?;

@@ -63,7 +63,8 @@ impl Selection {
         prefixes.chain(keys.map(|key| (key.clone().into(), Bytes::new()))).collect()
     }
 
-    /// Warns of each flag that selects no key in any of these states.
+    /// Prints a warning for each `--prefix` or `--exact-key` that matches no key in any of the key sets in
+    /// `states`.
     pub fn warn_of_unmatched(&self, states: &[&BTreeMap<Bytes, Version>], when: &str) {
         for prefix in &self.prefixes {
             if !states.iter().flat_map(|state| state.keys()).any(|key| has_prefix(key, prefix)) {

@@ -37,8 +37,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         (false, true) if timelines.is_empty() => print_line("The archive is empty.")?,
         (false, _) => {
             print(table(&lines).as_bytes())?;
-            // Skip the remarks for trials of older releases, which did not record what they
-            // compared.
+            // Print no remarks for trial restores that older releases ran, because those releases did not
+            // record what they compared.
             let is_known = |line: &&Line| {
                 line.findings.disputed().is_some()
                     || line.last_trial.as_ref().is_some_and(|trial| trial.findings.is_some())

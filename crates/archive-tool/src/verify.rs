@@ -28,17 +28,19 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         archive.verify(&plan, tool.now_ms, &at, &mut tool.meter()).map_err(failed)?;
     let findings = trial.findings.clone().unwrap_or_default();
     if scope == Scope::Accept {
-        // A base that cannot be loaded must not take the place of the last good one.
+        // Record the trial restore only if its base snapshot is usable. A base snapshot that cannot be loaded
+        // must not take the place of the last good one.
         if findings.is_usable(&trial.base) {
             archive.record(&timeline, &trial).map_err(failed)?;
         }
     } else if lacks_key {
-        // The members may have the key, and would report the intact archive as damaged.
+        // The members may have the encryption key that is missing here. A stored failure would make them
+        // report the intact archive as damaged.
         eprintln!(
             "Warning: the result is not stored, because the key file does not decrypt all objects"
         );
     } else if let Err(why) = archive.record(&timeline, &trial) {
-        // The credentials may allow only reading.
+        // Failing to store the result is only a warning, because the archive's credentials may be read-only.
         eprintln!("Warning: the result is not stored: {why}");
     }
     remark(timeline.number, &findings);

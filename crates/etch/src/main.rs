@@ -83,7 +83,8 @@ enum Component<'a> {
 fn part(args: &[String]) -> Component<'_> {
     let name = args.first().map(Path::new).and_then(Path::file_name).and_then(|name| name.to_str());
     let name = name.unwrap_or_default();
-    // Copies of the tools often have their version in the name.
+    // Match the program name by prefix, because copies of the tools often have their version appended to the
+    // name.
     let tools = ["etcdutl", "etchutl", "etcdctl", "etchctl"];
     let name = tools.into_iter().find(|tool| name.starts_with(*tool)).unwrap_or(name);
     let words = args.get(1..).unwrap_or_default();

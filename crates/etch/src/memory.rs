@@ -5,7 +5,8 @@ use std::ffi::c_long;
 use std::thread;
 use std::time::Duration;
 
-/// The time between two purges. It is long enough that the page faults after a purge do not slow a busy server.
+/// The time between two purges, which return freed memory to the operating system. It is long enough that the
+/// page faults after a purge do not slow a busy server.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 /// The index of mimalloc's option `purge_delay`, and its value in milliseconds. The default of a second
 /// keeps twice the memory under load and after it, and saves no CPU time.

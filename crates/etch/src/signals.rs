@@ -54,7 +54,8 @@ pub fn reap() {
         return;
     }
     let Ok(mut ended) = Signals::new([SIGCHLD]) else { return };
-    // Without this thread everything else still works.
+    // Ignore a failure to start the thread: orphaned processes then remain as zombies, but everything else
+    // works.
     let _ = thread::Builder::new().name("children".into()).spawn(move || {
         for _ in ended.forever() {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}

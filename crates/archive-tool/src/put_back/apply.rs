@@ -12,8 +12,10 @@ use super::Difference;
 use super::cluster::Cluster;
 use crate::tool::fail;
 
-/// The limits of one transaction, within etcd's defaults.
+/// The maximum number of operations in one transaction, which is etcd's default limit.
 const TXN_OPS: usize = 128;
+/// The size in bytes at which a batch of keys is split into another transaction. It is below etcd's default
+/// request limit.
 const TXN_BYTES: usize = 1 << 20;
 
 /// The result of trying to put back one key.

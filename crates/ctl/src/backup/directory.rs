@@ -14,7 +14,8 @@ use time::UtcDateTime;
 
 use crate::download::SUFFIX;
 
-/// The name of a backup, with 0 for any digit. Files with other names are never touched.
+/// The pattern of a backup's file name, in which `0` stands for any digit. Files with other names are never
+/// touched.
 const PATTERN: &str = "etch-00000000-000000.db";
 
 /// A directory of backups, locked against other runs.

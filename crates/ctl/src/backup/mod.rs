@@ -148,7 +148,8 @@ struct UpToDateMember {
 }
 
 impl Backup<'_> {
-    /// Tries one member after another, and notes in `failures` why they failed.
+    /// Tries to save a backup from one member after another, and records in `failures` why each failed
+    /// attempt failed.
     async fn save(&self, failures: &mut Vec<String>) -> Result<SavedBackup, Failure> {
         let mut endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
         loop {

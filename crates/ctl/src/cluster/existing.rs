@@ -12,7 +12,7 @@ use super::peers::Peers;
 use crate::exit;
 use crate::wait::{Attempt, Wait};
 
-/// Time for an election or a change of members to end.
+/// How long `cluster init` waits for an election or a membership change in the existing cluster to finish.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What older releases add to the revision in a restore.
 const OLD_RESTORE_RAISE: i64 = 1_000_000_000;
@@ -134,7 +134,7 @@ fn archives(survey: &Survey) -> impl Iterator<Item = &Archive> {
     led_vitals(survey).filter_map(|vitals| vitals.archive.as_ref())
 }
 
-/// The vitals of each voter that has a leader.
+/// Returns the health data (`Vitals`) reported by each voter that has a leader.
 fn led_vitals(survey: &Survey) -> impl Iterator<Item = &Vitals> {
     let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
     led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref())

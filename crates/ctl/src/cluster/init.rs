@@ -187,7 +187,7 @@ fn founder(survey: &Survey) -> Result<&Entry, CreateError> {
     }
 }
 
-/// Prints that the cluster is as requested, and which earlier restore has made it so.
+/// Prints that the requested cluster already exists, and which earlier restore created it, if any.
 fn print_existing(survey: &Survey, cluster: u64, source: Option<&str>) -> Result<(), Failure> {
     print_line(&format!("Cluster {cluster:x} exists already. Nothing was changed."))?;
     let Some(source) = source.filter(|_| existing::restored_from(survey) == source) else {

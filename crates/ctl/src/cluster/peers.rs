@@ -57,7 +57,7 @@ pub struct CommandResponse {
     pub status: StatusCode,
     /// The cause of a refusal.
     pub why: String,
-    /// Repeating the command may have another result.
+    /// Whether the refusal is temporary, so that repeating the command may succeed.
     pub is_temporary: bool,
 }
 
@@ -149,7 +149,8 @@ impl Peers {
         self.parts.runtime.block_on(join_all(self.seeds.iter().map(may_run))).contains(&true)
     }
 
-    /// Takes a survey, reusing the answers in `known` instead of probing those URLs again.
+    /// Probes the members' peer ports and collects their answers in a `Survey`. Reuses the answers in `known`
+    /// instead of probing those URLs again.
     async fn take(&self, known: &BTreeMap<String, ProbeResult>, more: &[String]) -> Survey {
         let answer = async |url: &String| match known.get(url) {
             Some(answer) => answer.clone(),

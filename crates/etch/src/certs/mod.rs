@@ -82,7 +82,8 @@ fn create(matches: &Matches) -> Result<()> {
     let store = Store::open(dir(matches))?;
     let added = add_missing(&store, &requests, days)?;
     let has_tls = !members.is_empty() && members.iter().all(|(_, url)| url.starts_with("https://"));
-    // A member or user may have the name of one of the files.
+    // Do not write the member list and the settings if a member or user has the name of one of these files,
+    // because its directory has the same path.
     if has_tls && !requests.contains_key(MEMBERS) && !requests.contains_key(SETTINGS) {
         store.write_settings(&members)?;
     }

@@ -15,7 +15,7 @@ use etch_auto_join::{STATUS_PATH, Status};
 
 /// The environment variable that marks the demo's child processes.
 const IS_CHILD: &str = "ETCH_DEMO_CHILD";
-/// The value that `damage` changes.
+/// The stored value that the demo's `damage` command corrupts in a member's database file.
 pub const BALANCE: &str = "balance=1000000";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 

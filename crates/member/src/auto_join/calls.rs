@@ -42,7 +42,8 @@ struct Cache {
     clients: BTreeMap<(u64, Vec<String>), Weak<Client>>,
     /// The member that has last answered. It is asked first.
     preferred: u64,
-    /// The password that was last refused, until when, and the error.
+    /// The readings of the password file that were last refused, the time until which they are not tried
+    /// again, and the error.
     refused: Option<(Vec<String>, Instant, Error)>,
     /// The index of the password to try first, if the password file can be interpreted in two ways.
     reading: usize,
@@ -103,10 +104,10 @@ impl Calls {
         Err(errors.into_iter().next().map_or_else(no_voter, |(_, error)| error))
     }
 
-    /// `MemberRemove`, through one of the voters `via`.
+    /// Removes the member `id` by sending `MemberRemove` to one of the voters in `via`.
     pub async fn remove(&self, via: &[Row], id: u64) -> Result<(), CallError> {
         let mut voters = self.in_order(via);
-        // A member that removes itself may stop before it answers.
+        // Ask the member that is being removed last, because it may stop before it answers.
         voters.sort_by_key(|voter| voter.id == id);
         self.change(&voters, async |client| client.member_remove(id).await).await.map(drop)
     }
@@ -130,8 +131,8 @@ impl Calls {
         Ok(Added { cluster: added.header.unwrap_or_default().cluster_id, us, others })
     }
 
-    /// `MemberPromote`, through the `leader`: a follower would forward it to the peer port, where a user who is known
-    /// by certificate has no token.
+    /// Promotes the learner `id` by sending `MemberPromote` directly to `leader`. A follower would forward
+    /// the request to the leader's peer port, where a user who is authenticated by certificate has no token.
     pub async fn promote(&self, leader: &Row, id: u64) -> Result<(), CallError> {
         let voters = self.in_order(std::slice::from_ref(leader));
         self.change(&voters, async |client| client.member_promote(id).await).await.map(drop)

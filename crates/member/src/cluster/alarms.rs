@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For how many rounds in a row a member must have ample room before it disarms its alarm.
 const ROUNDS_WITH_ROOM: u32 = 10;
 
-/// Disarms the alarms. A proposal that fails is repeated in the next round.
+/// Periodically disarms the NOSPACE alarms whose cause is gone. A proposal that fails is repeated in the next
+/// round.
 pub async fn monitor(member: Arc<Member>) {
     let mut rounds_with_room = 0u32;
     loop {

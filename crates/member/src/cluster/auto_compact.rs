@@ -25,7 +25,7 @@ const SAMPLES_PER_INTERVAL: u32 = 10;
 /// The fields of etcd's log lines about a compaction, besides its revision.
 struct LogFields {
     name: &'static str,
-    /// The name of the field that has the retention.
+    /// The name of the log field that shows the configured retention.
     key: &'static str,
     retention: serde_json::Value,
     /// The retry interval.

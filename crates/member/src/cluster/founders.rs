@@ -139,7 +139,8 @@ struct Comparer<'a> {
 }
 
 impl Comparer<'_> {
-    /// Compares with a member if it can be reached. True if the two are equal.
+    /// Compares this member's keys with those of the member `id`, if it can be reached, and returns whether
+    /// they are equal. Raises the alarm CORRUPT if two comparisons in a row find a difference.
     async fn step(&mut self, id: u64, pending: &mut PendingComparison) -> bool {
         let member = self.member;
         let Some((urls, before)) = self.synchronize(id).await else { return false };

@@ -12,10 +12,13 @@ use super::pages::urls;
 use crate::Member;
 use crate::cluster::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer};
 
-/// The bounds of the exponential backoff after a mismatch or an inconclusive comparison.
+/// The shortest pause before the next HashKV comparison after a mismatch or an inconclusive result. The pause
+/// doubles with each further such result.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// The longest pause before the next HashKV comparison after a mismatch or an inconclusive result.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
-/// After a refused transaction, the pause since the last comparison is this multiple of its duration,
+/// A transaction that this member has refused, but etcd may have carried out, brings the next HashKV
+/// comparison forward. The pause before that comparison is this multiple of the last comparison's duration,
 /// so that a client cannot keep the voters hashing.
 const REFUSAL_PAUSE_FACTOR: u32 = 20;
 const REFUSAL_PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -25,7 +28,8 @@ pub const SAME_TXNS_FROM: Version = Version { major: 3, minor: 7, patch: 0 };
 /// Decides when the next HashKV comparison is due.
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// The pause after equal hashes, while a voter has no digest.
+    /// The time between two HashKV comparisons while the hashes are equal and some voter does not support
+    /// digests.
     interval: Duration,
     /// When the last comparison ended, and how long it took.
     last: Option<(Instant, Duration)>,
@@ -47,7 +51,8 @@ struct Circumstances {
     voters: Vec<u64>,
     answering: Vec<u64>,
     digests_differ: bool,
-    /// Set while keys differ: a compaction can remove the versions that do.
+    /// The store's compaction revision, set only while the members' keys differ. A compaction can remove the
+    /// key versions that differ.
     compact_revision: Option<i64>,
 }
 
@@ -63,7 +68,8 @@ impl Schedule {
         self.backoff = (is_needed || self.backoff.is_some()).then_some(Duration::ZERO);
     }
 
-    /// Notes what has changed up to a round of digests.
+    /// Updates the schedule after a round of digest comparisons. Records the voters, which of them answered,
+    /// whether their key digests differ, and whether this member has refused more transactions.
     pub fn observe(&mut self, member: &Member, round: &Round) {
         let keys_differ = member.comparison.judge().keys_differ();
         let now = Circumstances {
@@ -110,8 +116,9 @@ impl Schedule {
         let revision = member.store.revision();
         compare(member, round).await;
         self.last = Some((Instant::now(), began.elapsed()));
-        // A missing write shows in the revisions while nothing else is written, and in the hashes
-        // from the next write on. A write during the comparison hides it from both.
+        // Forget the refused transaction only if this comparison could have detected its missing write. A
+        // missing write shows in the revisions while nothing else is written, and in the hashes from the next
+        // write on. A first write during the comparison hides it from both.
         self.refused_at.take_if(|at| *at < revision || member.store.revision() == revision);
         let verdict = round.verdict();
         let is_settled = verdict == Verdict::Confirmed && round.difference().is_none();

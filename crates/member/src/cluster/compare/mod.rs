@@ -126,7 +126,8 @@ impl Monitor<'_> {
         self.report_uncompared();
     }
 
-    /// Acts on a result, and returns whether other voters have confirmed the data.
+    /// Acts on the result of one round of comparisons with the voters. Returns whether other voters have
+    /// confirmed this member's data.
     fn take(&self, method: Method, round: &Round) -> bool {
         let member = self.member;
         let shared = &self.member.comparison;

@@ -82,7 +82,8 @@ pub(super) async fn named_rows(member: &Member) -> Option<Vec<(RowName, u64)>> {
     tokio::task::spawn_blocking(move || digest::named_rows(&auth, &lessor)).await.ok()
 }
 
-/// This member's sums for a step of the search at `path`.
+/// Computes this member's sums of row hashes for one step of the search for rows that differ between two
+/// members. `path` selects the rows: users, roles and leases for `DIGEST_NAMES`, and keys otherwise.
 async fn sums(member: &Member, path: &str, search: &Search) -> Option<Vec<u32>> {
     if path == DIGEST_NAMES {
         return Some(search.sum_names(&named_rows(member).await?));
@@ -91,7 +92,9 @@ async fn sums(member: &Member, path: &str, search: &Search) -> Option<Vec<u32>> 
     read_store(&member.store, move |store, canceled| search.sum_keys(store, canceled)).await
 }
 
-/// Runs all steps of the search at `path`, for keys or for names, with another member.
+/// Searches for the rows that differ between this member and the member `other`, by comparing sums of row
+/// hashes step by step. `path` selects either keys, or users, roles and leases. Returns `None` if a step
+/// fails.
 pub(super) async fn search(member: &Member, other: u64, path: &'static str) -> Option<Search> {
     let mut search = Search::new(member.store.revision());
     while !search.is_done() {

@@ -13,10 +13,10 @@ use crate::Member;
 use crate::cluster::corruption::read_store;
 use crate::cluster::routes::{DIGEST_KEYS, DIGEST_NAMES};
 
-/// The least time between two searches of the same kind.
+/// The minimum time between two searches for differing rows of the same kind.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Runs the searches, and limits how often they run.
+/// Runs the searches for the rows that differ between members, and limits how often they run.
 #[derive(Default)]
 pub(super) struct Reporter {
     keys_searched_at: Option<Instant>,
