@@ -332,7 +332,7 @@ impl Supervisor {
         let mut keep_peers_until = Instant::now();
         match end {
             Some(End::Removed) => {
-                // The clients leave at once, since no further call could complete.
+                // Disconnect the clients of the removed member at once, since no further call could complete.
                 member.reach(Stage::Removed);
                 if is_serving {
                     keep_peers_until += REMOVAL_GRACE;

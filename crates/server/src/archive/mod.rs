@@ -64,7 +64,7 @@ struct Worker {
 }
 
 impl Archiver {
-    /// Starts the threads if the flags ask for an archive. It sends no request to the store.
+    /// Starts the archive threads if the flags configure an archive. Sends no request to the object store.
     pub fn start(config: &Config, server: &Arc<Shared>) -> anyhow::Result<Option<Self>> {
         if !config.archive.is_on() {
             return Ok(None);

@@ -25,10 +25,11 @@ use crate::vitals::READ_INTERVAL;
 
 /// The least time between two log lines for failures of one operation.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The estimated memory use of a trial restore: a fixed amount for buffers, plus index memory per
-/// key and per stored revision.
+/// The fixed part of the estimated memory use of a trial restore, for its buffers.
 const TRIAL_BYTES: u64 = 48 << 20;
+/// The estimated index memory that a trial restore needs for each key.
 const TRIAL_BYTES_PER_KEY: u64 = 250;
+/// The estimated index memory that a trial restore needs for each stored revision.
 const TRIAL_BYTES_PER_REVISION: u64 = 40;
 
 /// An archive thread's weak handle to the member, which does not keep the member's files open.

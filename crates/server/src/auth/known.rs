@@ -17,7 +17,7 @@ const ENTRIES_MAX: usize = 20_000;
 pub struct KnownPasswords {
     /// `None` if the system gave no random key. Nothing is remembered then.
     key: Option<Key>,
-    /// By the stored hash, so that a changed password has no entry.
+    /// The HMAC of each known password. The key is the stored hash, so that a changed password has no entry.
     tags: Mutex<HashMap<Vec<u8>, Tag>>,
 }
 
@@ -31,8 +31,8 @@ impl KnownPasswords {
     /// Compares a password with the known password of a stored hash, in constant time. Returns
     /// `None` if no password is known for the hash.
     ///
-    /// A wrong password makes the member forget the known password. So many addresses together
-    /// cannot try passwords faster than bcrypt accepts the user's real logins.
+    /// A wrong password makes the member forget the known password. Therefore even clients at many
+    /// addresses cannot try passwords faster than bcrypt accepts the user's real logins.
     pub fn matches(&self, hashed: &[u8], password: &str) -> Option<bool> {
         let mut tags = self.tags();
         let tag = tags.get(hashed)?;

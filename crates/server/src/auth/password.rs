@@ -17,8 +17,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::known::KnownPasswords;
 use super::throttle::Throttle;
 
-/// The valid costs of bcrypt. An invalid one is replaced by the default.
+/// The valid costs of bcrypt.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
+/// The bcrypt cost that is used if the configured cost is invalid.
 const DEFAULT_COST: u64 = 10;
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -66,7 +67,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// `cost` is the value of `--bcrypt-cost`.
+    /// Creates the password hasher. `cost` is the value of `--bcrypt-cost`.
     pub fn new(cost: u64, threads: &ThreadGroup) -> Self {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         Self {

@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Failures that are allowed in a burst. A password counts as a failure while it is being checked.
+/// The number of failed logins that one user at one address may have in a burst. A login counts as failed while its
+/// password is being checked.
 const BURST: u32 = 20;
 /// The most logins in one queue, so that one user and address cannot crowd out the other logins.
 const WAITING_MAX: usize = 4096;
@@ -27,7 +28,8 @@ const REMEMBERED_FAILURES: usize = 4;
 /// The rate limits of all users and addresses.
 #[derive(Default)]
 pub struct Throttle {
-    /// By the hash of user and address, since a client can send a very long name.
+    /// The rate limit of each pair of user and address. The key is a hash of the pair, since a client can send a very
+    /// long name.
     limits: Mutex<HashMap<u64, Arc<Limit>>>,
     hasher: RandomState,
 }

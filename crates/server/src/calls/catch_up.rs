@@ -6,9 +6,11 @@ use std::time::Instant;
 use etch_state::watch::CatchUpQueue;
 use tokio::sync::Notify;
 
-/// The slice of a round on a thread with little other work: 1 ms.
+/// The minimum time per round in which a thread's watch streams may read history: 1 ms. It applies to a thread with
+/// little other work.
 const SLICE_MIN_NANOS: u64 = 1_000_000;
-/// The slice of a round on a saturated thread: 10 ms.
+/// The maximum time per round in which a thread's watch streams may read history: 10 ms. It applies to a saturated
+/// thread.
 const SLICE_MAX_NANOS: u64 = 10_000_000;
 
 /// Decides when each watch stream of one thread may read history.

@@ -61,8 +61,9 @@ pub fn pending_token_index(net: &NetThreadState, call: &CallInfo) -> Option<u64>
         .filter(|index| *index > member.view.applied())
 }
 
-/// How often, and how many times, [`catch_up`] polls the applied index.
+/// The interval at which [`catch_up`] polls the applied index.
 const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The maximum number of times that `catch_up` polls the applied index.
 const APPLIED_POLLS_MAX: u32 = 1000;
 
 /// Waits until a token's index is applied. The wait is bounded, since a client can send any index.

@@ -41,7 +41,7 @@ const ROOT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of response bytes to read from the disk at once after a page cache miss.
 const COLD_PIECE_BYTES: usize = 256 << 10;
 
-/// The source of a large response.
+/// The reader that produces the data of a large response: the keys of a range, or watch events.
 enum Body {
     Range(RangeReply),
     Events(EventReader),

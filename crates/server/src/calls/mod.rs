@@ -352,7 +352,8 @@ impl NetThreadState {
         }
     }
 
-    /// Registers a watch stream. Returns its token for the doorbell, and the `Notify` that wakes it.
+    /// Registers a watch stream. Returns the token by which the watch hub names the stream when it has events, and the
+    /// `Notify` that wakes the stream.
     pub fn add_stream(&self) -> (u64, Rc<Notify>) {
         let token = self.next_token.get();
         self.next_token.set(token + 1);
@@ -399,7 +400,7 @@ impl NetThreadState {
         &self.doorbell
     }
 
-    /// Wakes the first watch streams that have something to read. Returns whether more streams do.
+    /// Wakes one batch of the watch streams that have something to read. Returns whether more streams are ready.
     pub fn wake_streams(&self, tokens: &mut Vec<u64>) -> bool {
         let has_more = self.doorbell.take_ready(tokens);
         tokens.drain(..).for_each(|token| self.wake_stream(token));

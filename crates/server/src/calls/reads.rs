@@ -46,8 +46,9 @@ struct Times {
 /// What logs and metrics record of a range response.
 #[derive(Clone, Copy)]
 struct Summary {
-    /// The number of matching keys. `kvs` is the number of keys in the response.
+    /// The number of keys that match the range.
     count: i64,
+    /// The number of keys in the response.
     kvs: usize,
     /// The encoded length of the response without its header.
     len: usize,
@@ -169,7 +170,7 @@ async fn resume_cold(
     }
 }
 
-/// Returns a range's call, or ends it if its client has given up.
+/// Returns the call of a range request. If its client has given up, ends the call and returns `None`.
 fn unless_lost(net: &NetThreadState, mut call: Call) -> Option<Call> {
     if call.reply.lost().is_none() {
         return Some(call);

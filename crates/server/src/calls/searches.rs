@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 use tokio::sync::Notify;
 
-/// The queue of running searches. Each belongs to a call, so the number of calls bounds it.
+/// The queue of unfinished index scans of range requests. Each scan belongs to a call, so the number of calls bounds
+/// the queue.
 #[derive(Debug)]
 pub struct Searches<T> {
     waiting: RefCell<VecDeque<T>>,

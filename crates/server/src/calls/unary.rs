@@ -54,7 +54,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// A flag that is set when the call ends.
+    /// Returns a flag that is set when the call ends.
     pub fn watch_end(&mut self) -> Arc<CallEnded> {
         let ended = Arc::new(CallEnded::default());
         let waker = Waker::from(Arc::clone(&ended));

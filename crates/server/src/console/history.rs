@@ -87,7 +87,8 @@ impl History {
         }
     }
 
-    /// The samples from this number on. All of them if the number is in the future: the member has restarted.
+    /// Returns the samples from sample `number` on. Returns all samples if `number` is beyond the next sample, which
+    /// means that the member has restarted since the browser's last request.
     pub fn since(&self, number: usize) -> Columns {
         let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let end = ring.dropped + ring.samples.len();

@@ -119,7 +119,7 @@ fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
     Some(error(status, &why))
 }
 
-/// The page's files, and the routes that only the console has.
+/// Answers requests for the console's static files, and for the API routes that only the console has.
 async fn own(
     console: &Console,
     net: &Rc<NetThreadState>,

@@ -49,7 +49,8 @@ pub async fn largest(net: &Rc<NetThreadState>, claim: &Claim) -> Result<Vec<Larg
     Ok(response.groups.into_iter().map(row).collect())
 }
 
-/// Counts since the member has started.
+/// The traffic counts of this member since its start, for the console's tables of the busiest prefixes, users and
+/// clients.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Busiest {

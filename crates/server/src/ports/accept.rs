@@ -192,8 +192,8 @@ impl Acceptor {
         }
     }
 
-    /// Waits for a slot, then sends the connection to a network thread. Meanwhile further connections stay in the
-    /// kernel's backlog, where they need no descriptor.
+    /// Waits until the port's connection limit allows another connection, then sends the connection to a network
+    /// thread. Meanwhile further connections stay in the kernel's backlog, where they need no descriptor.
     async fn dispatch(&mut self, accepted: io::Result<Socket>) {
         let socket = match accepted {
             Ok(socket) => socket,

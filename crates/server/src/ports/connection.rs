@@ -222,7 +222,7 @@ async fn serve_protocol(
         stop: stop.clone(),
     };
     if protocol == Protocol::Http2 {
-        // A member that starts can be damaged or outvoted too.
+        // Use the lifecycle instead of the serving state, since a starting member can also be damaged or outvoted.
         let is_starting = || !net.member.lifecycle.progress().is_published;
         if kind.has_grpc()
             && net.member.serving().sends_clients_away()
@@ -233,7 +233,8 @@ async fn serve_protocol(
         if let Some(socket) = io.get_ref().tcp() {
             tcp::limit_unacknowledged(socket, KEEPALIVE_IDLE);
         }
-        // Over TLS, etcd has Go's HTTP/2 server in front of gRPC's, unless the port is for gRPC only.
+        // Enforce no ping policy over TLS, unless the port is for gRPC only. On such connections etcd has Go's HTTP/2
+        // server in front of gRPC's server, so gRPC's ping policy does not apply.
         let limits = match secured {
             Some(_) if kind != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
             _ => Rc::clone(limits),
@@ -264,7 +265,7 @@ async fn serve_protocol(
     }
 }
 
-/// A response, or the request back if it is for one of the port's pages.
+/// The result of routing an HTTP request: a response, or the unanswered request if it is for one of the port's pages.
 type Handled = Result<Response<PlainBody>, (Parts, PlainBody)>;
 
 /// Protects a connection from eviction until the body of its response has ended.
@@ -286,7 +287,7 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
     }
 }
 
-/// Completes with the first of the two, and drops the other.
+/// Completes when either future completes, and drops the other future.
 pub(super) async fn either(a: impl Future, b: impl Future) {
     tokio::select! {
         biased;

@@ -100,7 +100,7 @@ fn is_own_machine(address: IpAddr, peer: &Peer) -> bool {
     address == Ipv4Addr::LOCALHOST || peer.local.is_some_and(|local| local.ip() == address)
 }
 
-/// Whether a connection has had a call that only another member can serve.
+/// Records whether a call on a connection was refused because only another member can serve the call.
 #[derive(Default)]
 pub(super) struct Dismissal {
     is_set: Cell<bool>,

@@ -69,7 +69,7 @@ pub(super) fn page(
     response
 }
 
-/// Why this member takes no new replica.
+/// Returns the reason why this member accepts no new replica, or `None` if it accepts one.
 fn obstacle(shared: &Shared) -> Option<String> {
     const WRONG_DATA: &str = "its data is damaged, or differs from that of other members";
     let member = &shared.member;

@@ -21,10 +21,12 @@ use tokio::sync::Notify;
 use super::accept::Listener;
 use super::early;
 
-/// The listening time on loopback. Members of etch and etcd retry a refused connection every 100 ms.
+/// How long a starting member listens for requests that show it to be part of a running cluster, if all its
+/// advertised peer URLs are local. Members of etch and etcd retry a refused connection every 100 ms.
 const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(300);
-/// While a machine is down its peers get no answer, and TCP retransmits their SYN after a second, then backs off. They
-/// redial one second after the election timeout, so no pause is longer than that timeout.
+/// The time after which TCP first retransmits an unanswered SYN, and so the minimum listening time on a network. While
+/// a machine is down its peers get no answer, and TCP backs off further. The peers redial one second after the election
+/// timeout, so no pause between their attempts is longer than that timeout.
 const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_MARGIN: Duration = Duration::from_millis(500);
 

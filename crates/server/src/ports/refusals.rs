@@ -8,10 +8,11 @@ use etch_os::logging::{Level, Logger};
 use etch_os::{log_at, log_warn};
 use etch_tls::Refused;
 
-/// The limit of lines per second and thread. Further ones are only counted.
+/// The maximum number of log lines about rejected connections, per second and thread. Further rejections are only
+/// counted.
 const LINES_PER_SECOND_MAX: u32 = 50;
 
-/// The rate limiter of one thread's log lines.
+/// Limits the rate of one thread's log lines about rejected connections.
 pub struct Refusals {
     log: Logger,
     clock: Clock,

@@ -13,9 +13,9 @@ use etch_tls::{Acceptor, Options, self_signed};
 /// The TLS acceptors for clients and for peers, where configured.
 #[derive(Debug)]
 pub struct TlsAcceptors {
-    /// For clients.
+    /// The TLS acceptor for connections from clients.
     pub client: Option<Arc<Acceptor>>,
-    /// For other members.
+    /// The TLS acceptor for connections from other members.
     pub peer: Option<Arc<Acceptor>>,
 }
 

@@ -36,7 +36,7 @@ use crate::http::{
 };
 use crate::process::join_state::{JoinState, MemberPorts};
 
-/// The state that the connections share.
+/// The state shared by the connections that are accepted while no member serves their port.
 struct Waiting {
     join: Arc<JoinState>,
     /// The metrics while there is no member. Most are 0, so that alerts such as the one for a missing leader fire.

@@ -210,7 +210,7 @@ impl ProcessState {
 struct ListCache {
     list: List,
     read_at: Instant,
-    /// The error of the last read, which was logged.
+    /// The error of the last read of the member list file. This error has already been logged.
     error: Option<String>,
 }
 

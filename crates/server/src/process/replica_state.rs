@@ -101,8 +101,9 @@ pub struct SearchingReplicas(BTreeMap<u64, (Instant, Replica)>);
 impl SearchingReplicas {
     /// How long a probe is remembered. A replica's search takes several seconds if sources are down.
     const AGE_MAX: Duration = Duration::from_secs(15);
-    /// Further replicas, and longer descriptions, are ignored.
+    /// The maximum number of probing replicas that are remembered. Further replicas are ignored.
     const COUNT_MAX: usize = 128;
+    /// The maximum size of a replica's description in a probe. A probe with a longer description is not remembered.
     const DESCRIPTION_BYTES_MAX: usize = 512;
 
     /// Remembers the replica that the headers of a probe describe, if any.

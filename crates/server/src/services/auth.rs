@@ -74,7 +74,7 @@ async fn grant(
 ) -> Result<Reply, Error> {
     require_admin(net, claim).await?;
     let member = &net.member;
-    // The plan must know all permissions that were granted before this call.
+    // Catch up first: `plan_grant` must see all permissions that were granted before this call.
     member.linearize().await?;
     let wanted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
     let body = request.encode_to_vec().into();
@@ -145,7 +145,7 @@ fn subject(names: &[&str]) -> Option<String> {
     Some(names.join(" "))
 }
 
-/// The user methods that hash no password.
+/// Prepares the raft entry for a user management request that needs no password hash.
 fn user(method: Method, message: &Bytes) -> Result<Entry, Status> {
     use RequestKind as K;
     match method {
@@ -170,7 +170,7 @@ fn user(method: Method, message: &Bytes) -> Result<Entry, Status> {
     }
 }
 
-/// The role methods.
+/// Prepares the raft entry for a role management request.
 fn role(method: Method, message: &Bytes) -> Result<Entry, Status> {
     use RequestKind as K;
     match method {

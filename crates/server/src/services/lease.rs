@@ -150,7 +150,8 @@ async fn local_or_forward<T>(
     }
 }
 
-/// Runs the steps of a request about lease `id` until it is answered.
+/// Handles a request about lease `id` on the leader. Calls `ask` and performs the step that it returns, such as
+/// confirming the leadership, until `ask` returns an answer. Fails if this member is not the leader.
 async fn as_leader<T>(
     net: &NetThreadState,
     id: i64,

@@ -315,7 +315,7 @@ impl QueuedKey {
             method: Method::Watch,
             who: usage::ClientIdentity::new(&claim, info.peer()),
             subject: &Subject { keys, ..Subject::default() },
-            // The caller has written its key under this prefix.
+            // The caller has written its key under this prefix, which shows that it has permission.
             is_permitted: true,
             received: 0,
             at: Instant::now(),

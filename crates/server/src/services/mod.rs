@@ -252,7 +252,7 @@ where
     });
 }
 
-/// A method that is not on a hot path: it runs as a task, and may wait for something.
+/// Serves a method that is not on a hot path in a task of its own, so that the method can wait.
 #[inline(never)]
 fn serve_in_task(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Bytes) {
     let net = Rc::clone(net);
@@ -353,7 +353,8 @@ pub async fn stream(
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
     net.count_version(&Metadata::of(&call.info).version, CallKind::Stream);
-    // This runs after the connection has ended its batch, and the next batch may not come for a long time.
+    // Update the metrics now. The stream's task runs after the connection has flushed its batch of calls, and the next
+    // flush may not come for a long time.
     net.flush_version_counts();
     if Metadata::of(&call.info).requires_leader {
         net.next_leader().await;

@@ -19,8 +19,8 @@ use crate::usage::budgets::{Permit, PermitKind};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
 const CHUNK_MEMORY_FACTOR: u64 = 2;
-/// How long a compaction waits for a stream, and again for its last chunk. It is short, since a physical compaction has
-/// a caller, and etcd does not wait at all.
+/// How long a compaction waits for a `RangeStream` that still reads an older revision, and again for the stream's last
+/// chunk. The time is short, since a client waits for the end of a physical compaction, and etcd does not wait at all.
 const HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// `RangeStream`: a range response in chunks, all at one revision.

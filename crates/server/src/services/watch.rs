@@ -57,7 +57,7 @@ impl Drop for Registration {
     }
 }
 
-/// The settings of the stream with this token.
+/// Returns the settings for a watch stream. `token` identifies the stream within its network thread.
 pub(super) fn stream_config(net: &NetThreadState, token: u64) -> StreamConfig {
     StreamConfig {
         fragment_limit: net.shared.limits.max_request_bytes + (512 << 10),

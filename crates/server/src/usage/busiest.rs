@@ -7,9 +7,10 @@ use std::time::Instant;
 
 use super::load::Load;
 
-/// The number of sets. A name's hash selects one.
+/// The number of sets in the set-associative table of the busiest names (key prefixes, users or addresses). A name's
+/// hash selects its set.
 const SETS: usize = 128;
-/// Slots in each set.
+/// The number of names that each set of the table can hold.
 const WAYS: usize = 8;
 /// Longer names are truncated.
 const MAX_NAME_BYTES: usize = 256;
@@ -27,7 +28,7 @@ struct Row {
     weight: u64,
 }
 
-/// The busiest names.
+/// A fixed-size table that counts the load of the busiest names (key prefixes, users or addresses).
 pub struct Busiest {
     /// Empty until the first name is added. Free slots are `None`.
     rows: Vec<Option<Row>>,

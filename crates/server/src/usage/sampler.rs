@@ -9,7 +9,7 @@ const WINDOW: Duration = Duration::from_millis(100);
 /// The target number of samples per thread and window: 1,000 a second.
 const SAMPLES_PER_WINDOW: u32 = 100;
 
-/// Chooses requests, for one thread.
+/// Chooses which of one thread's requests are sampled for the traffic counts.
 #[derive(Clone, Copy)]
 pub struct Sampler {
     ends: Option<Instant>,
@@ -59,7 +59,7 @@ impl Sampler {
             self.random ^= self.random << 13;
             self.random ^= self.random >> 17;
             self.random ^= self.random << 5;
-            // From 0 to twice the average gap.
+            // Skip a random number of requests, from 0 to twice the average gap between samples.
             self.to_skip = self.random % (2 * self.stride - 1);
         }
         self.stride
@@ -107,7 +107,7 @@ mod tests {
     fn sample_weights_add_up_to_the_total() {
         let (counted, weights) = sampled(1_000_000, 20_000);
         for (counted, weights) in counted.into_iter().zip(weights) {
-            // All of the first window, then one in two hundred.
+            // All requests of the first window are sampled, and then one request in two hundred.
             assert!((12_000..13_000).contains(&counted), "{counted}");
             assert!((450_000..550_000).contains(&weights), "{weights}");
         }

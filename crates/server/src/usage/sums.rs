@@ -20,7 +20,7 @@ struct Sum {
     recent: u64,
 }
 
-/// Sums by name.
+/// The load of each name (key prefix, user or address), summed over all threads.
 pub struct Sums {
     names: BTreeMap<Vec<u8>, Sum>,
     /// When the threads' counts were last taken.
@@ -28,7 +28,7 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// Empty sums.
+    /// Creates empty load totals. `began` is the time at which counting began.
     pub fn new(began: Instant) -> Self {
         Self { names: BTreeMap::new(), taken: began }
     }

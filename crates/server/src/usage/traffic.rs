@@ -53,17 +53,17 @@ pub struct Traffic {
     began: Instant,
 }
 
-/// All counts together.
+/// The traffic counts of all threads, in total and by prefix, user and address.
 pub struct Top {
     /// When counting began.
     pub began: Instant,
-    /// All requests.
+    /// The total load of all requests.
     pub total: Load,
-    /// By the prefix of the first key that a request names.
+    /// The load by the prefix of the first key that a request names.
     pub prefixes: Names,
-    /// By user, or by the name in the client's certificate.
+    /// The load by user, or by the name in the client's certificate.
     pub users: Names,
-    /// By the client's address.
+    /// The load by client address.
     pub addresses: Names,
 }
 

@@ -10,11 +10,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::ports::port::PortKind;
 
-/// Descriptors for the log, the database, snapshots, listeners, name lookups, and raft's connections to eight members.
+/// The number of file descriptors that are reserved for the log, the database, snapshots, listeners, name lookups, and
+/// raft's connections to eight members.
 const RESERVED_DESCRIPTORS: usize = 112;
 /// Descriptors of a network thread's runtime.
 const DESCRIPTORS_PER_THREAD: usize = 4;
-/// The minimum size of the clients' share, however low the descriptor limit is.
+/// The minimum limit on client connections, however low the file descriptor limit is.
 const MIN_CLIENTS: usize = 16;
 /// How long a new connection is safe from eviction: time for a handshake and the first request.
 const EVICTION_GRACE: Duration = Duration::from_millis(250);

@@ -9,7 +9,8 @@ use etch_os::log_warn;
 
 use crate::process::join_state::{Init, InitialData, JoinState, Request};
 
-/// The pause between two attempts. It doubles while they fail, since each may read the archive.
+/// The initial pause between two attempts to create the cluster. The pause doubles while the attempts fail, since each
+/// attempt may read the archive.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(8);
 

@@ -22,9 +22,10 @@ use crate::process::replica_state::{is_local, unguarded_urls};
 
 /// The delay between starting concurrent connection attempts to successive sources.
 const STAGGER: Duration = Duration::from_millis(100);
-/// The timeouts for probing a source and for its `Welcome` frame. The `Welcome` takes longer, since
-/// the source needs a read index and may check a password.
+/// The timeout for probing a source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a source's `Welcome` frame. It is longer than the timeout of a probe, since the source needs a read
+/// index and may check a password.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A link that a source has accepted.
@@ -44,7 +45,7 @@ pub(super) struct NoSource {
     causes: BTreeSet<String>,
     /// The sources that have refused the replica's credentials.
     pub refusers: BTreeSet<usize>,
-    /// A source is in a cluster that has replaced the replica's.
+    /// Whether a source belongs to a cluster that has replaced the replica's cluster.
     pub is_replaced: bool,
     /// The sources that have discarded their data because it was wrong, or because they lost the
     /// permission to serve it.
@@ -74,7 +75,7 @@ impl NoSource {
 }
 
 impl Replica {
-    /// The first source of the replica's cluster that answers.
+    /// Connects to the first source that answers and belongs to the replica's cluster.
     pub(super) async fn find_source(&self) -> Result<Connection, NoSource> {
         let order = self.sources.borrow().order().into_iter().zip(0..);
         let mut attempts = FuturesUnordered::from_iter(order.map(async |(source, rank)| {

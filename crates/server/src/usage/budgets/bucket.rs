@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_rate_holds_whatever_a_request_costs() {
-        // A second's worth at once, then the rate.
+        // The requests of one second pass as a burst, and later requests pass at the configured rate.
         assert_eq!(passed(10, 1, 100), 1_099);
         assert_eq!(passed(10, 50, 100), 22);
         // Each request takes five seconds to be paid off.

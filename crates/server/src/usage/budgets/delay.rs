@@ -19,7 +19,8 @@ use crate::usage::RequestInfo;
 
 /// The longest wait of a request, in nanoseconds.
 pub const MAX_WAIT: u64 = 60 * SECOND;
-/// A request leaves the last tenth of its timeout for its execution, or for the refusal to reach the client.
+/// The divisor for the part of a request's timeout that is not spent waiting for a rate limit. The last tenth is left
+/// for the request's execution, or for the refusal to reach the client.
 const TIMEOUT_PARTS: u32 = 10;
 /// Once a rate has been available for this long, the queue is not waiting for the rate but for a slow range. Then
 /// requests bypass it, so that a limit never allows less than its rate.
@@ -27,8 +28,9 @@ const BYPASS_AFTER: u64 = SECOND;
 /// How often a waiting request polls for a changed limits file and for the server's stop.
 const POLL_INTERVAL: u64 = SECOND / 2;
 
-/// The bytes of requests that may wait for one budget, and for all together.
+/// The limit on the total size of the requests that wait in the queue of one budget.
 const QUEUE_BYTES: u64 = 8 << 20;
+/// The limit on the total size of the requests that wait in the queues of all budgets.
 const ALL_QUEUES_BYTES: u64 = 32 << 20;
 /// The minimum size that a request counts in a queue, to cover its task and its call.
 const MIN_REQUEST_BYTES: u64 = 8 << 10;

@@ -27,7 +27,7 @@ type ByClient = BTreeMap<String, BTreeMap<String, Group>>;
 #[derive(Default)]
 struct Group {
     without_prefix: Vec<usize>,
-    /// Sorted by prefix.
+    /// The key prefixes of the group's rules, sorted by prefix.
     entries: Vec<Entry>,
 }
 

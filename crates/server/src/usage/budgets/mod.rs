@@ -117,9 +117,9 @@ pub struct SpaceReservation {
 /// The kinds of permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PermitKind {
-    /// Ranges whose answers are large.
+    /// A permit for one range request with a large response.
     LargeRanges,
-    /// Watchers.
+    /// A permit for one watcher.
     Watchers,
     /// Watchers without events, by which the gRPC proxy checks permissions. They have the same
     /// limit as other watchers, but are counted separately.
