@@ -14,9 +14,9 @@ use etch_gotext as go;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt as _;
 
-/// The length of the SHA-256 digest at the end of a snapshot. The data before the digest is a
-/// multiple of `SECTOR` bytes long.
+/// The length in bytes of the SHA-256 digest at the end of a snapshot.
 const DIGEST: u64 = 32;
+/// The length of a snapshot's data, without the digest, is a multiple of this number of bytes.
 const SECTOR: u64 = 512;
 /// Bytes copied at a time.
 const PIECE: usize = 1 << 20;

@@ -22,8 +22,9 @@ use crate::{bad_args, bad_feature, exit, groups};
 const LONG: &str = "Writes the keys of a file from `export` or from `get -w json`; - is standard input. It checks the whole file first.
 A key that exists with another value is left alone without --overwrite, and the exit status is then 1. No key is deleted.
 The import is not one transaction. If it stops, run it again.";
-/// The limits of one transaction, within etcd's defaults.
+/// The maximum number of keys in one transaction, which is etcd's default limit on operations.
 const TXN_OPS: usize = 128;
+/// The size limit of one batch of keys, in bytes. It is below etcd's default request limit.
 const TXN_BYTES: usize = 1 << 20;
 /// How often a batch is compared and written before it is split, if other clients change its keys.
 const ATTEMPTS: usize = 3;

@@ -72,7 +72,7 @@ impl Silence {
 
 impl Drop for Silence {
     fn drop(&mut self) {
-        // The terminal may be gone.
+        // Ignore a failure to restore the terminal's settings, because the terminal may be gone.
         let _ = tcsetattr(stdin(), OptionalActions::Flush, &self.before);
         if let Some(watch) = &self.watch {
             unanswered();

@@ -15,8 +15,9 @@ use crate::fail::{failed, text};
 use crate::line::{self, invalid};
 use crate::{bad_args, exec, exit, groups, trace, words};
 
-/// The environment variables for the key and the range end to watch.
+/// The environment variable for the key to watch.
 const KEY: &str = "ETCDCTL_WATCH_KEY";
+/// The environment variable for the end of the key range to watch.
 const RANGE_END: &str = "ETCDCTL_WATCH_RANGE_END";
 
 const NUMBER: &str = "bad number of arguments";

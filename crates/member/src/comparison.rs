@@ -16,7 +16,8 @@ pub struct Comparison {
     pub(crate) started_damaged: bool,
     judge: Mutex<Judge>,
     copies: Mutex<BTreeSet<u64>>,
-    /// `InitialCorruptCheck` has not passed, so the comparison repeats it.
+    /// Set if the hash check at startup (`InitialCorruptCheck`) has not passed, so that the continuous
+    /// comparison must repeat the check.
     pub(crate) owes_hash: AtomicBool,
     /// Notified when the member has applied all that was committed before its start.
     pub(crate) caught_up: Notify,

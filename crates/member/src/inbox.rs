@@ -65,7 +65,7 @@ pub fn answer_channel<T: Send + 'static>() -> (Callback<T>, oneshot::Receiver<T>
 struct Inner {
     commands: Vec<Command>,
     idle: Idle,
-    /// The node's thread sleeps.
+    /// Whether the node's thread is asleep, waiting for a command or its timer.
     is_asleep: bool,
 }
 

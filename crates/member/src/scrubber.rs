@@ -26,7 +26,7 @@ struct Scrubber {
     member: Arc<Member>,
     interval: Duration,
     position: Scrub,
-    /// When the last pass began.
+    /// When the last scrub of the whole database began.
     began: Option<Instant>,
     is_scrubbing: bool,
 }

@@ -14,8 +14,8 @@ use super::{Display, Format, print};
 use crate::exit;
 
 const HEADINGS: [&str; 8] = ["NAME", "ID", "ROLE", "PROGRAM", "VERSION", "LAG", "SIZE", "ALARMS"];
-/// The integrity checks have a separate table, because scripts depend on the columns of the member
-/// table.
+/// The headings of the table of integrity checks. The checks have a separate table, because scripts depend on
+/// the columns of the member table.
 const CHECK_HEADINGS: [&str; 4] = ["NAME", "SCRUBBED", "COMPARED", "CHECKSUMS"];
 const REPLICA_HEADINGS: [&str; 6] = ["REPLICA", "SOURCE", "VERSION", "REVISION", "LAG", "DELAY"];
 /// The line width of the simple output format.

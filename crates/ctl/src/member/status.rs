@@ -82,8 +82,9 @@ pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec
     Ok(list.members)
 }
 
-/// Asks all members, and sorts them by name. The given endpoints come first, since advertised URLs are often not
-/// reachable from here, or say `localhost`.
+/// Requests the status of all members, and returns the results sorted by member name. The endpoints that the
+/// user has given are tried first, since advertised URLs are often not reachable from this machine, or say
+/// `localhost`.
 pub async fn probe_all(parts: &Parts) -> Result<Vec<ProbedMember>, Attempt> {
     let client = Attempt::login(parts.probing_client()).await?.with_timeout(parts.limit);
     let mut members = with_client_urls(Attempt::call(client.member_list_serializable()).await?)?;

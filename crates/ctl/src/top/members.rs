@@ -151,7 +151,7 @@ async fn run_then_pend<T>(work: impl Future<Output = T>) {
     pending().await
 }
 
-/// Waits for the answers of a round.
+/// Waits for the endpoints' `Top` responses in one polling round.
 async fn wait_for_round(endpoints: &mut [Endpoint<'_>], patience: Duration) {
     let (awaited, silent): (Vec<_>, Vec<_>) =
         endpoints.iter_mut().partition(|endpoint| endpoint.answered.is_ok());

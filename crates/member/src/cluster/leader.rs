@@ -21,7 +21,8 @@ use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The concurrent requests for one batch of renewals that is split.
+/// The maximum number of concurrent requests when a replica's batch of lease renewals is split into single
+/// renewals, for a leader that does not support batches.
 const SPLIT_RENEWALS_MAX: usize = 16;
 /// A batch that is split is answered once no renewal has finished for this time. The replica repeats
 /// the unfinished renewals singly.

@@ -17,11 +17,12 @@ use super::routes::MEMBERS;
 use crate::Member;
 use crate::lifecycle::Fatal;
 
-/// The time between two comparisons without `--corrupt-check-time`. Each makes a voter of etcd read its whole database.
+/// The time between two comparisons of the observer with the voters, if `--corrupt-check-time` is not set.
+/// Each comparison makes a voter that runs etcd read its whole database.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time between two comparisons.
+/// Returns the time between two comparisons of the observer with the voters.
 pub(super) fn interval(config: &Config) -> Duration {
     if config.corrupt_check_time.is_zero() { CHECK_INTERVAL } else { config.corrupt_check_time }
 }
@@ -87,7 +88,7 @@ async fn difference(member: &Member, interval: Duration) -> &'static str {
     }
 }
 
-/// Asks one voter after another until the result is clear.
+/// Compares this observer's member list with that of one voter after another, until the result is conclusive.
 async fn compare(member: &Member) -> DataMatch {
     if member.linearize().await.is_err() {
         return DataMatch::Unknown;

@@ -22,6 +22,7 @@ use crate::report::ignored_flags;
 /// The delay before the first retry while no proposal is answered; it doubles each time. A proposal that a snapshot of
 /// the leader already contains is never answered, and it is harmless to propose it again.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// The longest delay before the proposal that publishes this member's attributes is repeated.
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

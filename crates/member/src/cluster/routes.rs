@@ -22,9 +22,9 @@ pub const MEMBERS: &str = "/members";
 pub const HASH: &str = "/members/hashkv";
 /// The comparison of digests. Only etch has this path, and the number is the version of the digest.
 pub const DIGEST: &str = "/etch/digest/1";
-/// A step of the search for the keys that differ.
+/// The path for one step of the search for the keys that differ between two members.
 pub const DIGEST_KEYS: &str = "/etch/digest/1/keys";
-/// A step of the search for the users, roles and leases that differ.
+/// The path for one step of the search for the users, roles and leases that differ between two members.
 pub const DIGEST_NAMES: &str = "/etch/digest/1/names";
 /// Whether a downgrade is under way.
 pub const DOWNGRADE: &str = "/downgrade/enabled";

@@ -63,7 +63,8 @@ pub(super) async fn join(
     }))
 }
 
-/// The remaining checks, once this member has been found in the cluster. `rest` are the lists of the other members.
+/// Runs the remaining checks for joining, once this member has been found in a member list of the cluster.
+/// `rest` are the member lists that the other members have returned.
 async fn accept(
     config: &Config,
     running: RunningCluster,

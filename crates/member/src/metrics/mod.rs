@@ -120,7 +120,7 @@ impl Metrics {
         page.finish(out);
     }
 
-    /// A gRPC call has come in.
+    /// Counts the start of a gRPC call.
     pub fn started(&self, method: Method) {
         self.grpc.started(method);
     }
@@ -145,14 +145,14 @@ impl Metrics {
         }
     }
 
-    /// A batch of entries was written to the log and flushed.
+    /// Records the durations and the size of one write and flush of a batch of entries to the WAL.
     pub fn wal_synced(&self, writing: Duration, flushing: Duration, bytes: usize) {
         self.disk.wal_write.observe(writing);
         self.disk.wal_fsync.observe(flushing);
         self.disk.wal_bytes.add(bytes.try_into().unwrap_or(i64::MAX));
     }
 
-    /// The database has committed.
+    /// Records the duration of a database commit.
     pub fn backend_committed(&self, took: Duration) {
         self.disk.backend_commit.observe(took);
         // Merging and splitting pages are part of writing them, and are not timed separately.
@@ -161,14 +161,14 @@ impl Metrics {
         self.disk.backend_write.observe(took);
     }
 
-    /// A snapshot file was saved.
+    /// Records how long it took to encode and to write a raft snapshot file.
     pub fn snapshot_saved(&self, encoding: Duration, writing: Duration) {
         self.disk.snap_marshal.observe(encoding);
         self.disk.snap_fsync.observe(writing);
         self.disk.snap_save.observe(encoding + writing);
     }
 
-    /// A step of a compaction was made, in the index or in the database.
+    /// Records the duration of one compaction step, either in the key index (`in_index`) or in the database.
     pub fn compaction_step(&self, in_index: bool, took: Duration) {
         let steps = if in_index {
             &self.mvcc.index_compaction_pause
@@ -178,7 +178,7 @@ impl Metrics {
         steps.observe(took);
     }
 
-    /// A compaction is complete. `took` is the time since its first step.
+    /// Records a completed compaction. `took` is the time since its first step.
     pub fn compacted(&self, took: Duration, unix_s: u64) {
         self.mvcc.db_compaction_total.observe(took);
         self.mvcc.db_compaction_last.set_size(unix_s);

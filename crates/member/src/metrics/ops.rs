@@ -99,7 +99,7 @@ impl Ops {
         }
     }
 
-    /// A request was answered.
+    /// Records the total duration of a request that has been answered.
     pub fn requested(&self, op: Op, success: bool, took: Duration) {
         self.requests[op as usize][usize::from(success)].observe(took);
     }
@@ -116,13 +116,14 @@ impl Ops {
         &self.requests[op as usize]
     }
 
-    /// `n` entries were applied in one batch; each is counted with its share of the time.
+    /// Records the apply duration of `n` entries that were applied in one batch. Each entry is counted with
+    /// an equal share of `took`.
     pub fn applied(&self, op: Op, success: bool, took: Duration, n: u64) {
         let share = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / n.max(1);
         self.applies[op as usize][usize::from(success)].record_many(share, n);
     }
 
-    /// A range was read.
+    /// Records the duration of a range read.
     pub fn ranged(&self, success: bool, took: Duration) {
         self.ranges[usize::from(success)].observe(took);
     }

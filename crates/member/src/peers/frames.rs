@@ -88,7 +88,7 @@ pub struct Welcome {
     /// Whether users and peers have certificates of the same CA, at this source or at its source.
     #[serde(default)]
     pub shares_ca: bool,
-    /// How far the source's state has come. Older releases do not send it.
+    /// The source's applied index and revision. Older releases do not send this field.
     pub position: Option<Position>,
 }
 

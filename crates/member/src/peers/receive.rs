@@ -37,7 +37,8 @@ pub struct Receiver {
     pub threads: ThreadGroup,
     /// Runs the installer.
     pub pool: BackgroundPool,
-    /// Locked from the first step of a download to the node's answer.
+    /// Installs received snapshots. The lock is held from the first step of installing a downloaded snapshot
+    /// until the node has answered.
     pub installer: Arc<Mutex<Installer>>,
     /// The node's command queue.
     pub inbox: Arc<Inbox>,

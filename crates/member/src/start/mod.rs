@@ -87,7 +87,8 @@ impl<'a> Startup<'a> {
         if recovered.founders.len() > 1 {
             let others: Vec<u64> =
                 recovered.founders.iter().copied().filter(|id| *id != us).collect();
-            // After the first election, no start could tell any more that these members are founders.
+            // Record now which initial members' keys must be compared with ours. After the first election, a
+            // restart could no longer tell that they are initial members.
             founders::save_uncompared(self.disk.as_ref(), &recovery.snap_dir, &others).map_err(
                 |error| format!("cannot write to {}: {error}", recovery.member_dir().display()),
             )?;

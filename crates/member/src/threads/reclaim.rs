@@ -23,7 +23,8 @@ const STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// when they are deleted.
 const OPEN_FILES_MAX: usize = 64;
 
-/// The handle of the thread, which ends when this is dropped.
+/// The handle of the thread that gradually frees the space of deleted WAL segments. The thread ends when the
+/// handle is dropped.
 pub struct Reclaimer(Sender<Vec<File>>);
 
 impl Reclaimer {
