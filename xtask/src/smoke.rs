@@ -20,8 +20,8 @@ impl Drop for Member {
     }
 }
 
-/// Founds a cluster, writes to it, kills all members and wipes one. The wiped member must repair
-/// itself, and have the key.
+/// Creates a cluster, writes a key, kills all members and wipes one member's data. The wiped member must
+/// repair itself, and then have the key.
 pub fn cluster(etch: &Path) -> anyhow::Result<()> {
     println!("xtask: a cluster of three with {}", etch.display());
     let dir = tempfile::tempdir()?;

@@ -222,7 +222,8 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
         }
-        // A directory that is named by hand can collide with another, and stays when a test fails.
+        // A temporary directory with a hand-picked name can collide with another test's directory, and is
+        // left behind when the test fails.
         if line.contains("temp_dir()") && !line.contains("tempfile::env::temp_dir()") {
             found.push(format!("{name}:{}: `temp_dir()`: use `tempfile::tempdir()`", at + 1));
         }

@@ -67,7 +67,8 @@ pub fn head(prefix: &Bytes) -> RangeRequest {
     RangeRequest { sort_order: SortOrder::Ascend.into(), ..ordered(prefix) }
 }
 
-/// The request for the predecessor of the key that was created at this revision.
+/// Builds a request for the key that is directly ahead, in the wait queue, of the key with create revision
+/// `created`.
 pub fn before(prefix: &Bytes, created: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend.into(),

@@ -49,7 +49,8 @@ fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     ])
 }
 
-/// The 99th percentiles of gets and puts at a fixed rate, microseconds.
+/// Sends small gets and puts at fixed rates for `time`. Returns the p99 latency of the gets and of the puts,
+/// in microseconds.
 fn small(server: &Server, time: Duration) -> anyhow::Result<[f64; 2]> {
     let load = |path, requests: fn() -> closed::Requests, rate| {
         let addr = server.addr();

@@ -72,8 +72,9 @@ struct CatchUp {
 }
 
 impl CatchUp {
-    /// Under this load etcd sometimes refuses puts, or its new member never catches up. Its figures are then better than
-    /// the truth, which can only make etch's ratios worse, so they count. From etch either is a failure.
+    /// Converts the measurements to a sample. Fails if etch refused puts or its new member did not catch up.
+    /// etcd sometimes does either under this load, and its figures are still used: they are then too good,
+    /// which can only make etch look worse in comparison.
     fn sample(mut self, is_etch: bool) -> anyhow::Result<Sample> {
         let faults = [
             (!self.level).then(|| format!("the new member has not caught up in {:.0?}", self.took)),

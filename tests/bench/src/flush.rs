@@ -20,7 +20,8 @@ const BLOCK: usize = 1 << 20;
 pub struct Flushes(Vec<f64>);
 
 impl Flushes {
-    /// Appends to a file in `dir`, whose blocks were written before, and flushes each time.
+    /// Measures the disk's sync latency. Makes small sequential writes to a prefilled file in `dir`, and
+    /// syncs after each write.
     pub fn measure(dir: &Path) -> anyhow::Result<Flushes> {
         let path = dir.join("flushes");
         let times = measure(&path).map_err(|e| anyhow!("{}: {e}", path.display()));
@@ -28,7 +29,7 @@ impl Flushes {
         times.map(Flushes)
     }
 
-    /// The median.
+    /// Returns the median of the measured sync times.
     pub fn median(mut self) -> Duration {
         self.0.sort_by(f64::total_cmp);
         Duration::from_secs_f64(self.0[self.0.len() / 2] / 1e6)

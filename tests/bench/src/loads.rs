@@ -50,7 +50,8 @@ pub struct Scale {
     pub cut_off: Duration,
     /// The size of a "GiB" in `--large`, which `--quick` reduces.
     pub gib: u64,
-    /// Requests that etcd's own load generator sends with a thousand clients, and with one.
+    /// The total number of requests that etcd's `benchmark` tool sends: first for a run with several clients,
+    /// and second for a run with one client.
     pub official: [u64; 2],
     /// The path of etcd's `benchmark` tool.
     pub benchmark: PathBuf,
@@ -130,7 +131,8 @@ pub fn gets(server: &mut Server, scale: &Scale, serializable: bool) -> anyhow::R
     unary(server, scale, RANGE, [50, 20], requests::gets(10_000, serializable, 5))
 }
 
-/// An open loop over 20 connections.
+/// Measures an open loop, which sends `rate` requests per second over 20 connections without waiting for
+/// responses.
 pub fn open(
     server: &mut Server,
     scale: &Scale,
@@ -271,7 +273,7 @@ pub fn stalls(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     ])
 }
 
-/// The 99.9th percentile of puts while something else is done again and again.
+/// Returns the p99.9 latency of puts while the operation `beside` runs repeatedly.
 fn tail(
     server: &Server,
     keys: u64,

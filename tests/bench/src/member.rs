@@ -48,7 +48,7 @@ impl Member {
         SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
     }
 
-    /// Asks for its status.
+    /// Calls the `Status` RPC on this member.
     pub fn status(&self) -> anyhow::Result<pb::StatusResponse> {
         call::unary(self.addr(), STATUS, &pb::StatusRequest {})
     }

@@ -136,7 +136,7 @@ impl Options {
     }
 }
 
-/// The row of this name. A `*` at its end stands for any text.
+/// Returns the benchmarks whose names match `pattern`. A `*` at the end of the pattern matches any text.
 fn rows_called(pattern: &str) -> anyhow::Result<Vec<&'static Row>> {
     let fits = |row: &&Row| match pattern.strip_suffix('*') {
         Some(prefix) => row.name.starts_with(prefix),

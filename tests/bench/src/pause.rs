@@ -15,8 +15,8 @@ const QUIET: Duration = Duration::from_secs(1);
 /// The duration of the load, which is enough for several elections.
 const TIME: Duration = Duration::from_secs(10);
 
-/// The longest time without a successful put, while `kill` ends the leader. Puts that never succeed do not count against
-/// it: clients repeat them.
+/// Sends steady puts, calls `kill` to kill the leader, and returns the longest time without a successful put.
+/// A put that never succeeds does not itself lengthen the result, because clients would retry the put.
 pub fn longest(
     engine: &mut Engine,
     requests: Requests,

@@ -32,7 +32,7 @@ fn key() -> Vec<u8> {
     [b"k".as_slice(), DIGITS].concat()
 }
 
-/// The key of a number.
+/// Returns the benchmark key with this number, such as `k00000042`.
 pub fn key_of(number: u64) -> Vec<u8> {
     format!("k{number:08}").into_bytes()
 }

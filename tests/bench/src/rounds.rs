@@ -6,7 +6,7 @@ use crate::rows::{Aim, Row};
 /// The results of one round, as `(metric, etcd's value, etch's value)`.
 pub type Round = Vec<(Measure, f64, f64)>;
 
-/// A row runs at most this multiple of the requested rounds.
+/// A benchmark whose rounds disagree runs at most this multiple of the requested number of rounds.
 pub const MOST: usize = 3;
 
 /// How many rounds meet an aim, and how many miss it.
@@ -18,8 +18,9 @@ pub fn tally(rounds: &[Round], measure: Measure, aim: Aim) -> (usize, usize) {
     (met.len(), missed.len())
 }
 
-/// Whether the rounds disagree about an aim, and neither side leads by `lead`. Near an aim the median of a few rounds is
-/// decided by the machine's noise. The rule favours neither side: one good round among bad ones prolongs a row too.
+/// Returns whether the benchmark needs more rounds: some rounds meet one of its performance targets, others
+/// miss that target, and the two counts differ by less than `lead`. Close to a target, noise decides the
+/// median of a few rounds. The rule is symmetric: one good round among bad rounds also causes more rounds.
 pub fn disagree(row: &Row, rounds: &[Round], lead: usize) -> bool {
     row.aims.iter().any(|(measure, aim)| {
         let (met, missed) = tally(rounds, *measure, *aim);

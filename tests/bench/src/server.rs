@@ -408,7 +408,7 @@ impl Server {
         })
     }
 
-    /// The length of its `db` in bytes.
+    /// Returns the size of the database file `db`, in bytes.
     pub fn db_len(&self) -> anyhow::Result<u64> {
         let path = self.dir().join("data/member/snap/db");
         fs::metadata(&path).map(|db| db.len()).map_err(|e| anyhow!("{}: {e}", path.display()))

@@ -267,7 +267,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 pub struct KeepAliveResults {
     /// Keep-alives that were answered.
     pub answers: u64,
-    /// How long it took.
+    /// The duration of the keep-alive load.
     pub time: Duration,
     /// The latencies, in microseconds.
     pub latency: Histogram<u64>,

@@ -102,7 +102,8 @@ pub fn summary<'r>(rows: impl Iterator<Item = (&'r Row, &'r [Round])>) -> String
     out
 }
 
-/// The aim, whether the median meets it, and how many rounds do if they disagree.
+/// Formats a performance target and whether the median meets it. If the rounds disagree, also says how many
+/// rounds meet the target.
 fn verdict(rounds: &[Round], measure: Measure, aim: Aim) -> String {
     let text = match aim {
         Aim::AtMost(most) => format!("<= {}", number(Some(most))),

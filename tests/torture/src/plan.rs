@@ -68,7 +68,7 @@ pub enum Kind {
     ShortWrites,
     /// The process's clocks leap.
     Clock,
-    /// The process ends at a call to storage.
+    /// The process crashes at a random disk call.
     CrashPoint,
     /// The process crashes at a disk call, and loses some unsynced writes.
     LostWrites,
@@ -257,7 +257,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// Derives a run's random plan from `seed`, within the constraints in `wish`.
     pub fn draw(seed: u64, wish: PlanConstraints) -> Plan {
         let mut rng = Rng::from_state(seed);
         let members = wish.members;

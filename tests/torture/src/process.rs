@@ -308,7 +308,7 @@ impl Server {
     fn log_tail(&self) -> String {
         let log = fs::read_to_string(self.log_path(self.starts)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        // The line with all of the configuration is long.
+        // Truncate the log lines, because the line that lists the server's configuration is very long.
         let short = |line: &&str| line.chars().take(400).collect::<String>();
         let last = &lines[lines.len().saturating_sub(6)..];
         last.iter().map(short).collect::<Vec<_>>().join("\n")

@@ -12,7 +12,8 @@ use crate::partition;
 use crate::plan::{Plan, choose};
 use crate::process::Server;
 
-/// The flags of the nth replica. The last of several follows the others, and they follow the members that run etch.
+/// Returns the flags of read replica number `nth`. If there are several replicas, the last replica follows
+/// the other replicas. Every other replica follows the members that run etch.
 pub fn flags(plan: &Plan, network: &Network, nth: usize) -> Vec<String> {
     let is_leaf = nth > 0 && nth + 1 == network.replicas.len();
     let hosts = if is_leaf { &network.replicas[..nth] } else { &network.hosts[..] };
@@ -22,7 +23,7 @@ pub fn flags(plan: &Plan, network: &Network, nth: usize) -> Vec<String> {
     shared.chain([format!("--replica-of={}", urls.join(","))]).collect()
 }
 
-/// Makes the faults of the replicas.
+/// Injects faults into the read replicas.
 pub struct ReplicaFaults<'a> {
     /// All read replicas.
     pub replicas: &'a mut [Server],

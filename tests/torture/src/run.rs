@@ -70,7 +70,7 @@ pub struct Report {
     pub void: bool,
     /// The violations found.
     pub violations: Vec<String>,
-    /// How long it took.
+    /// The duration of the run.
     pub took: Duration,
     /// The run's directory, if it was kept.
     pub dir: Option<PathBuf>,

@@ -71,7 +71,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
             .env(SCRATCH, &scratch)
             // EOF on this pipe tells the sandboxed process that its parent has exited.
             .stdin(Stdio::piped())
-            // A Ctrl-C is for this process alone.
+            // Use a separate process group, so that Ctrl-C reaches only this process and not the child.
             .process_group(0)
             .spawn()?;
         guard(inside, &scratch).await

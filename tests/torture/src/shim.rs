@@ -56,7 +56,7 @@ pub enum Action {
     Delay(u64, u64),
     /// The call fails with this `errno`.
     Fail(u64),
-    /// A write comes up short.
+    /// A write stores fewer bytes than requested.
     Short,
     /// The process is killed. [`Loss`] decides what happens to unsynced writes.
     Crash(CrashPoint),
@@ -80,7 +80,7 @@ pub enum Loss {
     None = 0,
     /// All unsynced writes are lost.
     All = 1,
-    /// Each sector is lost or not on its own.
+    /// Each unsynced sector is lost or kept at random, independently of the other sectors.
     Sectors = 2,
     /// In each file, only a prefix of the unsynced writes survives.
     Suffix = 3,

@@ -14,7 +14,7 @@ use crate::ask;
 use crate::client::{Client, revision_of};
 use crate::plan::Profile;
 
-/// How many keys the clients fight over.
+/// The number of keys that all clients read and write concurrently.
 const KEYS: u64 = 10;
 /// The prefix of all keys in these workloads.
 pub const PREFIX: &str = "key-";
@@ -237,7 +237,8 @@ fn key(rng: &mut Rng) -> String {
     format!("{PREFIX}{}", rng.between(0, KEYS - 1))
 }
 
-/// A range with one of its options.
+/// Builds a read of all workload keys with one random option, such as a limit or a sort order. Half of the
+/// reads are at revision `at`, and the others at the newest revision.
 fn narrow(rng: &mut Rng, at: i64) -> pb::RangeRequest {
     let mut range = ask::list(PREFIX, if rng.percent(50) { at } else { 0 });
     match rng.between(0, 6) {
@@ -328,7 +329,8 @@ fn nested(rng: &mut Rng, value: &impl Fn() -> Bytes, depth: u64) -> pb::TxnReque
     ask::txn(vec![compare], then, otherwise)
 }
 
-/// Compacts every 200 ms, somewhere up to the newest revision and a little beyond.
+/// Requests a compaction every 200 ms until the load ends. The revision is random, and may be slightly higher
+/// than the newest revision that the clients have seen.
 pub async fn compact(mut client: Client) {
     let mut last = 2;
     while client.world.loading() {
@@ -343,7 +345,7 @@ pub async fn compact(mut client: Client) {
     }
 }
 
-/// Hashes and defragments now and then.
+/// Sends a `HashKV` or `Defragment` request after each pause of 200 to 500 ms, until the load ends.
 pub async fn maintain(mut client: Client) {
     while client.world.loading() {
         let pause = client.rng.between(200, 500);

@@ -95,7 +95,7 @@ impl World {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// A client's number, never given before.
+    /// Returns a new client number that is unique within the run.
     pub fn client_number(&self) -> u32 {
         self.next_client.fetch_add(1, Ordering::Relaxed)
     }
@@ -182,7 +182,7 @@ impl World {
         if has_restarted { 0 } else { member }
     }
 
-    /// When processes started, with their member's id.
+    /// Returns the member ID and the start time of every server process, ordered by start time.
     pub fn starts(&self) -> Vec<(u64, u64)> {
         let mut all = Vec::new();
         for host in &self.hosts {

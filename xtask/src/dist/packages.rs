@@ -203,8 +203,8 @@ impl DebMetadata {
     }
 }
 
-/// The files that Debian's policy requires in every package: `copyright` (12.5) and a changelog (12.7). And the
-/// deviations from it, for lintian.
+/// Returns the files that Debian's policy requires in every package: `copyright` (12.5) and a changelog
+/// (12.7). The third file tells lintian where the package deviates from the policy.
 fn policy_items(run: &Run<'_>, package: &str) -> anyhow::Result<[Item; 3]> {
     let time = OffsetDateTime::from_unix_timestamp(run.time.cast_signed())?;
     let mut copyright = format!("Copyright {} The etch authors\n\n", time.year()).into_bytes();

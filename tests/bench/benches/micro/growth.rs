@@ -8,7 +8,8 @@ use crate::watch::{opened, sent};
 
 const CALLS: u64 = 20_000;
 
-/// The table, up to `most` keys and watchers.
+/// Prints Markdown tables of how the cost of operations grows with the number of keys and of watchers, up to
+/// `most` of each.
 pub fn table(most: u64) {
     println!("| keys | put | get | page of 500 | count | fill, a key | anonymous memory |");
     println!("|---|---|---|---|---|---|---|");
@@ -24,7 +25,7 @@ pub fn table(most: u64) {
     }
 }
 
-/// Microseconds of processor time that a call takes.
+/// Runs `call` `calls` times, and returns the average CPU time per call in microseconds.
 fn each(calls: u64, mut call: impl FnMut(u64)) -> f64 {
     let began = used();
     (0..calls).for_each(&mut call);

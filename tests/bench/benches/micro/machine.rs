@@ -36,7 +36,7 @@ impl Dir {
     }
 }
 
-/// The key of a number.
+/// Returns the benchmark key with this number, such as `/registry/pods/0000000042`.
 pub fn key(number: u64) -> Vec<u8> {
     format!("/registry/pods/{number:010}").into_bytes()
 }

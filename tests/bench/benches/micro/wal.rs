@@ -33,7 +33,7 @@ pub fn all(c: &mut Criterion) {
                     wal.append(&batch).expect("the disk has room");
                     wal.sync().expect("the disk flushes");
                 });
-                // A benchmark's log is not to fill the disk.
+                // Release old WAL segments, so that the benchmark does not fill the disk.
                 wal.release_to(index);
                 wal.purge(0).expect("old segments can be removed");
             });

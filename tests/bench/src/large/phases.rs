@@ -102,7 +102,7 @@ impl Run<'_> {
         self.server.remove_learner()
     }
 
-    /// Adds to the figure of a measure.
+    /// Prints `value`, and adds it to the sample's total for the metric `measure`.
     fn record(&mut self, measure: Measure, value: f64) {
         eprintln!("large: {}: {}: {value:.1}", self.subject.name, measure.label());
         match self.sample.iter_mut().find(|(known, _)| *known == measure) {
@@ -121,7 +121,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// 1,000 gets a second of a few objects: alone, and beside 1,000 gets and 2 pages a second from all over the store.
+    /// Measures 1,000 gets per second of a few frequently read objects. The gets run first alone, and then
+    /// while other clients send 1,000 gets and 2 list requests per second for objects from the whole store.
     fn reads(&mut self) -> anyhow::Result<()> {
         let addr = self.server.addr();
         let all = self.objects;
@@ -154,7 +155,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Does some work during 500 puts of 4 KiB a second, while a lease is kept alive.
+    /// Runs the operation `work` during a load of 500 puts of 4 KiB per second, while a lease is kept alive.
+    /// Records the duration of `work` and the tail latency of the puts.
     fn beside_puts(
         &mut self,
         [duration, tail]: [Measure; 2],

@@ -16,7 +16,7 @@ use crate::streams::{Messages, WATCH, WatchSummary};
 pub const KEYS: u64 = 1000;
 /// The size of a value.
 pub const VALUE_BYTES: usize = 256;
-/// A watcher has missed from one to this many puts.
+/// The maximum number of puts that a resuming watcher has missed. Each watcher has missed at least one.
 pub const MISSED_MAX: u64 = 200;
 /// The watchers of a client, which has one connection.
 pub const WATCHERS: usize = 10;
@@ -45,7 +45,8 @@ impl Client {
 }
 
 impl Storm {
-    /// For a store at this revision, whose last [`MISSED_MAX`] revisions are single puts.
+    /// Creates the load for a store at `revision`. Each of the store's last [`MISSED_MAX`] revisions must be
+    /// a single put.
     pub fn new(clients: usize, revision: i64) -> Storm {
         Storm { revision, clients: (0..clients).map(|_| Client::default()).collect(), served: 0 }
     }
