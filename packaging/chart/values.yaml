@@ -35,7 +35,7 @@ selectByComponent: true
 # Labels of the selector. Default: the name and instance in that of the existing StatefulSet, or else the release's.
 selectorLabels: {}
 
-# The Job that founds the cluster, if the release has never had one.
+# The Job that creates the cluster, if the release has never had one.
 init:
   # With a tool that uses `helm template`, such as Argo CD, set this to false once the cluster exists.
   enabled: true
@@ -54,7 +54,7 @@ init:
 
 auth:
   rbac:
-    # Found the cluster with authentication on. Members need root's password to repair themselves.
+    # Create the cluster with authentication on. Members need root's password to repair themselves.
     create: true
     # With each upgrade, run a Job that fails unless authentication is on, with this password.
     check: true

@@ -284,7 +284,7 @@ static AUTO_JOIN: &[Flag] = &[
     own(
         "auto-join",
         Switch(|c| &mut c.auto_join.is_on),
-        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Found the cluster once with `etchctl cluster init`.",
+        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Create the cluster once with `etchctl cluster init`.",
     ),
     own(
         "auto-join-file",
@@ -294,7 +294,7 @@ static AUTO_JOIN: &[Flag] = &[
     own(
         "auto-join-init",
         Switch(|c| &mut c.auto_join.founds),
-        "Found a cluster whenever all listed members are empty: from the archive if that has data, and with authentication if there is a password file. Only for members without lasting disks, since it hides the loss of all data.",
+        "Create a cluster whenever all listed members are empty: from the archive if that has data, and with authentication if there is a password file. Only for members without lasting disks, since it hides the loss of all data.",
     ),
     own(
         "auto-join-password-file",

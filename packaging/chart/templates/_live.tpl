@@ -81,7 +81,7 @@ Sets .Live, once, so that all templates decide on the same facts:
 {{- if .Release.IsInstall }}true
 {{- else if or (not $live.isVisible) $live.record.closed $live.isForeign (dig "status" "readyReplicas" 0 $live.set) }}
 {{- else if eq (toString $live.record.job) "none" }}
-{{- /* Pods without volumes found the cluster themselves, so one that runs may have the last copy of the data. */}}
+{{- /* Pods without volumes create the cluster themselves, so one that runs may have the last copy of the data. */}}
 {{- $runs := false }}
 {{- if hasKey ($live.volumes.data | default dict) "emptyDir" }}
 {{- range until (int $live.set.spec.replicas) }}

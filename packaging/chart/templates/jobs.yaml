@@ -48,7 +48,7 @@ spec:
 {{- if and $live.mayFound $v.init.enabled $v.replicaCount (not (include "etch.foundsItself" .)) }}
 {{- $job = include "etch.jobName" (list . (print "init-" .Release.Revision)) }}
 ---
-# Founds the cluster. It is no hook: `helm install --wait` would wait for the pods, and they for the hook.
+# Creates the cluster. It is no hook: `helm install --wait` would wait for the pods, and they for the hook.
 # With `helm template` its name never changes, so it runs once. If it is refused as immutable, set init.enabled=false.
 apiVersion: batch/v1
 kind: Job

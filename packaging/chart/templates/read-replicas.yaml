@@ -42,7 +42,7 @@ spec:
       containers:
         - name: etcd
           {{- include "etch.container" . | nindent 10 }}
-          # A program without replicas fails on this flag. It would ignore a variable, and found a cluster.
+          # A program without replicas fails on this flag. It would ignore a variable, and create a cluster.
           command: [etcd, {{ printf "--replica-of=%s" (join "," $sources) | quote }}]
           env: {{- toYaml $variables | nindent 12 }}
           {{- $from := list }}

@@ -13,7 +13,7 @@ cargo xtask torture [OPTIONS]
   --members N    so many members, each a process of its own: 1, 3 or 5 (1)
   --mixed N      so many of them are real etcds; they get no faults of disks and clocks
   --etcd PATH    the program of those (ETCD_BIN)
-  --auto-join    the members found their cluster and repair it by themselves; `replace` wipes a disk
+  --auto-join    the members create their cluster and repair it by themselves; `replace` wipes a disk
   --archive      the members back up to a directory, which is restored and checked at the end
   --proxy        users are on, and all clients go through a gRPC proxy
   --replicas N   all clients are on N read replicas, which are killed, paused and cut off too

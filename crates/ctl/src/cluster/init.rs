@@ -160,7 +160,7 @@ fn check_record(path: &str) -> anyhow::Result<()> {
 }
 
 fn not_founded(why: String, is_temporary: bool) -> Attempt {
-    Attempt::new(Failure::new(exit::ERROR, "no cluster was founded").because(why), is_temporary)
+    Attempt::new(Failure::new(exit::ERROR, "no cluster was created").because(why), is_temporary)
 }
 
 /// Returns the member that is to create the cluster, or why no cluster may be created now.
@@ -202,8 +202,9 @@ fn print_existing(survey: &Survey, cluster: u64, source: Option<&str>) -> Result
 fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Failure> {
     let Entry { name, url } = &listed[0];
     let (cluster, survey) = wait.retry(|| {
-        let starts =
-            || Failure::new(exit::ERROR, format!("{name} has founded the cluster, and starts"));
+        let starts = || {
+            Failure::new(exit::ERROR, format!("{name} has created the cluster, and is starting"))
+        };
         let survey = peers.survey()?;
         let cluster =
             survey.answers.get(url).and_then(ProbeResult::table).map(|(cluster, _)| cluster);

@@ -25,7 +25,7 @@ const WAIT_TIMEOUT_NS: i64 = 600_000_000_000;
 pub fn command() -> Command {
     let timeout = wait::timeout_flag(WAIT_TIMEOUT_NS, "time after which the command stops waiting");
     let children = vec![
-        Command::new("init", "Founds the cluster of members that run with --auto-join", init::run)
+        Command::new("init", "Creates the cluster of the members that run with --auto-join", init::run)
             .long(INIT)
             .example(INIT_EXAMPLE)
             .args(Args::None)
@@ -34,8 +34,8 @@ pub fn command() -> Command {
                 Flag::text("from-archive", "", "start with the data of the members' archive, at the latest moment or at that of --from-archive=MOMENT").bare("latest"),
                 Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
                 Flag::switch("empty", "start without data, although the members' archive has some or cannot be read"),
-                Flag::switch("enable-auth", "start with authentication on; root's password is that of the founder's --auto-join-password-file"),
-                Flag::text("unless-exists", "", "found no cluster if this file exists: a record that there has been one"),
+                Flag::switch("enable-auth", "start with authentication on; root gets the password in the first member's --auto-join-password-file"),
+                Flag::text("unless-exists", "", "create no cluster if this file exists; the file records that there was a cluster before"),
                 timeout.clone(),
             ]),
         Command::new("status", "Shows the state of all members, and whether the cluster is healthy", status::run)
@@ -72,8 +72,8 @@ pub fn command() -> Command {
         ])
 }
 
-const INIT: &str = "Founds the cluster of members that run with --auto-join, and waits until all of them vote.
-It first waits until every listed member answers that it is empty. The first name of the list is the founder.
+const INIT: &str = "Creates the cluster of the members that run with --auto-join, and waits until all of them vote.
+It first waits until every listed member answers that it is empty. The first member in the list then creates the cluster.
 A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
 
 If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster with a
