@@ -224,8 +224,11 @@ impl IdentityCheck<'_> {
         }
     }
 
-    /// Returns `true` if the process at the unlisted `url` is a voter that does not list this
-    /// process, and is not itself listed under another spelling of its URL.
+    /// Returns `true` if the process at `url` is a voter, and neither that voter nor this process has
+    /// the other in its `--auto-join` list. The caller passes a `url` that is not in this process's
+    /// list. The voter still counts as listed if it also answers at a URL that is in the list.
+    ///
+    /// If `url` runs etcd, returns `true` unless a URL in this process's list also runs etcd.
     fn is_unrelated_voter(&self, url: &str) -> bool {
         let mut listed = self.listed_others().map(|(_, answer)| answer);
         let Some(status) = self.survey.status(url) else {

@@ -60,7 +60,7 @@ struct Head {
 }
 
 impl Reader {
-    /// A reader of messages of at most `max` bytes.
+    /// Creates a reader that accepts WebSocket messages of at most `max` bytes.
     pub fn new(max: usize) -> Reader {
         Reader { buffer: BytesMut::new(), parts: None, max }
     }

@@ -83,7 +83,8 @@ pub const READ_INDEX_RETRY_MS: u64 = 500;
 pub const READ_OVERLAP_MIN_MS: u64 = 5;
 /// The maximum number of read-index rounds in flight, not counting retries.
 pub const READ_ROUNDS_MAX: u64 = 32;
-/// Read-index requests of other members that may wait for a round. The oldest are dropped; their senders retry.
+/// The maximum number of read-index requests from other members and read replicas that wait for a
+/// round. Above this limit, the oldest requests are dropped, and their senders retry.
 pub const PEER_READS_MAX: usize = 4096;
 
 // Replicas.

@@ -248,7 +248,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_server_does_not_count_the_whole_range_for_each_page() {
-        // Without narrowing, each key would be counted 500 times.
+        // The server counts all keys of the requested range for each page. If the client did not narrow
+        // the range to a prefix, these 1,000 pages of 200 keys would count each key 500 times on average.
         let numbered = (0..200_000).map(|n| format!("shop/orders/{n:08}").into_bytes());
         assert!(read(numbered, 0).await < 60);
         let scattered = (0..200_000u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes().into());

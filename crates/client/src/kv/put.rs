@@ -50,7 +50,7 @@ impl<T> Put<T> {
         self
     }
 
-    /// Returns the previous key and value.
+    /// Asks the server to include the previous key and value in the response.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self

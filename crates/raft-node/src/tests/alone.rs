@@ -94,7 +94,8 @@ fn a_voter_or_a_learner_continues_alone_with_its_whole_log() {
             small().recover_alone(&shared(&disk), last, 0).expect("it is whole"),
             1_000_000_003
         );
-        // A member that joins must get the database: no entry raises the revision.
+        // `recover_alone` raises the revision directly in the database, not through a log entry. A new
+        // member must therefore receive a snapshot, so the snapshot index must equal the last log index.
         let view = World::start(disk.crash(Crash::LoseAll), &small()).node.view();
         assert_eq!((view.last_entry(), view.snapshot_index()), ((4, 6), 6));
         assert_recovered(disk);

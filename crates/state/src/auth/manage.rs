@@ -154,7 +154,7 @@ impl Editor<'_> {
         self.set_user(row)
     }
 
-    /// A new role, without permissions.
+    /// Creates a role without permissions.
     pub fn add_role(&mut self, request: &pb::AuthRoleAddRequest) -> Changed {
         if request.name.is_empty() {
             return Err(Error::RoleEmpty);

@@ -18,7 +18,8 @@ use crate::world::World;
 /// The wrong bases of a world.
 #[derive(Default)]
 pub struct Wrong {
-    /// The member ID and timestamp of each wrong base snapshot.
+    /// The member ID and timestamp of each base snapshot into which the simulator has injected wrong
+    /// content. These snapshots have valid checksums.
     bases: BTreeSet<(u64, u64)>,
     /// The numbers of the timelines that had no verified base snapshot when a wrong one was injected. A trial restore
     /// may have had no correct snapshot to compare the wrong one with.
