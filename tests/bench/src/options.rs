@@ -165,7 +165,7 @@ mod tests {
             )
         };
         assert!(parse("put").is_ok());
-        assert!(parse("cluster-*").is_err_and(|why| why.starts_with("--benchmark")));
+        assert!(parse("cluster-*").is_err_and(|why| why.to_string().starts_with("--benchmark")));
     }
 
     #[test]
