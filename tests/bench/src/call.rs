@@ -19,8 +19,18 @@ pub fn unary<Response: Message + Default>(
     path: &'static str,
     request: &impl Message,
 ) -> anyhow::Result<Response> {
+    unary_within(to, path, request, LIMIT)
+}
+
+/// Like [`unary`], with the timeout `limit`.
+pub fn unary_within<Response: Message + Default>(
+    to: SocketAddr,
+    path: &'static str,
+    request: &impl Message,
+    limit: Duration,
+) -> anyhow::Result<Response> {
     let mut call = Call::new(path, request);
-    Engine::connect(to, 1)?.run(&mut call, LIMIT)?;
+    Engine::connect(to, 1)?.run(&mut call, limit)?;
     let message = call.kept.get(5..).ok_or_else(|| anyhow!("{path} was refused"))?;
     Response::decode(message).map_err(|e| anyhow!("{path}: {e}"))
 }
@@ -32,8 +42,19 @@ pub fn drain(
     request: &impl Message,
     taken: &AtomicU64,
 ) -> anyhow::Result<()> {
+    drain_within(to, path, request, taken, LIMIT)
+}
+
+/// Like [`drain`], with the timeout `limit`.
+pub fn drain_within(
+    to: SocketAddr,
+    path: &'static str,
+    request: &impl Message,
+    taken: &AtomicU64,
+    limit: Duration,
+) -> anyhow::Result<()> {
     let mut call = Call { taken: Some(taken), ..Call::new(path, request) };
-    Engine::connect(to, 1)?.run(&mut call, LIMIT)?;
+    Engine::connect(to, 1)?.run(&mut call, limit)?;
     if call.is_refused { Err(anyhow!("{path} was refused")) } else { Ok(()) }
 }
 

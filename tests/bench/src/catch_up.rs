@@ -102,16 +102,20 @@ pub fn wait_until_level(
     /// The poll interval. Each poll opens two connections, so frequent polls would add load that
     /// the baseline lacks.
     const EVERY: Duration = Duration::from_millis(100);
-    let applied = |of| {
-        let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
+    /// A new etcd member accepts a call but does not answer until it has data. A late answer would
+    /// be compared with an old index of the leader.
+    const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+    let applied = |of, limit| {
+        let request = pb::StatusRequest {};
+        let status = call::unary_within::<pb::StatusResponse>(of, server::STATUS, &request, limit);
         status.map(|status| status.raft_applied_index)
     };
     let until = Instant::now() + timeout;
     while Instant::now() < until {
-        let target = applied(leader)?;
+        let target = applied(leader, call::LIMIT)?;
         thread::sleep(Duration::from_millis(5));
         // Errors are expected, because the new member does not respond until it has data.
-        if applied(member).is_ok_and(|applied| applied >= target) {
+        if applied(member, MEMBER_TIMEOUT).is_ok_and(|applied| applied >= target) {
             return Ok(true);
         }
         thread::sleep(EVERY);

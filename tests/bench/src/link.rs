@@ -52,6 +52,8 @@ struct Stream {
 struct Blocked {
     id: u32,
     framed: Vec<u8>,
+    /// The bytes of `framed` that have been sent.
+    sent: usize,
     end: bool,
 }
 
@@ -155,7 +157,7 @@ impl Link {
         framed.push(0);
         framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
         framed.extend_from_slice(message);
-        self.blocked.push_back(Blocked { id, framed, end });
+        self.blocked.push_back(Blocked { id, framed, sent: 0, end });
         self.unblock();
     }
 
@@ -298,12 +300,14 @@ impl Link {
         while let Some(mut first) = self.blocked.pop_front() {
             let Some(stream) = self.stream(first.id) else { continue };
             let room = stream.send_window.min(self.send_window).clamp(0, FRAME_MAX as i64) as usize;
-            let len = first.framed.len().min(room);
-            let last = len == first.framed.len();
+            let rest = &first.framed[first.sent..];
+            let len = rest.len().min(room);
+            let last = len == rest.len();
             if len > 0 {
                 self.charge(first.id, len);
                 self.frame(len, DATA, if first.end && last { END_STREAM } else { 0 }, first.id);
-                self.output.extend(first.framed.drain(..len));
+                self.output.extend_from_slice(&rest[..len]);
+                first.sent += len;
             }
             if !last {
                 self.blocked.push_front(first);

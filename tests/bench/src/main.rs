@@ -100,8 +100,8 @@ fn run(options: &Options) -> anyhow::Result<()> {
         print!("{}", page.tables());
         std::fs::write(&path, page.chart()).map_err(|e| anyhow!("{}: {e}", path.display()))?;
     }
-    for store in &options.large {
-        print!("{}", large::run(*store, &subjects, options)?);
+    if !options.large.is_empty() {
+        large::run(&subjects, options)?;
     }
     if let Some(watchers) = options.replicas {
         replicas::run(watchers, &subjects, options)?;

@@ -1,7 +1,8 @@
 //! One process of a server under test.
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -22,6 +23,8 @@ const STOP: Duration = Duration::from_secs(60);
 
 /// A member, which may be running.
 pub struct Member {
+    /// The number in the member's name.
+    pub number: usize,
     name: String,
     /// The directory of its data and its log.
     pub dir: PathBuf,
@@ -40,7 +43,7 @@ impl Member {
         fs::create_dir_all(&dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         let relay = (!rtt.is_zero()).then(|| Relay::start(ports[1], rtt / 2));
         let relay = relay.transpose().map_err(|e| anyhow!("a relay: {e}"))?;
-        Ok(Member { name: format!("m{at}"), dir, ports, relay, running: None })
+        Ok(Member { number: at, name: format!("m{at}"), dir, ports, relay, running: None })
     }
 
     /// Returns the member's client address.
@@ -57,6 +60,19 @@ impl Member {
     pub fn leads(&self) -> anyhow::Result<bool> {
         let status = self.status()?;
         Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
+    }
+
+    /// Whether the peer port answers within `timeout`. It answers once the member has loaded its
+    /// data, even without a quorum.
+    pub fn answers_peers(&self, timeout: Duration) -> bool {
+        let ask = || {
+            let mut socket = TcpStream::connect(("127.0.0.1", self.ports[1]))?;
+            socket.set_read_timeout(Some(timeout))?;
+            socket.write_all(b"GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")?;
+            let mut status = [0; 12];
+            socket.read_exact(&mut status).map(|()| status.ends_with(b"200"))
+        };
+        ask().unwrap_or(false)
     }
 
     /// Returns the advertised peer URL, which is the relay's if there is a relay.

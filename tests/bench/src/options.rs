@@ -19,9 +19,12 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
   --page DIR      the rows of docs/reference/benchmarks.md, without further rounds: also prints that page's
                   tables, and writes its chart to DIR/benchmarks.svg
-  --large STORE   instead of rows: a large store, such as 32 (GiB in one member) or 3x8 (three
-                  members); may be given again. It needs the disk space of all members, in a
-                  cluster that of one more, and 5 GiB
+  --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
+                  members); may be given again. Prints the table of docs/reference/large-databases.md.
+                  Each member needs its size and 4 GiB more on the disk
+  --limit T       with --large: the seconds after which a start, a replacement of a member or a
+                  compaction is ended (120). A snapshot is read for a quarter of that time
+  --without-etcd  with --large: measures only etch
   --replicas N    instead of rows: read replicas, with N watchers that resume and N/10 lists at once;
                   the voters' cost of 1, 3 and 10 replicas; a replica's cost of a watcher. Needs `ss`
   --rounds N      how often each row is run on both (3). If its rounds disagree about an aim, it
@@ -43,6 +46,10 @@ pub struct Options {
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,
+    /// The time limit of a phase of a large store.
+    pub limit: Duration,
+    /// Whether the large stores are measured only with etch.
+    pub is_without_etcd: bool,
     /// The number of watchers, if read replicas are measured.
     pub replicas: Option<usize>,
     /// The number of rounds per benchmark.
@@ -64,6 +71,8 @@ impl Options {
             rows: Vec::new(),
             page: None,
             large: Vec::new(),
+            limit: Duration::from_secs(120),
+            is_without_etcd: false,
             replicas: None,
             rounds: 3,
             scale: Scale {
@@ -86,6 +95,10 @@ impl Options {
                 options.quick();
                 continue;
             }
+            if arg == "--without-etcd" {
+                options.is_without_etcd = true;
+                continue;
+            }
             let value = args.next().ok_or_else(|| {
                 anyhow!("{arg}: its value is missing, or there is no such option")
             })?;
@@ -100,6 +113,7 @@ impl Options {
                     options.page = Some(value.into());
                 }
                 "--large" => options.large.push(value.parse()?),
+                "--limit" => options.limit = Duration::from_secs(number()?.max(1)),
                 "--replicas" => options.replicas = Some(number()?.max(1) as usize),
                 "--dir" => options.dir = value.into(),
                 "--etcd" => options.etcd = value.into(),

@@ -130,7 +130,10 @@ fn with_unit(measure: Measure, value: f64) -> String {
 }
 
 /// Rounds to two significant digits, because repeated runs agree no further.
-fn digits(value: f64) -> String {
+pub fn digits(value: f64) -> String {
+    if value == 0.0 {
+        return "0".to_owned();
+    }
     let unit = 10_f64.powf(value.log10().floor() - 1.0);
     match (value / unit).round() * unit {
         value if value < 1.0 => format!("{value:.2}"),

@@ -37,12 +37,8 @@ impl Figures {
 
 /// Formats one benchmark's results as Markdown.
 pub fn lines(row: &Row, rounds: &[Round]) -> String {
-    let about = format!("{}. Repeat: `cargo xtask bench --row {}`", row.about, row.name);
-    section(row.name, &about, row.aims, rounds)
-}
-
-/// A heading, and a line for each measure.
-pub fn section(name: &str, about: &str, aims: &[(Measure, Aim)], rounds: &[Round]) -> String {
+    let Row { name, aims, .. } = row;
+    let about = format!("{}. Repeat: `cargo xtask bench --row {name}`", row.about);
     let Some(first) = rounds.first() else { return String::new() };
     let mut out = format!(
         "\n### {name}\n\n{about}\n\n\

@@ -1,35 +1,30 @@
-//! Large stores, also beyond the machine's memory. etch fills the store once; then etch and etcd
-//! start on those files in turn, and take the same loads.
+//! Large stores, also beyond the machine's memory. Values have about 12 kB, and half of the versions
+//! are history. etcd and etch start in turn on files that etch has filled, and take the same loads.
 
 mod objects;
 mod phases;
+mod report;
 
+use std::fs;
+use std::path::Path;
 use std::str::FromStr;
-use std::thread;
+use std::time::Instant;
 
-use anyhow::anyhow;
-use etch_api::pb::etcdserverpb as pb;
+use anyhow::{anyhow, ensure};
 
-use self::phases::{AIMS, Run};
-use crate::call;
+use self::phases::Run;
+use self::report::{Column, Figures};
 use crate::closed::{self, Lane, Until};
 use crate::engine::Engine;
-use crate::loads::{COMPACT, TXN};
-use crate::measure::Sample;
+use crate::loads::TXN;
 use crate::options::Options;
-use crate::rounds::Round;
 use crate::server::{Server, Subject};
-use crate::table;
 
-/// The stages of the fill. They have equal size, and each also updates older objects.
-const STAGES: u64 = 16;
-/// The fill stages after which a background compaction starts, so that the file has reused free
-/// pages.
-const COMPACTED_STAGES: [u64; 3] = [2, 4, 8];
-/// The objects that a stage creates for each one that it updates.
-const UPDATE_SHARE: u64 = 10;
-/// The approximate size of an object in the database file, in bytes.
-const OBJECT_BYTES: u64 = 5200;
+/// The approximate size of one version of an object in the database file, in bytes.
+const VERSION_BYTES: u64 = 13_000;
+/// The space that a member needs for its log and for the puts of the phases, in GiB.
+const SPARE_GIB: u64 = 4;
+const GIB: f64 = (1 << 30) as f64;
 
 /// The member count and size of a large store.
 #[derive(Clone, Copy)]
@@ -44,91 +39,122 @@ impl FromStr for Store {
     fn from_str(text: &str) -> anyhow::Result<Self> {
         let (members, gib) = text.split_once('x').unwrap_or(("1", text));
         match (members.parse(), gib.parse()) {
-            (Ok(members @ 1..=7), Ok(gib @ 1..=256)) => Ok(Self { members, gib }),
-            _ => Err(anyhow!("--large: `{text}` is neither GIB nor MEMBERSxGIB")),
+            (Ok(members @ (1 | 3..=7)), Ok(gib @ 1..=256)) => Ok(Self { members, gib }),
+            _ => {
+                Err(anyhow!("--large: `{text}` is neither GIB nor MEMBERSxGIB with 3 to 7 members"))
+            }
         }
     }
 }
 
-/// Fills a store, measures both servers on it, and deletes it. Returns the table.
-pub fn run(store: Store, [etcd, etch]: &[Subject; 2], options: &Options) -> anyhow::Result<String> {
-    let bytes = store.gib * options.scale.gib;
-    let mut server = Server::start(etch, &options.dir)?;
-    server.add_flag(format!("--quota-backend-bytes={}", 2 * bytes + (1 << 30)));
-    server.begin(store.members)?;
-    let objects = fill(&server, bytes)?;
-    let gib = server.status()?.db_size as f64 / f64::from(1 << 30);
-    let mut measure = |subject: &Subject| {
-        let time = options.scale.time;
-        let mut run = Run { server: &mut server, subject, objects, time, sample: Sample::new() };
-        (run.all(), run.sample)
-    };
-    let (ended, ours) = measure(etch);
-    ended.map_err(|why| anyhow!("a large store on etch: {why}"))?;
-    let (ended, theirs) = measure(etcd);
-    let note = ended.err().map(|why| format!(" etcd has not finished: {why}."));
-    let of_etcd =
-        |measure| theirs.iter().find(|(m, _)| *m == measure).map_or(f64::NAN, |(_, v)| *v);
-    let round: Round = ours.into_iter().map(|(m, value)| (m, of_etcd(m), value)).collect();
-    let name = format!("{}x{}", store.members, store.gib);
-    let about = format!(
-        "{objects} objects, {gib:.1} GiB.{} Repeat: `cargo xtask bench --large {name}`",
-        note.unwrap_or_default()
+impl Store {
+    fn name(self) -> String {
+        match self.members {
+            1 => format!("1 member, {} GiB", self.gib),
+            members => format!("{members} members, {} GiB each", self.gib),
+        }
+    }
+
+    /// The disk space for all members, if a "GiB" has `gib` bytes.
+    fn disk_bytes(self, gib: u64) -> u64 {
+        self.members as u64 * (self.gib + SPARE_GIB) * gib
+    }
+}
+
+/// Measures both servers on each large store, and prints one table. If a store fails, the table has
+/// the figures up to the failure.
+pub fn run(subjects: &[Subject; 2], options: &Options) -> anyhow::Result<()> {
+    for store in &options.large {
+        check_free_space(*store, &options.dir, options.scale.gib)?;
+    }
+    let mut columns = Vec::new();
+    let result = options.large.iter().try_for_each(|store| {
+        let mut column = Column { store: store.name(), ..Column::default() };
+        let result = measure(*store, subjects, options, &mut column);
+        columns.push(column);
+        result.map_err(|why| anyhow!("{}: {why}", store.name()))
+    });
+    print!("{}", report::table(&columns));
+    result
+}
+
+fn check_free_space(store: Store, dir: &Path, gib: u64) -> anyhow::Result<()> {
+    let disk = fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::statvfs(dir)?));
+    let disk = disk.map_err(|e| anyhow!("{}: {e}", dir.display()))?;
+    let free = disk.f_bavail * disk.f_frsize;
+    let needed = store.disk_bytes(gib);
+    ensure!(
+        free >= needed,
+        "--large: {}: the store needs {:.1} GiB in {}, but only {:.1} GiB are free",
+        store.name(),
+        needed as f64 / GIB,
+        dir.display(),
+        free as f64 / GIB
     );
-    Ok(table::section(&format!("large {name}"), &about, AIMS, &[round]))
+    Ok(())
 }
 
-/// Writes until the database has this size, and returns the number of objects.
-fn fill(server: &Server, bytes: u64) -> anyhow::Result<u64> {
-    let addr = server.addr();
-    let mut objects = 0;
-    thread::scope(|scope| {
-        let mut compactions = Vec::new();
-        for stage in 1..=STAGES {
-            let before = objects;
-            let target = bytes / STAGES * stage;
-            while let Some(missing) = target.checked_sub(server.status()?.db_size as u64) {
-                let txns = (missing / OBJECT_BYTES / objects::PER_TXN).max(16);
-                let mut next = objects..;
-                write(server, txns, move || next.next().unwrap_or_default())?;
-                objects += txns * objects::PER_TXN;
-            }
-            update(server, objects, (objects - before) / UPDATE_SHARE)?;
-            eprintln!("large: {objects} objects, {} MiB", server.status()?.db_size >> 20);
-            if COMPACTED_STAGES.contains(&stage) {
-                let request = compaction(server)?;
-                let compact =
-                    move || call::unary::<pb::CompactionResponse>(addr, COMPACT, &request);
-                compactions.push(scope.spawn(compact));
-            }
+/// Measures etcd and then etch. A compaction destroys the history, so each server gets its own fill.
+fn measure(
+    store: Store,
+    [etcd, etch]: &[Subject; 2],
+    options: &Options,
+    column: &mut Column,
+) -> anyhow::Result<()> {
+    let bytes = store.gib * options.scale.gib;
+    let batches = (bytes / VERSION_BYTES / objects::PER_TXN / 2).max(1);
+    let objects = batches * objects::PER_TXN;
+    let run_phases = |server: &mut Server, subject: &Subject, figures: &mut Figures| {
+        let time = options.scale.time;
+        Run { server, subject, objects, time, limit: options.limit, figures }.all()
+    };
+    let fill = || fill(store, etch, options, batches);
+    let mut server = fill()?;
+    column.notes.push(format!(
+        "{objects} keys with two versions each, in a file of {:.1} GiB",
+        server.db_len()? as f64 / GIB
+    ));
+    if !options.is_without_etcd {
+        if let Err(why) = run_phases(&mut server, etcd, &mut column.etcd) {
+            column.notes.push(format!("etcd has not finished: {why}"));
         }
-        for compaction in compactions {
-            compaction.join().map_err(|_| anyhow!("a compaction has panicked"))??;
+        // A single etcd that has never served has left the history as it was.
+        if store.members > 1 || column.etcd.has_started() {
+            drop(server);
+            server = fill()?;
         }
-        Ok(objects)
-    })
+    }
+    run_phases(&mut server, etch, &mut column.etch)
 }
 
-/// Updates about `count` objects, from all over the file.
-fn update(server: &Server, objects: u64, count: u64) -> anyhow::Result<()> {
-    // With a prime as the step, no transaction has a key twice.
-    let mut at = revision(server)? as u64;
-    write(server, (count / objects::PER_TXN).max(1), move || {
-        at += 1_000_003;
-        at % objects
-    })
+/// Starts etch on empty directories, and writes `batches` pairs of transactions. Every fill of a
+/// store writes the same versions.
+fn fill(store: Store, etch: &Subject, options: &Options, batches: u64) -> anyhow::Result<Server> {
+    let began = Instant::now();
+    let quota =
+        format!("--quota-backend-bytes={}", 2 * store.disk_bytes(options.scale.gib) + (1 << 30));
+    let mut server = Server::start(etch, &options.dir)?;
+    // The fill is not measured, and the files are synced before the measured start.
+    server.set_flags(vec![quota.clone(), "--unsafe-no-fsync".to_owned()]);
+    server.begin(store.members)?;
+    server.set_flags(vec![quota]);
+    let lane = Lane { path: TXN, connections: 2, streams: 4, requests: objects::history() };
+    closed::run(&mut Engine::connect(server.addr(), 2)?, vec![lane], Until::Calls(2 * batches))?;
+    server.wait_for_followers()?;
+    eprintln!("large: {}: filled in {:.0?}", store.name(), began.elapsed());
+    Ok(server)
 }
 
-fn write(server: &Server, txns: u64, next: impl FnMut() -> u64 + 'static) -> anyhow::Result<()> {
-    let lane = Lane { path: TXN, connections: 4, streams: 4, requests: objects::txns(next) };
-    closed::run(&mut Engine::connect(server.addr(), 4)?, vec![lane], Until::Calls(txns)).map(drop)
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn revision(server: &Server) -> anyhow::Result<i64> {
-    Ok(server.status()?.header.unwrap_or_default().revision)
-}
-
-/// Builds a physical compaction request for the current revision.
-fn compaction(server: &Server) -> anyhow::Result<pb::CompactionRequest> {
-    Ok(pb::CompactionRequest { revision: revision(server)?, physical: true })
+    #[test]
+    fn a_store_that_does_not_fit_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let store: Store = "3x10".parse().unwrap();
+        check_free_space(store, dir.path(), 1).unwrap();
+        let why = check_free_space(store, dir.path(), 1 << 50).unwrap_err().to_string();
+        assert!(why.contains("3 members, 10 GiB each: the store needs 44040192.0 GiB"), "{why}");
+    }
 }

@@ -5,60 +5,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use etch_api::pb::etcdserverpb as pb;
-use rustix::process::Signal;
 
 use super::objects;
+use super::report::{self, Figure, Figures, Line};
 use crate::closed::{self, Lane, Outcome, Pace, Requests, Until};
 use crate::engine::Engine;
 use crate::loads::{COMPACT, GRANT, PUT, RANGE, SNAPSHOT};
-use crate::measure::Measure::{self, Other};
-use crate::measure::Sample;
-use crate::rows::Aim::{self, AtMost, Own};
 use crate::server::{Server, Subject};
 use crate::{call, catch_up};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// The objects that are read all the time.
 const HOT_OBJECTS: u64 = 1000;
-/// One in this many objects is updated before the compaction.
-const COMPACTED_SHARE: u64 = 50;
+/// A snapshot is read for at most the limit of a phase divided by this number. Its speed is steady,
+/// so a part of the snapshot is enough.
+const SNAPSHOT_LIMIT_DIVISOR: u32 = 4;
 /// The time to live of the lease that must not be lost, and the interval of its renewals.
 const LEASE: (i64, Duration) = (5, Duration::from_secs(1));
-
-const START: Measure = Other("start with a cold cache, s");
-const START_KILLED: Measure = Other("the same after kill -9, s");
-const START_MEMORY: Measure = Other("a member's peak anonymous at the start, MB");
-const MEMORY: Measure = Other("the same afterwards, MB");
-const HOT: Measure = Other("cached gets: p99 at rest, us");
-const HOT_BESIDE: Measure = Other("cached gets: p99 beside cold reads, us");
-const HOT_FACTOR: Measure = Other("the same, x rest");
-const COLD: Measure = Other("cold gets: p99, ms");
-const COLD_PAGES: Measure = Other("cold pages of 500: p50, ms");
-const ELECTIONS: Measure = Other("elections");
-const LOST_LEASES: Measure = Other("lost leases");
-const REFUSED: Measure = Other("refused puts");
-/// Each pair has the duration of a background operation, and the p99.9 of puts during it.
-const SNAPSHOTTING: [Measure; 2] = [Other("snapshot, s"), Other("puts: p99.9 in the snapshot, ms")];
-const COMPACTING: [Measure; 2] =
-    [Other("compaction, s"), Other("puts: p99.9 in the compaction, ms")];
-const CATCHING_UP: [Measure; 2] = [Other("catch-up, s"), Other("puts: p99.9 in the catch-up, ms")];
-
-/// The performance targets for large stores.
-pub const AIMS: &[(Measure, Aim)] = &[
-    (START, AtMost(1.0 / 3.0)),
-    (START_KILLED, AtMost(1.0 / 3.0)),
-    (START_MEMORY, AtMost(0.25)),
-    (MEMORY, AtMost(0.25)),
-    (HOT_FACTOR, Own(2.0)),
-    (SNAPSHOTTING[1], Own(50.0)),
-    (COMPACTING[1], Own(50.0)),
-    (CATCHING_UP[1], Own(50.0)),
-    (ELECTIONS, Own(0.0)),
-    (LOST_LEASES, Own(0.0)),
-    (REFUSED, Own(0.0)),
-];
 
 /// The state of one measurement of etch or etcd on a filled store.
 pub struct Run<'a> {
@@ -68,56 +33,111 @@ pub struct Run<'a> {
     pub subject: &'a Subject,
     /// The number of objects.
     pub objects: u64,
-    /// The base duration of the read loads.
+    /// The duration of each read load.
     pub time: Duration,
+    /// The longest time for a start, a replacement or a compaction.
+    pub limit: Duration,
     /// The figures so far.
-    pub sample: Sample,
+    pub figures: &'a mut Figures,
 }
 
 impl Run<'_> {
-    /// Runs the phases, until one fails.
+    /// Runs the phases, until one fails. The compaction is last, because it removes the history.
     pub fn all(&mut self) -> anyhow::Result<()> {
-        self.start(START, Signal::TERM)?;
-        self.record_memory(START_MEMORY);
+        self.start()?;
         self.reads()?;
-        let addr = self.server.addr();
-        self.beside_puts(SNAPSHOTTING, || {
-            call::drain(addr, SNAPSHOT, &pb::SnapshotRequest {}, &AtomicU64::new(0))
-        })?;
-        super::update(self.server, self.objects, self.objects / COMPACTED_SHARE)?;
-        let request = super::compaction(self.server)?;
-        self.beside_puts(COMPACTING, || {
-            call::unary::<pb::CompactionResponse>(addr, COMPACT, &request).map(drop)
-        })?;
-        if self.server.addrs().len() == 1 {
-            self.record_memory(MEMORY);
-            return self.start(START_KILLED, Signal::KILL);
+        self.snapshot()?;
+        if self.server.members().len() > 1 {
+            self.replace_member()?;
         }
+        self.compact()?;
+        self.record_memory(report::MEMORY);
+        Ok(())
+    }
+
+    fn record(&mut self, line: Line, figure: Figure) {
+        eprintln!("large: {}: {}: {}", self.subject.name, line.label, figure.text(line));
+        self.figures.set(line, figure);
+    }
+
+    /// Records the duration of a phase. `None` means that the phase has reached its limit.
+    fn record_time(&mut self, line: Line, took: Option<Duration>) {
+        let over = Figure::Over(self.limit.as_secs_f64());
+        self.record(line, took.map_or(over, |took| Figure::Exact(took.as_secs_f64())));
+    }
+
+    fn record_latency(&mut self, line: Line, outcome: &Outcome, percentile: f64) {
+        self.record(line, Figure::Exact(outcome.percentile(percentile) / 1e3));
+    }
+
+    fn record_memory(&mut self, line: Line) {
+        self.record(line, Figure::Exact(self.server.peak_of_asked().anonymous as f64 / 1e6));
+    }
+
+    /// Adds `count` to the total of `line`.
+    fn count(&mut self, line: Line, count: u64) {
+        let before = match self.figures.get(line) {
+            Some(Figure::Exact(before)) => before,
+            _ => 0.0,
+        };
+        self.figures.set(line, Figure::Exact(before + count as f64));
+    }
+
+    fn start(&mut self) -> anyhow::Result<()> {
+        let took = self.server.restart_cold(self.subject, self.limit)?;
+        self.record_time(report::START, took);
+        if took.is_none() {
+            bail!("a member did not start within {:?} (--limit)", self.limit);
+        }
+        self.record_memory(report::START_MEMORY);
+        self.server.find_leader()?;
+        // Discard the leader's peak of its own start.
+        self.server.peak_of_asked();
+        Ok(())
+    }
+
+    /// Reads a snapshot, and discards its bytes.
+    fn snapshot(&mut self) -> anyhow::Result<()> {
+        let addr = self.server.addr();
+        let limit = self.limit / SNAPSHOT_LIMIT_DIVISOR;
+        let bytes = AtomicU64::new(0);
+        let took = self.beside_puts(report::SNAPSHOT_PUTS, limit, || {
+            call::drain_within(addr, SNAPSHOT, &pb::SnapshotRequest {}, &bytes, limit)
+        })?;
+        let speed = bytes.into_inner() as f64 / 1e6 / took.unwrap_or(limit).as_secs_f64();
+        self.record(report::SNAPSHOT_SPEED, Figure::Exact(speed));
+        Ok(())
+    }
+
+    /// Removes a follower with its data, and measures how an empty member takes its place.
+    fn replace_member(&mut self) -> anyhow::Result<()> {
+        self.server.remove_follower()?;
+        let leader = self.server.addr();
+        let limit = self.limit;
         let learner = self.server.add_learner()?;
-        self.beside_puts(CATCHING_UP, || {
-            let is_level = catch_up::wait_until_level(learner, addr, call::LIMIT)?;
+        let took = self.beside_puts(report::REPLACEMENT_PUTS, limit, || {
+            let is_level = catch_up::wait_until_level(learner, leader, limit)?;
             is_level.then_some(()).ok_or_else(|| anyhow!("the new member has not caught up"))
         })?;
-        self.record_memory(MEMORY);
-        self.server.remove_learner()
-    }
-
-    /// Prints `value`, and adds it to the sample's total for the metric `measure`.
-    fn record(&mut self, measure: Measure, value: f64) {
-        eprintln!("large: {}: {}: {value:.1}", self.subject.name, measure.label());
-        match self.sample.iter_mut().find(|(known, _)| *known == measure) {
-            Some((_, sum)) => *sum += value,
-            None => self.sample.push((measure, value)),
+        self.record_time(report::REPLACEMENT, took);
+        if took.is_some() {
+            return self.server.promote_learner();
         }
+        // An unfinished transfer would disturb the compaction, which therefore has one member less.
+        self.server.kill_learner();
+        Ok(())
     }
 
-    fn record_memory(&mut self, measure: Measure) {
-        self.record(measure, self.server.peak_of_asked().anonymous as f64 / 1e6);
-    }
-
-    fn start(&mut self, measure: Measure, signal: Signal) -> anyhow::Result<()> {
-        let took = self.server.restart_cold(self.subject, signal)?;
-        self.record(measure, took.as_secs_f64());
+    /// Compacts the whole history, and waits until the leader has removed the versions.
+    fn compact(&mut self) -> anyhow::Result<()> {
+        let addr = self.server.addr();
+        let limit = self.limit;
+        let revision = self.server.status()?.header.unwrap_or_default().revision;
+        let request = pb::CompactionRequest { revision, physical: true };
+        let took = self.beside_puts(report::COMPACTION_PUTS, limit, || {
+            call::unary_within::<pb::CompactionResponse>(addr, COMPACT, &request, limit).map(drop)
+        })?;
+        self.record_time(report::COMPACTION, took);
         Ok(())
     }
 
@@ -126,11 +146,11 @@ impl Run<'_> {
     fn reads(&mut self) -> anyhow::Result<()> {
         let addr = self.server.addr();
         let all = self.objects;
-        let time = self.time * 2;
+        let time = self.time;
         let few = all.min(HOT_OBJECTS);
         let warm =
             Lane { path: RANGE, connections: 4, streams: 4, requests: objects::gets(few, 1) };
-        closed::run(&mut Engine::connect(addr, 4)?, vec![warm], Until::Calls(20 * few))?;
+        closed::run(&mut Engine::connect(addr, 4)?, vec![warm], Until::Calls(8 * few))?;
         let load = |requests: fn(u64, u64) -> Requests, objects, rate| {
             closed::run_open(
                 &mut Engine::connect(addr, 10)?,
@@ -140,34 +160,35 @@ impl Run<'_> {
                 time,
             )
         };
-        let rest = load(objects::gets, few, 1000.0)?.percentile(99.0);
-        let (beside, cold, pages) = thread::scope(|scope| {
+        let rest = load(objects::gets, few, 1000.0)?;
+        let (beside, cold) = thread::scope(|scope| {
             let cold = scope.spawn(|| load(objects::gets, all, 1000.0));
             let pages = scope.spawn(|| load(objects::pages, all, 2.0));
-            let beside = load(objects::gets, few, 1000.0)?.percentile(99.0);
-            anyhow::Ok((beside, join(cold)?, join(pages)?))
+            let beside = load(objects::gets, few, 1000.0)?;
+            join(pages)?;
+            anyhow::Ok((beside, join(cold)?))
         })?;
-        self.record(HOT, rest);
-        self.record(HOT_BESIDE, beside);
-        self.record(HOT_FACTOR, beside / rest);
-        self.record(COLD, cold.percentile(99.0) / 1e3);
-        self.record(COLD_PAGES, pages.percentile(50.0) / 1e3);
+        self.record_latency(report::HOT, &rest, 99.0);
+        self.record_latency(report::HOT_BESIDE, &beside, 99.0);
+        self.record_latency(report::COLD, &cold, 99.0);
         Ok(())
     }
 
-    /// Runs the operation `work` during a load of 500 puts of 4 KiB per second, while a lease is kept alive.
-    /// Records the duration of `work` and the tail latency of the puts.
+    /// Runs the operation `work` during a load of 500 puts of 12 kB per second, while a lease is kept
+    /// alive, and records the tail latency of the puts. `work` must fail when `limit` has passed.
+    /// Returns the duration of `work`, or `None` if it has reached the limit.
     fn beside_puts(
         &mut self,
-        [duration, tail]: [Measure; 2],
+        tail: Line,
+        limit: Duration,
         work: impl FnOnce() -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<Duration>> {
         let addr = self.server.addr();
         let all = self.objects;
         let term = self.server.status()?.raft_term;
         let is_done = AtomicBool::new(false);
         let puts = || -> anyhow::Result<Outcome> {
-            let pace = Pace { rate: 500.0, burst: 1, time: call::LIMIT };
+            let pace = Pace { rate: 500.0, burst: 1, time: limit };
             let requests = objects::puts(all, term);
             closed::offer_paced(&mut Engine::connect(addr, 10)?, PUT, requests, pace, &is_done)
         };
@@ -175,17 +196,19 @@ impl Run<'_> {
             let puts = scope.spawn(puts);
             let lease = scope.spawn(|| loses_lease(addr, &is_done));
             let began = Instant::now();
-            let took = work().map(|()| began.elapsed());
+            let took = match work() {
+                Ok(()) => Ok(Some(began.elapsed())),
+                Err(_) if began.elapsed() >= limit => Ok(None),
+                Err(why) => Err(why),
+            };
             is_done.store(true, Ordering::Relaxed);
             anyhow::Ok((took, join(puts)?, join(lease)?))
         })?;
-        self.record(tail, puts.percentile(99.9) / 1e3);
-        self.record(ELECTIONS, (self.server.status()?.raft_term - term) as f64);
-        self.record(LOST_LEASES, u8::from(is_lost).into());
-        self.record(REFUSED, puts.refused as f64);
-        let took = took.map_err(|why| anyhow!("{}: {why}", duration.label()))?;
-        self.record(duration, took.as_secs_f64());
-        Ok(())
+        self.record_latency(tail, &puts, 99.9);
+        self.count(report::ELECTIONS, self.server.status()?.raft_term - term);
+        self.count(report::LOST_LEASES, is_lost.into());
+        self.count(report::REFUSED, puts.refused);
+        took
     }
 }
 

@@ -1,5 +1,7 @@
 //! The servers under test: one, or a cluster, started in an empty directory.
 
+mod membership;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,19 +9,18 @@ use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, ensure};
 use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::call;
+use crate::loads::RANGE;
 use crate::member::{self, Member, free_ports, spawn};
 use crate::slow_disk::SlowDisk;
 use crate::usage::{Memory, Resident, Usage, cpu};
+use crate::{call, catch_up};
 
 /// The gRPC path of `Status`.
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
-const MEMBER_REMOVE: &str = "/etcdserverpb.Cluster/MemberRemove";
 const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
 const SERVE: Duration = Duration::from_secs(60);
 
@@ -131,9 +132,9 @@ impl Server {
         self.begin_with("--usage-depth=0".to_owned())
     }
 
-    /// Gives the members a flag from their next start on.
-    pub fn add_flag(&mut self, flag: String) {
-        self.flags.push(flag);
+    /// Gives the members these flags from their next start on.
+    pub fn set_flags(&mut self, flags: Vec<String>) {
+        self.flags = flags;
     }
 
     /// Whether the server is etch rather than etcd.
@@ -251,41 +252,6 @@ impl Server {
         Ok(kill_process(pid, Signal::STOP)?)
     }
 
-    /// Adds and starts a learner, and returns its client address.
-    pub fn add_learner(&mut self) -> anyhow::Result<SocketAddr> {
-        let (ports, held) = free_ports(1)?;
-        let member = Member::new(self.members.len(), ports[0], &self.dir, Duration::ZERO)?;
-        let request =
-            pb::MemberAddRequest { peer_ur_ls: vec![member.peer_url()], is_learner: true };
-        let until = Instant::now() + SERVE;
-        // A cluster takes no member before the others have been connected for some seconds.
-        while let Err(why) = call::unary::<pb::MemberAddResponse>(self.addr(), MEMBER_ADD, &request)
-        {
-            if Instant::now() > until {
-                return Err(why);
-            }
-            thread::sleep(Duration::from_millis(100));
-        }
-        self.members.push(member);
-        drop(held);
-        let mut command = Command::new(&self.program);
-        let cluster = self.cluster();
-        command.args(["--initial-cluster-state", "existing"]);
-        let added = self.members.last_mut().ok_or_else(|| anyhow!("no member"))?;
-        added.launch(command, &cluster, &self.flags)?;
-        Ok(added.addr())
-    }
-
-    /// Removes the member that was added last, with its data.
-    pub fn remove_learner(&mut self) -> anyhow::Result<()> {
-        let mut learner = self.members.pop().ok_or_else(|| anyhow!("no member"))?;
-        let status = learner.status();
-        learner.end();
-        let request = pb::MemberRemoveRequest { id: status?.header.unwrap_or_default().member_id };
-        call::unary::<pb::MemberRemoveResponse>(self.addr(), MEMBER_REMOVE, &request)?;
-        fs::remove_dir_all(&learner.dir).map_err(|e| anyhow!("{}: {e}", learner.dir.display()))
-    }
-
     /// Kills the leader with signal 9.
     pub fn kill_leader(&mut self) {
         self.members[self.asked].end();
@@ -306,22 +272,18 @@ impl Server {
     }
 
     fn wait_serving(&mut self) -> anyhow::Result<()> {
-        self.wait_serving_for(SERVE)
+        for addr in self.addrs() {
+            let is_serving = poll(SERVE, |timeout| serves(addr, timeout));
+            ensure!(is_serving, "{} does not serve at {addr}", self.program.display());
+        }
+        Ok(())
     }
 
-    fn wait_serving_for(&mut self, timeout: Duration) -> anyhow::Result<()> {
-        let began = Instant::now();
-        let until = Instant::now() + timeout;
-        let probe = pb::RangeRequest { key: b"probe".as_slice().into(), ..Default::default() };
-        for addr in self.addrs() {
-            while let Err(why) =
-                call::unary::<pb::RangeResponse>(addr, "/etcdserverpb.KV/Range", &probe)
-            {
-                if Instant::now() > until {
-                    bail!("{} does not serve: {why}", self.program.display());
-                }
-                thread::sleep(Duration::from_millis(2).max(began.elapsed() / 100));
-            }
+    /// Waits until all members have applied the entries of the member that clients use.
+    pub fn wait_for_followers(&self) -> anyhow::Result<()> {
+        for follower in &self.addrs()[1..] {
+            let is_level = catch_up::wait_until_level(*follower, self.addr(), SERVE)?;
+            ensure!(is_level, "the member at {follower} does not catch up");
         }
         Ok(())
     }
@@ -335,17 +297,38 @@ impl Server {
         Ok(start.elapsed())
     }
 
-    /// Ends all members with a signal, removes their files from the page cache, and starts this program on them. Returns
-    /// how long it took until all answered.
-    pub fn restart_cold(&mut self, subject: &Subject, signal: Signal) -> anyhow::Result<Duration> {
-        self.members.iter_mut().for_each(|member| member.stop(signal));
+    /// Stops all members, removes their files from the page cache, and starts `subject` on the files.
+    /// The members start one after the other, because real members do not share a disk and a page
+    /// cache. Points clients at the last member, and returns the time until that member served.
+    /// Returns `None`, and kills all members, if the start of one member takes longer than `limit`.
+    pub fn restart_cold(
+        &mut self,
+        subject: &Subject,
+        limit: Duration,
+    ) -> anyhow::Result<Option<Duration>> {
+        self.members.iter_mut().for_each(|member| member.stop(Signal::TERM));
         self.members.iter().try_for_each(Member::evict)?;
-        (self.program, self.is_etch) = (subject.program.clone(), subject.name == "etch");
-        let start = Instant::now();
-        self.launch()?;
-        self.wait_serving_for(call::LIMIT)?;
-        let took = start.elapsed();
-        self.find_leader().map(|()| took)
+        self.program = subject.program.clone();
+        self.is_etch = subject.name == "etch";
+        self.asked = self.members.len() - 1;
+        let cluster = self.cluster();
+        let mut took = Duration::ZERO;
+        for (at, member) in self.members.iter_mut().enumerate() {
+            let began = Instant::now();
+            member.launch(Command::new(&self.program), &cluster, &self.flags)?;
+            let has_started = if at == self.asked {
+                poll(limit, |timeout| serves(member.addr(), timeout))
+            } else {
+                poll(limit, |timeout| member.answers_peers(timeout))
+            };
+            if !has_started {
+                self.members.iter_mut().for_each(Member::end);
+                return Ok(None);
+            }
+            took = began.elapsed();
+        }
+        self.wait_serving()?;
+        Ok(Some(took))
     }
 
     /// Starts the only member again on its data, with these variables and no others.
@@ -413,6 +396,24 @@ impl Server {
         let path = self.dir().join("data/member/snap/db");
         fs::metadata(&path).map(|db| db.len()).map_err(|e| anyhow!("{}: {e}", path.display()))
     }
+}
+
+/// Whether the server at `addr` answers a linearizable get within `timeout`.
+fn serves(addr: SocketAddr, timeout: Duration) -> bool {
+    let probe = pb::RangeRequest { key: b"probe".as_slice().into(), ..Default::default() };
+    call::unary_within::<pb::RangeResponse>(addr, RANGE, &probe, timeout).is_ok()
+}
+
+/// Calls `is_ready` with the remaining time until it returns true. Returns false after `limit`.
+fn poll(limit: Duration, is_ready: impl Fn(Duration) -> bool) -> bool {
+    let began = Instant::now();
+    while let Some(remaining) = limit.checked_sub(began.elapsed()) {
+        if is_ready(remaining) {
+            return true;
+        }
+        thread::sleep(Duration::from_millis(2).max(began.elapsed() / 100));
+    }
+    false
 }
 
 impl Drop for Server {
