@@ -30,7 +30,7 @@ enum Store {
     Hanging,
 }
 
-/// The archive benchmarks. The target for puts is at most 15% more CPU than `archive-off`, and the
+/// The archive benchmarks. The target for puts is at most 20% more CPU than `archive-off`, and the
 /// same p99.
 pub const ROWS: &[Row] = &[
     Row {

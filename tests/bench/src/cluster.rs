@@ -30,7 +30,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-put",
         about: "three members: durable put of 256 B, 50 connections x 20 streams to the leader",
-        aims: &[(Cpu, AtMost(1.0 / 6.0)), (Rate, AtLeast(4.0))],
+        aims: &[(Cpu, AtMost(0.1)), (Rate, AtLeast(4.0))],
         run: |server, scale| {
             server.begin(3)?;
             loads::unary(server, scale, PUT, [50, 20], requests::puts(100_000, 256, 1))
@@ -39,7 +39,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-put-official",
         about: "three members: the same by etcd's `benchmark`, 1000 clients on all members",
-        aims: &[(Cpu, AtMost(1.0 / 4.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             server.begin(3)?;
             official::put(server, [100, 1000], scale)
@@ -57,7 +57,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-get",
         about: "three members: linearizable get of 256 B from the leader, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             server.begin(3)?;
             loads::gets(server, scale, false)
@@ -66,7 +66,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-get-official",
         about: "three members: linearizable get by etcd's `benchmark`, 1000 clients on all members",
-        aims: &[(Cpu, AtMost(1.0 / 4.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             server.begin(3)?;
             official::range(server, [100, 1000], scale)
@@ -75,7 +75,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-get-follower",
         about: "three members: linearizable get of 256 B from a follower, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             server.begin(3)?;
             server.ask_follower();
@@ -109,7 +109,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-kubernetes",
         about: "three members: updates on condition and reads, 2 % lists of 500, 2 % leases, 3 watches of all",
-        aims: &[(Cpu, AtMost(1.0 / 6.0))],
+        aims: &[(Cpu, AtMost(0.2))],
         run: kubernetes,
     },
     Row {

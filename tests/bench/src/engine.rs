@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::fd::OwnedFd;
+use rustls::ClientConfig;
 
 use crate::link::{Event, Link};
 
@@ -40,11 +42,20 @@ impl Engine {
 
     /// Opens the connections, to each of these servers in turn.
     pub fn connect_all(to: &[SocketAddr], connections: usize) -> anyhow::Result<Engine> {
+        Engine::connect_with(to, connections, None)
+    }
+
+    /// Like [`Self::connect_all`], with TLS if `tls` is given.
+    pub fn connect_with(
+        to: &[SocketAddr],
+        connections: usize,
+        tls: Option<&Arc<ClientConfig>>,
+    ) -> anyhow::Result<Engine> {
         let failed = |e: io::Error| anyhow!("a connection to {to:?}: {e}");
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
         let mut links = Vec::with_capacity(connections);
         for at in 0..connections {
-            let link = Link::connect(to[at % to.len()]).map_err(failed)?;
+            let link = Link::connect(to[at % to.len()], tls).map_err(failed)?;
             let data = epoll::EventData::new_u64(at as u64);
             epoll::add(&epoll, link.socket(), data, epoll::EventFlags::IN)
                 .map_err(|e| failed(e.into()))?;

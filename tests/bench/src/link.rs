@@ -5,7 +5,11 @@
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::sync::Arc;
+
+use rustls::ClientConfig;
+
+use crate::socket::Socket;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
@@ -59,7 +63,7 @@ struct Blocked {
 
 /// A connection that never blocks.
 pub struct Link {
-    socket: TcpStream,
+    socket: Socket,
     authority: String,
     /// The auth token, or empty without auth.
     token: String,
@@ -80,12 +84,9 @@ pub struct Link {
 
 impl Link {
     /// Connects, and sends the HTTP/2 preface and settings.
-    pub fn connect(to: SocketAddr) -> io::Result<Link> {
-        let socket = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
-        socket.set_nodelay(true)?;
-        socket.set_nonblocking(true)?;
+    pub fn connect(to: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> io::Result<Link> {
         let mut link = Link {
-            socket,
+            socket: Socket::connect(to, tls)?,
             authority: to.to_string(),
             token: String::new(),
             input: vec![0; READ_AT_ONCE],
@@ -110,7 +111,7 @@ impl Link {
 
     /// Returns the socket, for registration with epoll.
     pub fn socket(&self) -> &TcpStream {
-        &self.socket
+        self.socket.tcp()
     }
 
     /// Sends this auth token with all further calls.
@@ -120,7 +121,7 @@ impl Link {
 
     /// Whether there is buffered output.
     pub fn wants_to_write(&self) -> bool {
-        !self.output.is_empty()
+        !self.output.is_empty() || self.socket.wants_flush()
     }
 
     /// Starts a call with its first message, and half-closes the stream if `end` is set. Returns
@@ -173,7 +174,10 @@ impl Link {
             }
         }
         self.output.drain(..written);
-        Ok(())
+        match self.socket.flush() {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            result => result,
+        }
     }
 
     /// Reads the available bytes from the socket, and passes each stream event to `on`.
@@ -342,8 +346,9 @@ impl Link {
 
     /// Encodes the headers of a call like a gRPC client: as literals first, and then as HPACK indexes.
     fn header_block(&mut self, path: &'static str) {
-        // `:method: POST` and `:scheme: http` stand in the static table; so do the names of most others.
-        self.output.extend_from_slice(&[0x83, 0x86]);
+        // `:method: POST` and both schemes are in the static table, and so are the names of most other headers.
+        let scheme = if self.socket.has_tls() { 0x87 } else { 0x86 };
+        self.output.extend_from_slice(&[0x83, scheme]);
         let authority = std::mem::take(&mut self.authority);
         self.header(":authority", &[0x41], authority.as_bytes());
         self.authority = authority;

@@ -15,7 +15,7 @@ use crate::flush::Flushes;
 use crate::measure::{Measure, Sample, Window, latencies, speed};
 use crate::requests;
 use crate::server::Server;
-use crate::streams;
+use crate::streams::{self, FanOutLoad};
 
 use Measure::{Anonymous, BeyondFlush, BeyondStore, File, P50, Rate};
 
@@ -34,6 +34,7 @@ pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
 /// The durations and data sizes of the benchmarks.
+#[derive(Clone)]
 pub struct Scale {
     /// How long a load lasts.
     pub time: Duration,
@@ -53,6 +54,10 @@ pub struct Scale {
     /// The total number of requests that etcd's `benchmark` tool sends: first for a run with several clients,
     /// and second for a run with one client.
     pub official: [u64; 2],
+    /// The number of puts of 12 kB that etcd's `benchmark` tool sends.
+    pub large_puts: u64,
+    /// The path of etch, which creates the certificates for both servers.
+    pub etch: PathBuf,
     /// The path of etcd's `benchmark` tool.
     pub benchmark: PathBuf,
 }
@@ -174,10 +179,20 @@ pub fn fan_out(
     connections: usize,
     each: usize,
 ) -> anyhow::Result<Sample> {
-    let mut engine = Engine::connect_all(&server.addrs(), connections + 1)?;
+    events(server, scale, connections, FanOutLoad::small(each, 4))
+}
+
+/// Measures a watch load with watchers on `connections` connections. An operation is an event.
+pub fn events(
+    server: &Server,
+    scale: &Scale,
+    connections: usize,
+    load: FanOutLoad<'_>,
+) -> anyhow::Result<Sample> {
+    let mut engine = server.connect(connections + 1)?;
     let mut window = None;
     let begin = || window = Some(Window::open(server));
-    let seen = streams::fan_out(&mut engine, each, 4, scale.time, begin)?;
+    let seen = streams::fan_out(&mut engine, load, scale.time, begin)?;
     let mut sample = vec![(Rate, seen.events as f64 / seen.time.as_secs_f64())];
     sample.extend(latencies(|q| seen.latency.value_at_quantile(q / 100.0) as f64));
     let window = window.ok_or_else(|| anyhow!("no watch came to stand"))??;
@@ -190,7 +205,7 @@ pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> anyho
     fill(server, scale.keys, size)?;
     // Wait for the fill to be committed, so that only the lists are measured.
     thread::sleep(SETTLE);
-    let mut engine = Engine::connect(server.addr(), 1)?;
+    let mut engine = server.connect(1)?;
     let window = Window::open(server)?;
     let requests =
         if page == scale.keys { requests::lists() } else { requests::pages(scale.keys, page) };

@@ -7,12 +7,14 @@ mod archive;
 mod beside;
 mod call;
 mod catch_up;
+mod certs;
 mod closed;
 mod cluster;
 mod engine;
 mod flush;
 mod kubernetes;
 mod large;
+mod large_values;
 mod link;
 mod loads;
 mod lock;
@@ -30,12 +32,15 @@ mod rounds;
 mod rows;
 mod server;
 mod slow_disk;
+mod socket;
 mod streams;
 mod table;
+mod threads;
 mod usage;
 mod users;
 
 use std::process::ExitCode;
+use std::time::Instant;
 
 use anyhow::anyhow;
 use measure::Sample;
@@ -66,14 +71,19 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> anyhow::Result<()> {
     let subjects = [
         Subject { name: "etcd", program: options.etcd.clone() },
-        Subject { name: "etch", program: options.etch.clone() },
+        Subject { name: "etch", program: options.scale.etch.clone() },
     ];
+    let began = Instant::now();
     let mut rounds: Vec<Vec<Round>> = options.rows.iter().map(|_| Vec::new()).collect();
     let mut failed = 0;
-    let most = if options.page.is_some() { 1 } else { rounds::MOST };
-    for round in 0..options.rounds * most {
+    for round in 0..options.rounds * rounds::MOST {
         for (row, all) in options.rows.iter().zip(&mut rounds) {
-            if round >= options.rounds && !rounds::disagree(row, all, options.rounds) {
+            let is_due = if options.page.is_some() {
+                round < page::rounds(row, options.rounds)
+            } else {
+                round < options.rounds || rounds::disagree(row, all, options.rounds)
+            };
+            if !is_due {
                 continue;
             }
             eprintln!("round {}: {}", round + 1, row.name);
@@ -106,6 +116,7 @@ fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(watchers) = options.replicas {
         replicas::run(watchers, &subjects, options)?;
     }
+    eprintln!("bench: finished after {:.0?}", began.elapsed());
     if failed == 0 { Ok(()) } else { Err(anyhow!("{failed} loads failed")) }
 }
 
@@ -117,13 +128,23 @@ fn both(
     options: &Options,
 ) -> anyhow::Result<Round> {
     let mut samples = [Sample::new(), Sample::new()];
+    let is_archive_of_page = options.page.is_some() && page::is_archive(row);
+    let mut scale = options.scale.clone();
+    if is_archive_of_page {
+        scale.time *= page::ARCHIVE_TIME_FACTOR;
+    }
     for turn in 0..2 {
         let at = (round + turn) % 2;
         let subject = &subjects[at];
+        if is_archive_of_page && subject.name == "etcd" {
+            continue;
+        }
         samples[at] = Server::start(subject, &options.dir)
-            .and_then(|mut server| (row.run)(&mut server, &options.scale))
+            .and_then(|mut server| (row.run)(&mut server, &scale))
             .map_err(|why| anyhow!("{} on {}: {why}", row.name, subject.name))?;
     }
     let [etcd, etch] = samples;
-    Ok(etcd.into_iter().zip(etch).map(|((measure, a), (_, b))| (measure, a, b)).collect())
+    let of_etcd =
+        |measure| etcd.iter().find(|(known, _)| *known == measure).map_or(f64::NAN, |(_, v)| *v);
+    Ok(etch.into_iter().map(|(measure, value)| (measure, of_etcd(measure), value)).collect())
 }

@@ -30,6 +30,9 @@ pub struct Member {
     pub dir: PathBuf,
     /// The client port and the peer port.
     ports: [u16; 2],
+    /// The client port with TLS. If it is set, the peer port has TLS too. The other client port
+    /// remains, for the setup and the metrics.
+    pub tls_port: Option<u16>,
     /// The relay that delays the traffic on this member's peer port in both directions.
     relay: Option<Relay>,
     /// The running process and its memory sampler.
@@ -43,12 +46,25 @@ impl Member {
         fs::create_dir_all(&dir).map_err(|e| anyhow!("{}: {e}", dir.display()))?;
         let relay = (!rtt.is_zero()).then(|| Relay::start(ports[1], rtt / 2));
         let relay = relay.transpose().map_err(|e| anyhow!("a relay: {e}"))?;
-        Ok(Member { number: at, name: format!("m{at}"), dir, ports, relay, running: None })
+        Ok(Member {
+            number: at,
+            name: format!("m{at}"),
+            dir,
+            ports,
+            tls_port: None,
+            relay,
+            running: None,
+        })
     }
 
     /// Returns the member's client address.
     pub fn addr(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
+    }
+
+    /// Returns the address for measured loads: the client port with TLS, if there is one.
+    pub fn load_addr(&self) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.tls_port.unwrap_or(self.ports[0])))
     }
 
     /// Calls the `Status` RPC on this member.
@@ -77,7 +93,12 @@ impl Member {
 
     /// Returns the advertised peer URL, which is the relay's if there is a relay.
     pub fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.relay.as_ref().map_or(self.ports[1], Relay::port))
+        self.peer_url_at(self.relay.as_ref().map_or(self.ports[1], Relay::port))
+    }
+
+    fn peer_url_at(&self, port: u16) -> String {
+        let scheme = if self.tls_port.is_some() { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{port}")
     }
 
     /// Returns the member's `name=URL` entry for `--initial-cluster`.
@@ -92,7 +113,11 @@ impl Member {
         cluster: &str,
         flags: &[String],
     ) -> anyhow::Result<()> {
-        let [client, peer] = self.ports.map(|port| format!("http://127.0.0.1:{port}"));
+        let peer = self.peer_url_at(self.ports[1]);
+        let client = match self.tls_port {
+            Some(_) => format!("https://{},http://{}", self.load_addr(), self.addr()),
+            None => format!("http://{}", self.addr()),
+        };
         command
             .arg("--data-dir")
             .arg(self.dir.join("data"))

@@ -5,47 +5,67 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 
+use crate::certs::Certs;
 use crate::loads::Scale;
 use crate::measure::{Measure, Sample, Window};
 use crate::server::Server;
 
 /// `benchmark put` with these numbers of connections and clients.
 pub fn put(server: &Server, clients: [usize; 2], scale: &Scale) -> anyhow::Result<Sample> {
-    let words = ["put", "--val-size", "256", "--key-space-size", "100000"];
-    run(server, clients, scale, &words)
+    measure(server, clients, scale, "put --val-size=256 --key-space-size=100000")
 }
 
 /// `benchmark range` of one key.
 pub fn range(server: &Server, clients: [usize; 2], scale: &Scale) -> anyhow::Result<Sample> {
-    run(server, clients, scale, &["range", "k"])
+    measure(server, clients, scale, "range k")
 }
 
-fn run(
+fn measure(
     server: &Server,
     [connections, clients]: [usize; 2],
     scale: &Scale,
-    words: &[&str],
+    command: &str,
 ) -> anyhow::Result<Sample> {
     let total = if clients > 1 { scale.official[0] } else { scale.official[1] };
-    let endpoints: Vec<String> = server.addrs().iter().map(ToString::to_string).collect();
+    let command = format!("{command} --conns={connections} --clients={clients} --total={total}");
     let window = Window::open(server)?;
+    let speed = run(server, scale, &command)?;
+    with_usage(speed, window, server, total)
+}
+
+/// Runs `benchmark` with the words of `command` against all members. Returns the rate and the
+/// latencies.
+pub fn run(server: &Server, scale: &Scale, command: &str) -> anyhow::Result<Sample> {
+    let scheme = if server.certs().is_some() { "https://" } else { "" };
+    let endpoints: Vec<String> =
+        server.load_addrs().iter().map(|addr| format!("{scheme}{addr}")).collect();
     let output = Command::new(&scale.benchmark)
-        .args(words)
+        .args(command.split_whitespace())
         .args(["--endpoints", &endpoints.join(",")])
-        .args(["--conns", &connections.to_string(), "--clients", &clients.to_string()])
-        .args(["--total", &total.to_string()])
+        .args(server.certs().into_iter().flat_map(Certs::tool_flags))
         .stdin(Stdio::null())
         .output()
         .map_err(|e| anyhow!("{}: {e}", scale.benchmark.display()))?;
     let report = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() || report.contains("Error distribution") {
-        bail!("benchmark failed:\n{report}");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let panic = errors.find("panic:").map_or("", |at| &errors[at..]);
+        bail!("benchmark failed:\n{report}{panic}");
     }
-    let sample = read(&report).ok_or_else(|| anyhow!("benchmark said:\n{report}"))?;
-    let time = Duration::from_secs_f64(total as f64 / sample[0].1);
+    read(&report).ok_or_else(|| anyhow!("benchmark said:\n{report}"))
+}
+
+/// Ends a measurement of `total` requests, and adds the server's resource use to the result of [`run`].
+pub fn with_usage(
+    speed: Sample,
+    window: Window,
+    server: &Server,
+    total: u64,
+) -> anyhow::Result<Sample> {
+    let time = Duration::from_secs_f64(total as f64 / speed[0].1);
     // The load generator is a separate process here, so its CPU time is not reported.
     let used = window.close(server, total, time)?;
-    Ok(sample.into_iter().chain(used.into_iter().filter(|u| u.0 != Measure::LoaderCpu)).collect())
+    Ok(speed.into_iter().chain(used.into_iter().filter(|u| u.0 != Measure::LoaderCpu)).collect())
 }
 
 /// Parses the rate and latencies from the output of `benchmark`.

@@ -17,8 +17,9 @@ Starts etcd and etch one after the other under the same loads, and prints their 
 ratios: rates, latencies, processor time an operation, memory, bytes written, flushes.
 
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
-  --page DIR      the rows of docs/reference/benchmarks.md, without further rounds: also prints that page's
-                  tables, and writes its chart to DIR/benchmarks.svg
+  --page DIR      the rows of docs/reference/benchmarks.md: also prints that page's tables, and writes
+                  its chart to DIR/benchmarks.svg. No row gets further rounds, and the long rows
+                  (`idle` and those of etcd's `benchmark`) get only one round
   --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
                   members); may be given again. Prints the table of docs/reference/large-databases.md.
                   Each member needs its size and 4 GiB more on the disk
@@ -60,8 +61,6 @@ pub struct Options {
     pub dir: PathBuf,
     /// The path of the etcd binary.
     pub etcd: PathBuf,
-    /// The path of the etch binary.
-    pub etch: PathBuf,
 }
 
 impl Options {
@@ -84,11 +83,12 @@ impl Options {
                 cut_off: Duration::from_secs(60),
                 gib: 1 << 30,
                 official: [100_000, 5_000],
+                large_puts: 60_000,
+                etch: PathBuf::new(),
                 benchmark: PathBuf::new(),
             },
             dir: PathBuf::from("target/bench"),
             etcd: PathBuf::new(),
-            etch: PathBuf::new(),
         };
         while let Some(arg) = args.next() {
             if arg == "--quick" {
@@ -117,7 +117,7 @@ impl Options {
                 "--replicas" => options.replicas = Some(number()?.max(1) as usize),
                 "--dir" => options.dir = value.into(),
                 "--etcd" => options.etcd = value.into(),
-                "--etch" => options.etch = value.into(),
+                "--etch" => options.scale.etch = value.into(),
                 "--benchmark" => options.scale.benchmark = value.into(),
                 _ => bail!("no option is called `{arg}`"),
             }
@@ -125,7 +125,7 @@ impl Options {
         if options.rows.is_empty() && options.large.is_empty() && options.replicas.is_none() {
             options.rows = rows::all().collect();
         }
-        let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.etch)];
+        let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.scale.etch)];
         if options.rows.iter().any(|row| row.name.ends_with("-official")) {
             needed.push(("--benchmark", &options.scale.benchmark));
         }
@@ -147,6 +147,7 @@ impl Options {
         self.scale.cut_off = Duration::from_millis(500);
         self.scale.gib = 16 << 20;
         self.scale.official = [5_000, 1_000];
+        self.scale.large_puts = 2_000;
     }
 }
 

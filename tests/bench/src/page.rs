@@ -2,11 +2,17 @@
 
 use std::fmt::Write as _;
 
-use crate::measure::Measure::{self, Cpu, P50, P99, Pause, Rate};
+use crate::large_values::WRITTEN;
+use crate::measure::Measure::{self, Anonymous, Cpu, P50, P99, Pause, Rate, Written};
 use crate::ordinary::{FOLLOWER_MEMORY, IDLE_CPU};
 use crate::rounds::Round;
 use crate::rows::{self, Row};
 use crate::table::Figures;
+use crate::threads;
+
+/// How many times longer the loads of the archive's rows last. The archive uploads only once a
+/// second, so a short load would leave out much of the archive's work.
+pub const ARCHIVE_TIME_FACTOR: u32 = 2;
 
 /// Below this factor etch does not count as better: repeated runs differ by as much.
 const BETTER: f64 = 1.15;
@@ -27,12 +33,65 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("cluster-leader-killed", Pause, "Pause of writes after kill -9 of the leader"),
     ("idle", IDLE_CPU, "No clients: CPU of all members"),
     ("idle", FOLLOWER_MEMORY, "Memory of a follower with 100 MB of values"),
-    ("logins", Rate, "Logins with a password, one member"),
+    ("cluster-put", Anonymous, "Memory of all members at the most puts"),
+    ("steady-1000", Written, "1,000 puts a second: bytes written for a put"),
+    ("logins", Rate, "First logins with a password, one member"),
+    ("logins-repeated", Rate, "Repeated logins, one member"),
+    ("12k-put-official", Cpu, "12 kB, one member: CPU for a put"),
+    ("12k-tls-put-official", Cpu, "12 kB, one member, TLS: CPU for a put"),
+    ("12k-cluster-put-official", Cpu, "12 kB: CPU for a put"),
+    ("12k-tls-cluster-put-official", Cpu, "12 kB, TLS: CPU for a put"),
+    ("12k-cluster-put-official", Rate, "12 kB: puts at most"),
+    ("12k-tls-cluster-put-official", Rate, "12 kB, TLS: puts at most"),
+    ("12k-cluster-put-official", WRITTEN, "12 kB: a member's writes for a byte of a value"),
+    (
+        "12k-tls-cluster-put-official",
+        WRITTEN,
+        "12 kB, TLS: a member's writes for a byte of a value",
+    ),
+    ("12k-list", Cpu, "12 kB, one member: CPU for a listed key"),
+    ("12k-tls-list", Cpu, "12 kB, one member, TLS: CPU for a listed key"),
+    ("12k-watch", Cpu, "12 kB, one member: CPU for a watch event"),
+    ("12k-tls-watch", Cpu, "12 kB, one member, TLS: CPU for a watch event"),
 ];
+
+/// The lines of the proxies' table, which are not in the chart.
+const PROXIES: &[(&str, Measure, &str)] = &[
+    ("proxy-put", Cpu, "gRPC proxy: a put"),
+    ("proxy-get", Cpu, "gRPC proxy: a get"),
+    ("proxy-get-cached", Cpu, "gRPC proxy: a cached get"),
+    ("proxy-fan-out-10000", Cpu, "gRPC proxy: an event, for one of 10,000 watchers"),
+    ("gateway-get", Cpu, "TCP gateway: a get"),
+    ("gateway-bulk", Cpu, "TCP gateway: a key of 1 KiB in a list"),
+    ("get", Cpu, "For comparison, the member's own time for a get"),
+];
+
+/// The label of each line of the archive's table, its row without an archive, and its row with one.
+const ARCHIVE: &[(&str, &str, &str)] = &[
+    ("Puts at most", "archive-off", "archive-on"),
+    ("Puts at most, to a store that never answers", "archive-off", "archive-hangs"),
+    ("5,000 puts a second", "archive-off-open", "archive-on-open"),
+];
+
+/// The rounds of each row of a run.
+type Results<'a> = [(&'a Row, &'a [Round])];
 
 /// The rows that the page needs.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    rows::all().filter(|row| LINES.iter().any(|(name, ..)| *name == row.name))
+    let is_compared = |row: &Row| LINES.iter().chain(PROXIES).any(|(name, ..)| *name == row.name);
+    rows::all()
+        .filter(move |row| is_compared(row) || is_archive(row) || row.name == threads::ROW.name)
+}
+
+/// Whether `row` belongs to the archive's table, which has no figures of etcd.
+pub fn is_archive(row: &Row) -> bool {
+    ARCHIVE.iter().any(|(_, without, with)| [*without, *with].contains(&row.name))
+}
+
+/// The number of rounds of `row`, if `asked` rounds are asked for. The rows that take 20 s or more on
+/// etcd run only once.
+pub fn rounds(row: &Row, asked: usize) -> usize {
+    if row.name.ends_with("-official") || row.name == "idle" { 1 } else { asked }
 }
 
 struct Line {
@@ -43,18 +102,12 @@ struct Line {
     factor: f64,
 }
 
-/// The figures of one run.
-pub struct Page(Vec<Line>);
-
-impl Page {
-    /// Extracts the page's figures from the results. Failed benchmarks are omitted.
-    pub fn new(rows: &[(&Row, &[Round])]) -> Page {
+impl Line {
+    /// Returns the lines of `wanted` that have been measured.
+    fn all(wanted: &[(&str, Measure, &'static str)], results: &Results<'_>) -> Vec<Line> {
         let line = |&(name, measure, words): &(&str, Measure, &'static str)| {
-            let (_, rounds) = rows.iter().find(|(row, _)| row.name == name)?;
-            let Figures { etcd: Some(etcd), etch: Some(etch), .. } = Figures::of(rounds, measure)
-            else {
-                return None;
-            };
+            let figures = figures(results, name, measure)?;
+            let (etcd, etch) = figures.etcd.zip(figures.etch)?;
             let factor = if measure == Rate { etch / etcd } else { etcd / etch };
             Some(Line {
                 words,
@@ -63,21 +116,83 @@ impl Page {
                 factor,
             })
         };
-        Page(LINES.iter().filter_map(line).collect())
+        wanted.iter().filter_map(line).collect()
+    }
+}
+
+fn figures(results: &Results<'_>, name: &str, measure: Measure) -> Option<Figures> {
+    let (_, rounds) = results.iter().find(|(row, _)| row.name == name)?;
+    Some(Figures::of(rounds, measure))
+}
+
+fn comparison<'a>(heading: &str, lines: impl Iterator<Item = &'a Line>) -> String {
+    let mut out = format!("\n## {heading}\n\n| Load | etcd | etch | Factor |\n|---|--:|--:|--:|\n");
+    for Line { words, etcd, etch, factor } in lines {
+        let _ = writeln!(out, "| {words} | {etcd} | {etch} | {} |", digits(*factor));
+    }
+    out
+}
+
+/// The table of the CPU time that the archive adds to a put.
+fn archive_table(results: &Results<'_>) -> String {
+    let mut out = "\n## The archive\n\n\
+         | Load | Puts without an archive | With an archive | CPU for a put without an archive | With an archive | Added CPU |\n\
+         |---|--:|--:|--:|--:|--:|\n"
+        .to_owned();
+    for (words, without, with) in ARCHIVE {
+        let both = |measure| {
+            let of = |name| figures(results, name, measure)?.etch;
+            Some([of(without)?, of(with)?])
+        };
+        let Some((rates, cpu)) = both(Rate).zip(both(Cpu)) else { continue };
+        let added = (cpu[1] / cpu[0] - 1.0) * 100.0;
+        let rates = rates.map(|rate| with_unit(Rate, rate)).join(" | ");
+        let cpu = cpu.map(|cpu| with_unit(Cpu, cpu)).join(" | ");
+        let _ = writeln!(out, "| {words} | {rates} | {cpu} | {added:.0} % |");
+    }
+    out
+}
+
+/// The table of gets with one network thread and with two.
+fn threads_table(results: &Results<'_>) -> String {
+    let mut out =
+        "\n## Network threads\n\n| Threads | Gets at most | CPU for a get |\n|--:|--:|--:|\n"
+            .to_owned();
+    let of = |measure| figures(results, threads::ROW.name, measure)?.etch;
+    for (count, (rate, cpu)) in (1..).zip(threads::RATES.into_iter().zip(threads::CPU)) {
+        if let Some((rate, cpu)) = of(rate).zip(of(cpu)) {
+            let _ =
+                writeln!(out, "| {count} | {} | {} |", with_unit(Rate, rate), with_unit(Cpu, cpu));
+        }
+    }
+    out
+}
+
+/// The figures of one run.
+pub struct Page {
+    members: Vec<Line>,
+    proxies: Vec<Line>,
+    /// The tables that have no figures of etcd.
+    etch_tables: String,
+}
+
+impl Page {
+    /// Extracts the page's figures from the results. Failed benchmarks are omitted.
+    pub fn new(results: &Results<'_>) -> Page {
+        Page {
+            members: Line::all(LINES, results),
+            proxies: Line::all(PROXIES, results),
+            etch_tables: archive_table(results) + &threads_table(results),
+        }
     }
 
-    /// Where etch is better, and where it is not, in Markdown.
+    /// All tables in Markdown. The factor of a line decides whether the line counts as better.
     pub fn tables(&self) -> String {
-        let mut out = String::new();
-        for (heading, is_better) in [("Where etch is better", true), ("Where it is not", false)] {
-            out +=
-                &format!("\n## {heading}\n\n| Load | etcd | etch | Factor |\n|---|--:|--:|--:|\n");
-            let lines = self.0.iter().filter(|line| (line.factor >= BETTER) == is_better);
-            for Line { words, etcd, etch, factor } in lines {
-                let _ = writeln!(out, "| {words} | {etcd} | {etch} | {} |", digits(*factor));
-            }
-        }
-        out
+        let is_better = |line: &&Line| line.factor >= BETTER;
+        comparison("Where etch is better", self.members.iter().filter(is_better))
+            + &comparison("Where it is not", self.members.iter().filter(|line| !is_better(line)))
+            + &comparison("Proxies", self.proxies.iter())
+            + &self.etch_tables
     }
 
     /// A bar for each factor, on a logarithmic scale, as SVG.
@@ -85,7 +200,7 @@ impl Page {
         const LINE_HEIGHT: usize = 22;
         const TOP: usize = 52;
         let x = |factor: f64| 400.0 + 60.0 * factor.clamp(0.5, 40.0).log2();
-        let bottom = TOP + LINE_HEIGHT * self.0.len();
+        let bottom = TOP + LINE_HEIGHT * self.members.len();
         let mut out = format!(
             "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 780 {}' font-family='sans-serif' font-size='13' fill='#1f2328'>\n\
              <rect width='100%' height='100%' fill='#fff'/>\n\
@@ -100,7 +215,7 @@ impl Page {
                 "<path d='M{x} {y}V{bottom}' stroke='#d0d7de'/><text x='{x}' y='40' text-anchor='middle'>{factor}</text>"
             );
         }
-        for (at, Line { words, factor, .. }) in self.0.iter().enumerate() {
+        for (at, Line { words, factor, .. }) in self.members.iter().enumerate() {
             let y = TOP + LINE_HEIGHT * at;
             let [left, right] = [factor.min(1.0), factor.max(1.0)].map(x);
             let color = if *factor >= BETTER { "#0969da" } else { "#8c959f" };
@@ -124,6 +239,8 @@ fn with_unit(measure: Measure, value: f64) -> String {
         Cpu => format!("{} µs", digits(value)),
         Pause => format!("{} ms", digits(value)),
         P50 | P99 => format!("{} ms", digits(value / 1e3)),
+        Written => format!("{} kB", digits(value / 1e3)),
+        _ if measure == WRITTEN => format!("{} B", digits(value)),
         _ if measure == IDLE_CPU => format!("{} % of a core", digits(value / 10.0)),
         _ => format!("{} MB", digits(value)),
     }
@@ -149,7 +266,20 @@ mod tests {
 
     #[test]
     fn each_line_has_its_row() {
-        assert!(LINES.iter().all(|(name, ..)| rows().any(|row| row.name == *name)));
+        let compared = LINES.iter().chain(PROXIES).map(|(name, ..)| *name);
+        for name in compared.chain(ARCHIVE.iter().flat_map(|(_, without, with)| [*without, *with]))
+        {
+            assert!(rows().any(|row| row.name == name), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_archives_cpu_is_compared_with_etch_without_an_archive() {
+        let row = |name| rows().find(|row| row.name == name).unwrap();
+        let off = [vec![(Rate, f64::NAN, 140_000.0), (Cpu, f64::NAN, 8.0)]];
+        let on = [vec![(Rate, f64::NAN, 120_000.0), (Cpu, f64::NAN, 12.0)]];
+        let tables = Page::new(&[(row("archive-off"), &off), (row("archive-on"), &on)]).tables();
+        assert!(tables.contains("| 140,000/s | 120,000/s | 8.0 µs | 12 µs | 50 % |"), "{tables}");
     }
 
     #[test]

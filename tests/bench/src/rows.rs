@@ -3,6 +3,7 @@
 use crate::archive;
 use crate::beside;
 use crate::cluster;
+use crate::large_values;
 use crate::loads::{
     GRANT, PUT, RANGE, Scale, TXN, as_user, behind, fan_out, fill, gets, keep_alive, list,
     many_keys, open, put_alone, reads_under_writes, stalls, unary,
@@ -12,6 +13,7 @@ use crate::official;
 use crate::ordinary;
 use crate::requests;
 use crate::server::Server;
+use crate::threads;
 use crate::users;
 
 /// A performance target, usually for the ratio of etch's value to etcd's.
@@ -58,7 +60,8 @@ use Measure::{Anonymous, BeyondFlush, BeyondStore, Cpu, P50, P99, P999, Rate, Wr
 /// Returns all benchmarks.
 pub fn all() -> impl Iterator<Item = &'static Row> {
     ROWS.iter()
-        .chain([&beside::ROW])
+        .chain([&beside::ROW, &threads::ROW])
+        .chain(large_values::ROWS)
         .chain(archive::ROWS)
         .chain(cluster::ROWS)
         .chain(ordinary::rows())
@@ -69,13 +72,13 @@ const ROWS: &[Row] = &[
     Row {
         name: "put",
         about: "durable put of 256 B, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 7.0)), (Rate, AtLeast(3.0)), (Written, AtMost(1.0))],
+        aims: &[(Cpu, AtMost(0.1)), (Rate, AtLeast(3.0)), (Written, AtMost(1.0))],
         run: |server, scale| unary(server, scale, PUT, [50, 20], requests::puts(100_000, 256, 1)),
     },
     Row {
         name: "put-official",
         about: "durable put of 256 B, etcd's `benchmark` with 100 connections, 1000 clients",
-        aims: &[(Cpu, AtMost(1.0 / 7.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| official::put(server, [100, 1000], scale),
     },
     Row {
@@ -99,7 +102,7 @@ const ROWS: &[Row] = &[
     Row {
         name: "get",
         about: "linearizable get of 256 B, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| gets(server, scale, false),
     },
     Row {
@@ -159,13 +162,13 @@ const ROWS: &[Row] = &[
     Row {
         name: "get-serializable",
         about: "serializable get of 256 B, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| gets(server, scale, true),
     },
     Row {
         name: "get-official",
         about: "linearizable get, etcd's `benchmark` with 100 connections, 1000 clients",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| official::range(server, [100, 1000], scale),
     },
     Row {
@@ -180,7 +183,7 @@ const ROWS: &[Row] = &[
     Row {
         name: "txn-4",
         about: "transaction of 4 puts of 256 B, 50 connections x 20 streams",
-        aims: &[(Cpu, AtMost(1.0 / 8.0))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| unary(server, scale, TXN, [50, 20], requests::txns(100_000, 4, 256)),
     },
     Row {
@@ -243,8 +246,14 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "logins",
-        about: "logins by password (bcrypt, cost 10), 16 at a time",
+        about: "the first login of each user by password (bcrypt, cost 10), 8 at a time",
         aims: &[(Cpu, AtMost(1.1)), (Rate, AtLeast(1.0))],
+        run: users::first_logins,
+    },
+    Row {
+        name: "logins-repeated",
+        about: "logins of one user, 16 at a time; etch remembers the password",
+        aims: &[],
         run: |server, scale| {
             users::begin(server)?;
             let requests = requests::always(&users::login());

@@ -52,12 +52,31 @@ pub struct FanOut {
     pub latency: Histogram<u64>,
 }
 
-/// Creates `each` watches of one key on every connection but the last, and then calls `begin`. The
-/// last connection then puts that key for `time`, with `depth` requests in flight.
+/// The shape of a watch fan-out load.
+#[derive(Clone, Copy)]
+pub struct FanOutLoad<'a> {
+    /// The number of watches on each connection.
+    pub each: usize,
+    /// The number of puts in flight.
+    pub depth: usize,
+    /// The size of the value, which must be at least 8 bytes.
+    pub value_bytes: usize,
+    /// An operation that runs after each second of puts, once all their events have arrived.
+    pub every_second: Option<&'a dyn Fn() -> anyhow::Result<()>>,
+}
+
+impl FanOutLoad<'_> {
+    /// A load with values of 256 bytes.
+    pub fn small(each: usize, depth: usize) -> Self {
+        FanOutLoad { each, depth, value_bytes: 256, every_second: None }
+    }
+}
+
+/// Creates watches of one key on every connection but the last, and then calls `begin`. The last
+/// connection then puts that key for `time`.
 pub fn fan_out(
     engine: &mut Engine,
-    each: usize,
-    depth: usize,
+    FanOutLoad { each, depth, value_bytes, every_second }: FanOutLoad<'_>,
     time: Duration,
     begin: impl FnOnce(),
 ) -> anyhow::Result<FanOut> {
@@ -66,6 +85,7 @@ pub fn fan_out(
         watching,
         each,
         depth,
+        value_bytes,
         opened: vec![false; watching],
         messages: (0..watching).map(|_| Messages::default()).collect(),
         created: 0,
@@ -81,8 +101,16 @@ pub fn fan_out(
     engine.run(&mut driver, LIMIT)?;
     begin();
     driver.start = Instant::now();
-    driver.stop = Some(driver.start + time);
-    engine.run(&mut driver, time + LIMIT)?;
+    let end = driver.start + time;
+    let piece = if every_second.is_some() { Duration::from_secs(1) } else { time };
+    loop {
+        driver.stop = Some(end.min(Instant::now() + piece));
+        engine.run(&mut driver, piece + LIMIT)?;
+        match every_second {
+            Some(operation) if driver.ended == 0 && Instant::now() < end => operation()?,
+            _ => break,
+        }
+    }
     if driver.ended > 0 || driver.events == 0 {
         bail!("{} events, {} watch streams ended", driver.events, driver.ended);
     }
@@ -94,6 +122,7 @@ struct WatchLoad {
     watching: usize,
     each: usize,
     depth: usize,
+    value_bytes: usize,
     opened: Vec<bool>,
     messages: Vec<Messages>,
     created: usize,
@@ -125,7 +154,7 @@ impl WatchLoad {
     fn put(&mut self, now: Instant, link: &mut Link) {
         while self.under_way < self.depth && self.stop.is_some_and(|at| now < at) {
             // Store the send time in the value, to compute the latency when the event arrives.
-            let mut value = vec![b'v'; 256];
+            let mut value = vec![b'v'; self.value_bytes];
             let since = now.duration_since(self.start).as_micros() as u64;
             value[..8].copy_from_slice(&since.to_be_bytes());
             let put = pb::PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };

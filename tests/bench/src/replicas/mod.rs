@@ -20,6 +20,7 @@ use crate::loads::{self, PUT};
 use crate::member::{Member, free_ports};
 use crate::options::Options;
 use crate::server::{Server, Subject};
+use crate::streams::FanOutLoad;
 use crate::{requests, streams};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -180,7 +181,8 @@ fn watch(cluster: &Server, clients: usize, each: usize, time: Duration) -> anyho
     let mut begun = None;
     let mut engine = Engine::connect_all(&replica.addrs(), clients + 1)?;
     let begin = || begun = Some((replica.peak(), meter(&replica.0)));
-    let events = streams::fan_out(&mut engine, each, 1, time, begin)?.events as f64;
+    let events =
+        streams::fan_out(&mut engine, FanOutLoad::small(each, 1), time, begin)?.events as f64;
     let (idle, meter) = begun.ok_or_else(|| anyhow!("the watches were not created"))?;
     let cost = meter?.stop()?;
     let [idle, busy] = [idle, replica.peak()].map(|peak| (peak - empty) / (clients * each) as f64);

@@ -13,6 +13,8 @@ use anyhow::{anyhow, ensure};
 use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::certs::Certs;
+use crate::engine::Engine;
 use crate::loads::RANGE;
 use crate::member::{self, Member, free_ports, spawn};
 use crate::slow_disk::SlowDisk;
@@ -44,6 +46,8 @@ pub struct Server {
     /// The member that clients talk to: in a cluster its leader.
     asked: usize,
     front: Option<Proxy>,
+    /// The certificates, if the members use TLS.
+    certs: Option<Certs>,
 }
 
 /// A proxy in front of the server. Loads and measurements then target the proxy.
@@ -71,6 +75,7 @@ impl Server {
             members: Vec::new(),
             asked: 0,
             front: None,
+            certs: None,
         };
         server.begin(1)?;
         Ok(server)
@@ -87,6 +92,7 @@ impl Server {
             members: Vec::new(),
             asked: 0,
             front: None,
+            certs: None,
         };
         other.begin(self.members.len())?;
         Ok(other)
@@ -104,6 +110,11 @@ impl Server {
         let (ports, held) = free_ports(members)?;
         let member = |(at, ports)| Member::new(at, ports, &self.dir, rtt);
         self.members = ports.into_iter().enumerate().map(member).collect::<Result<_, _>>()?;
+        if self.certs.is_some() {
+            for (member, [port, _]) in self.members.iter_mut().zip(free_ports(members)?.0) {
+                member.tls_port = Some(port);
+            }
+        }
         drop(held);
         self.asked = 0;
         self.launch()?;
@@ -112,6 +123,36 @@ impl Server {
             self.find_leader()?;
         }
         Ok(())
+    }
+
+    /// Like [`Self::begin`], with TLS for the measured loads and between the members. The program
+    /// `etch` creates the certificates.
+    pub fn begin_with_tls(&mut self, members: usize, etch: &Path) -> anyhow::Result<()> {
+        let certs = Certs::create(etch, self.dir.with_extension("certs"))?;
+        self.flags.extend(certs.member_flags());
+        self.certs = Some(certs);
+        self.begin(members)
+    }
+
+    /// Returns the certificates, if the members use TLS.
+    pub fn certs(&self) -> Option<&Certs> {
+        self.certs.as_ref()
+    }
+
+    /// Like [`Self::addrs`], but returns the ports with TLS if the members have them.
+    pub fn load_addrs(&self) -> Vec<SocketAddr> {
+        if self.certs.is_none() {
+            return self.addrs();
+        }
+        let mut all: Vec<SocketAddr> = self.members.iter().map(Member::load_addr).collect();
+        all.swap(0, self.asked);
+        all
+    }
+
+    /// Opens connections for a measured load, to each of [`Self::load_addrs`] in turn.
+    pub fn connect(&self, connections: usize) -> anyhow::Result<Engine> {
+        let tls = self.certs().map(Certs::client_config).transpose()?;
+        Engine::connect_with(&self.load_addrs(), connections, tls.as_ref())
     }
 
     /// Restarts etch with an access log. Does nothing for etcd, which has no access log.
@@ -362,9 +403,12 @@ impl Server {
         if let Some(front) = &self.front {
             return Ok(Usage { cpu: cpu(front.child.id())?, ..Usage::default() });
         }
-        self.running().try_fold(Usage::default(), |sum, (member, child, _)| {
-            Ok(sum.plus(Usage::read(child.id(), member.addr())?))
-        })
+        Ok(self.usage_of_each()?.into_iter().fold(Usage::default(), Usage::plus))
+    }
+
+    /// Returns the resource use of each running member since its start.
+    pub fn usage_of_each(&self) -> anyhow::Result<Vec<Usage>> {
+        self.running().map(|(member, child, _)| Usage::read(child.id(), member.addr())).collect()
     }
 
     /// Returns and resets the peak memory: that of the proxy, or else the sum over all members.
