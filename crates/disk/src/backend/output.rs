@@ -7,8 +7,10 @@ use super::page::{self, ELEMENT, HEADER};
 use super::space::Space;
 use crate::fs::File;
 
-/// The buffer is written out when it reaches this size, so that it stays in the CPU cache.
-const FLUSH: usize = 1 << 20;
+/// The buffer is written out when it reaches this size, so that it stays in the CPU cache. The size
+/// also limits the folios in which the kernel caches the file: a later write of one page marks its
+/// whole folio as dirty.
+const FLUSH: usize = 128 << 10;
 /// The size of an empty node.
 pub(super) const OVERHEAD: usize = HEADER + TRAILER;
 

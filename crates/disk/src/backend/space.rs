@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 
 use super::bit_set::BitSet;
 
-/// Large commits prefer runs of at least this many free pages.
+/// Large commits first use runs of at least this many free pages, which take the fewest writes.
+const LONG_RUN: u64 = 256;
+/// When no long run is left, large commits prefer runs of at least this many free pages.
 const GOOD_RUN: u64 = 8;
 /// A commit of fewer pages than this uses the lowest free pages, however short their runs are.
 const MANY: u64 = 64;
@@ -115,7 +117,7 @@ impl Space {
         self.high_before = self.high;
         self.run = (0, 0);
         self.from = [0; 64];
-        self.min_run = if expected >= MANY && !low { GOOD_RUN } else { 1 };
+        self.min_run = if expected >= MANY && !low { LONG_RUN.min(expected) } else { 1 };
     }
 
     /// Allocates `pages` contiguous pages and returns the first. Prefers free pages near the start
@@ -131,6 +133,7 @@ impl Space {
             let want = pages.max(self.min_run);
             match self.find(want) {
                 Some(run) => self.run = run,
+                None if self.min_run > GOOD_RUN => self.min_run = GOOD_RUN,
                 None if self.min_run > 1 => self.min_run = 1,
                 None => break,
             }
@@ -249,6 +252,15 @@ mod tests {
         assert_eq!((space.high(), space.free_pages()), (9, 0));
         space.rollback();
         assert_eq!((space.high(), space.free_pages()), (8, 4));
+    }
+
+    #[test]
+    fn a_large_commit_takes_the_longest_runs_first_and_all_holes_before_it_grows() {
+        let high = 14 + LONG_RUN + 1;
+        let mut space = space(&[0, 1, 3, 13, high - 1], high);
+        space.begin(0, 1000, false);
+        let taken: Vec<u64> = (0..LONG_RUN + 11).map(|_| space.take(1)).collect();
+        assert_eq!(taken, (14..high - 1).chain(4..13).chain([2, high]).collect::<Vec<_>>());
     }
 
     #[test]
