@@ -74,6 +74,8 @@ impl Body for AttachedStream {
         if polled.is_ready() && this.batch.is_empty() {
             return Poll::Ready(None);
         }
+        // Reserve once, because growing the buffer would copy the messages that are already in it.
+        this.buffer.reserve(this.batch.iter().map(crate::queue::size).sum());
         for message in this.batch.drain(..) {
             this.encoder.encode(&message, &mut this.buffer);
         }
