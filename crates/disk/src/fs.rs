@@ -83,6 +83,8 @@ pub trait File: Send + Sync {
     fn write_back(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
+    /// Drops a synced range from the page cache. This is only a hint, and a no-op on some systems.
+    fn evict(&self, _bytes: Range<u64>) {}
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// True if the file holds no byte.

@@ -64,7 +64,7 @@ pub(crate) struct World {
 fn recovery() -> Recovery {
     Recovery {
         new_member: Member::new("one", &["http://127.0.0.1:2380".into()], "token", None),
-        wal: wal::Options { segment_bytes: 64 << 10, fill: 0 },
+        wal: wal::Options { segment_bytes: 64 << 10, fill: 0, keep_cached: false },
         ..Recovery::new("/data/member/wal", "/data/member/snap")
     }
 }

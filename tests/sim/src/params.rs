@@ -474,6 +474,7 @@ impl Params {
             wal: wal::Options {
                 segment_bytes: rng.pick(&[8 << 10, 16 << 10, 64 << 10, 256 << 10]),
                 fill: rng.pick(&[0, 1 << 10, 4 << 10, 16 << 10]),
+                keep_cached: false,
             },
             backend: backend::Options {
                 page_size: rng.pick(&[1024, 4096, 4096]),

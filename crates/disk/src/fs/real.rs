@@ -195,6 +195,17 @@ impl File for RealFile {
         if error.kind() == io::ErrorKind::Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
     }
 
+    #[cfg(target_os = "linux")]
+    fn evict(&self, bytes: std::ops::Range<u64>) {
+        use rustix::fs::{Advice, fadvise};
+
+        // Without a length, the advice would apply to the whole rest of the file.
+        let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
+        if self.flush && len.is_some() {
+            let _ = fadvise(&self.file, bytes.start, len, Advice::DontNeed);
+        }
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

@@ -180,10 +180,13 @@ impl Snapshotter {
         names[..surplus].iter().map(|name| self.remove(name)).collect()
     }
 
-    /// Returns the index of the oldest snapshot file. The WAL must be kept back to this index.
-    pub fn oldest_index(&self) -> Result<Option<u64>, SnapError> {
+    /// Returns the indexes of the snapshot files, in ascending order. The WAL must be kept back to
+    /// the first index.
+    pub fn indexes(&self) -> Result<Vec<u64>, SnapError> {
         let names = self.snapshots()?;
-        Ok(names.iter().filter_map(|n| parse_name(n)).map(|(_, index)| index).min())
+        let mut indexes: Vec<u64> = names.iter().filter_map(|n| Some(parse_name(n)?.1)).collect();
+        indexes.sort_unstable();
+        Ok(indexes)
     }
 
     /// Returns the directory of the snapshot files.

@@ -33,7 +33,7 @@ mod zero_fill;
 pub use error::WalError;
 pub use open::{
     Entries, Recovered, Torn, is_abandoned, last_hard_state, newest_snapshot, read, records,
-    replay, valid_snapshots,
+    replay, valid_snapshots, valid_snapshots_from,
 };
 pub use read::Position;
 pub use segment::{SegmentName, segments};
@@ -43,9 +43,9 @@ use zero_fill::{FILL_BYTES, ZeroFill};
 /// The size at which a segment is closed and a new one is started.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
 
-/// The write buffer is written out at this size, which bounds its memory if many batches are
-/// appended without a sync.
-const BUFFER: usize = 1 << 20;
+/// Large batches are written in pieces that end at multiples of this offset. A piece is still in
+/// the processor's cache when the kernel copies it, and the kernel can cache it as one folio.
+const PIECE: usize = 128 << 10;
 
 /// The page size. Zero padding is written page by page, and the last partial page of a write is
 /// written separately.
@@ -62,11 +62,14 @@ pub struct Options {
     /// A small write into never-written blocks is padded with zeros up to the next multiple of this
     /// size, which speeds up later syncs. 0 disables the padding.
     pub fill: u64,
+    /// Whether large writes stay in the page cache after their sync, because a [`Tail`] will read
+    /// them. Otherwise they are dropped, so that the next writes can reuse the memory.
+    pub keep_cached: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: SEGMENT_BYTES, fill: FILL_BYTES }
+        Self { segment_bytes: SEGMENT_BYTES, fill: FILL_BYTES, keep_cached: false }
     }
 }
 
@@ -123,6 +126,8 @@ pub struct Wal {
     /// The offset in the last segment at which `buf` will be written.
     offset: u64,
     zero_fill: ZeroFill,
+    /// The offset of the first [piece](PIECE) that was written since the last sync.
+    first_piece: Option<u64>,
     /// The checksum after the last record in the buffer.
     crc: u32,
     buf: Vec<u8>,
@@ -184,6 +189,7 @@ impl Wal {
             held: VecDeque::from([held]),
             offset: buf.len() as u64,
             zero_fill: ZeroFill::default(),
+            first_piece: None,
             crc,
             buf,
             poisoned: false,
@@ -237,6 +243,7 @@ impl Wal {
             for entry in &batch.entries {
                 record::put_entry(&mut wal.buf, &mut wal.crc, entry);
                 wal.last_index = entry.index();
+                wal.write_pieces()?;
             }
             if let Some(state) = &batch.hard_state
                 && !is_empty(state)
@@ -245,7 +252,7 @@ impl Wal {
                 record::put_state(&mut wal.buf, &mut wal.crc, &state);
                 wal.state = state;
             }
-            wal.after_append()
+            if wal.tail_bytes() >= wal.options.segment_bytes { wal.roll() } else { Ok(()) }
         })
     }
 
@@ -356,14 +363,21 @@ impl Wal {
         result
     }
 
-    fn after_append(&mut self) -> Result<(), WalError> {
-        if self.tail_bytes() >= self.options.segment_bytes {
-            self.roll()
-        } else if self.buf.len() >= BUFFER {
-            self.write_out()
-        } else {
-            Ok(())
+    /// Writes the buffer up to the last multiple of [`PIECE`] in the file, once it has that many bytes.
+    fn write_pieces(&mut self) -> Result<(), WalError> {
+        if self.buf.len() < PIECE {
+            return Ok(());
         }
+        let len = (piece_start(self.tail_bytes()) - self.offset) as usize;
+        let OpenSegment { name, file } = self.tail();
+        file.write_at(&self.buf[..len], self.offset).map_err(in_file(name.path.clone()))?;
+        self.first_piece.get_or_insert(piece_start(self.offset));
+        self.offset += len as u64;
+        self.buf.drain(..len);
+        // Release the extra capacity left by an unusually large entry.
+        self.buf.shrink_to(4 * PIECE);
+        self.zero_fill.after_large_write();
+        Ok(())
     }
 
     fn write_out(&mut self) -> Result<(), WalError> {
@@ -391,14 +405,18 @@ impl Wal {
         write().map_err(in_file(name.path.clone()))?;
         self.offset = end;
         self.buf.clear();
-        // Release the extra capacity left by an unusually large batch.
-        self.buf.shrink_to(2 * BUFFER);
         Ok(())
     }
 
     fn sync_tail(&mut self) -> Result<(), WalError> {
+        let first_piece = self.first_piece.take().filter(|_| !self.options.keep_cached);
         let OpenSegment { name, file } = self.tail();
-        file.sync().map_err(in_file(name.path.clone()))
+        file.sync().map_err(in_file(name.path.clone()))?;
+        if let Some(from) = first_piece {
+            // The last piece stays cached, because the next write continues in it.
+            file.evict(from..piece_start(self.offset));
+        }
+        Ok(())
     }
 
     /// Starts the next segment. For crash safety, both the old segment and the new segment's header
@@ -463,6 +481,11 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
         disk.remove(&segment.path).map_err(in_file(segment.path))?;
     }
     disk.sync_dir(dir).map_err(in_file(dir.into()))
+}
+
+/// Returns the offset of the [piece](PIECE) that contains `offset`.
+fn piece_start(offset: u64) -> u64 {
+    offset - offset % PIECE as u64
 }
 
 /// Returns whether this is raft's empty hard state, with no term, vote or commit index.

@@ -160,6 +160,7 @@ pub(super) fn open(
         held: VecDeque::from(held),
         offset: end.offset,
         zero_fill: super::ZeroFill { filled_to, backoff: 0 },
+        first_piece: None,
         crc: end.crc,
         buf: Vec::new(),
         poisoned: false,
@@ -197,10 +198,7 @@ pub fn records(
     index: u64,
     mut visit: impl FnMut(Position, RecordKind, &[u8]),
 ) -> Result<Option<Torn>, WalError> {
-    let names = match select(disk, dir, index) {
-        Err(WalError::NotFound { .. }) => all_segments(disk, dir)?,
-        names => names?,
-    };
+    let names = select_or_all(disk, dir, index)?;
     let end = scan(files(disk, names), |at, kind, data| {
         visit(Position { seq: at.name.seq, offset: at.offset }, kind, data);
         Ok(())
@@ -214,9 +212,19 @@ pub fn records(
 /// File order can differ from index order: a local snapshot can be recorded after a newer snapshot
 /// from the leader.
 pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<walpb::Snapshot>, WalError> {
+    valid_snapshots_from(disk, dir, 0)
+}
+
+/// Returns the [`valid_snapshots`] at or after `index`, without reading the segments that end
+/// before `index`.
+pub fn valid_snapshots_from(
+    disk: &dyn Disk,
+    dir: &Path,
+    index: u64,
+) -> Result<Vec<walpb::Snapshot>, WalError> {
     let mut notes = Vec::new();
-    let commit = scan_notes(disk, dir, |note| notes.push(note))?;
-    notes.retain(|n| n.index() <= commit);
+    let commit = scan_notes(disk, dir, index, |note| notes.push(note))?;
+    notes.retain(|n| (index..=commit).contains(&n.index()));
     notes.sort_by_key(walpb::Snapshot::index);
     Ok(notes)
 }
@@ -237,9 +245,9 @@ pub fn last_hard_state(disk: &dyn Disk, dir: &Path) -> Result<HardState, WalErro
 /// Returns the last of [`valid_snapshots`]. Reads the WAL twice instead of keeping all snapshot
 /// records in memory.
 pub fn newest_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Option<walpb::Snapshot>, WalError> {
-    let commit = scan_notes(disk, dir, drop)?;
+    let commit = scan_notes(disk, dir, 0, drop)?;
     let mut newest: Option<walpb::Snapshot> = None;
-    scan_notes(disk, dir, |note| {
+    scan_notes(disk, dir, 0, |note| {
         let is_newer = newest.as_ref().is_none_or(|newest| newest.index() <= note.index());
         if is_newer && note.index() <= commit {
             newest = Some(note);
@@ -282,14 +290,16 @@ pub fn is_abandoned(
 }
 
 /// Calls `f` with each snapshot record at which the WAL can be opened, whether committed or not.
-/// Returns the last commit index.
+/// Records below the index `from` may be left out. Returns the last commit index.
 fn scan_notes(
     disk: &dyn Disk,
     dir: &Path,
+    from: u64,
     mut f: impl FnMut(walpb::Snapshot),
 ) -> Result<u64, WalError> {
     let mut commit = 0;
-    let names = all_segments(disk, dir)?;
+    // In an earlier segment, a record at or above `from` would be skipped by `is_passed` below.
+    let names = select_or_all(disk, dir, from)?;
     let begins: Vec<(u64, u64)> = names.iter().map(|name| (name.seq, name.index)).collect();
     // After a crash, only the record of a leader's snapshot may remain, and the old log continues
     // after it. Skip such a record if opening the WAL at its index would start in a later segment,
@@ -331,6 +341,14 @@ fn select(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, W
     names.drain(..first);
     check_sequence(&names)?;
     Ok(names)
+}
+
+/// Like [`select`], but returns all segments if the oldest one begins after `index`.
+fn select_or_all(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, WalError> {
+    match select(disk, dir, index) {
+        Err(WalError::NotFound { .. }) => all_segments(disk, dir),
+        names => names,
+    }
 }
 
 fn check_sequence(names: &[SegmentName]) -> Result<(), WalError> {

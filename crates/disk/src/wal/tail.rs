@@ -255,7 +255,12 @@ mod tests {
     impl Log {
         fn new(segment_bytes: u64) -> Self {
             let (disk, dir): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/wal"));
-            let wal = Wal::create(Arc::clone(&disk), dir, b"", Options { segment_bytes, fill: 0 });
+            let wal = Wal::create(
+                Arc::clone(&disk),
+                dir,
+                b"",
+                Options { segment_bytes, fill: 0, keep_cached: false },
+            );
             Self { disk, wal: wal.unwrap(), tail: Tail::new(dir, 1) }
         }
 

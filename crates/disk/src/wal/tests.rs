@@ -9,7 +9,7 @@ use crate::fs::{Open, read_all};
 mod damage;
 
 /// Segments small enough that a test fills many.
-const SMALL: Options = Options { segment_bytes: 8192, fill: 1024 };
+const SMALL: Options = Options { segment_bytes: 8192, fill: 1024, keep_cached: false };
 const ZERO: walpb::Snapshot = walpb::Snapshot { index: None, term: None, conf_state: None };
 
 fn dir() -> &'static Path {
@@ -394,7 +394,7 @@ fn a_full_disk() {
 #[test]
 fn zeros_are_written_ahead_of_small_writes() {
     let disk = disk();
-    let options = Options { segment_bytes: 100_000, fill: 4096 };
+    let options = Options { segment_bytes: 100_000, fill: 4096, keep_cached: false };
     let mut wal = Wal::create(Arc::new(disk.clone()), dir(), b"meta", options).unwrap();
     let file = wal.tail().file.clone();
     let mut next = 0;
@@ -461,5 +461,45 @@ fn what_only_the_kernel_holds_is_made_durable_by_the_next_start() {
         if done {
             return;
         }
+    }
+}
+
+/// A large batch reaches the file in pieces before its sync. A crash in between must leave a log
+/// that opens, with every synced entry.
+#[test]
+fn a_crash_between_the_pieces_of_a_large_batch_keeps_the_synced_entries() {
+    let disk = disk();
+    let options = Options { segment_bytes: 8 * PIECE as u64, ..Options::default() };
+    let mut wal = Wal::create(Arc::new(disk.clone()), dir(), b"meta", options).unwrap();
+    let mut written: Vec<Entry> = Vec::new();
+    for (count, size) in [(1, 100), (30, 12_000), (1, 3 * PIECE), (3, 100), (40, 12_000)] {
+        let synced = written.len();
+        written.extend((1..=count).map(|n| entry(1, synced as u64 + n, size)));
+        wal.append(&batch(written[synced..].to_vec())).unwrap();
+        assert!(wal.buf.len() < PIECE + 64, "{} bytes wait in the buffer", wal.buf.len());
+        for how in [Crash::LoseAll, Crash::KeepAll, Crash::Seed(1), Crash::Seed(2)] {
+            let found = open(&disk.crash(how)).unwrap().1.entries;
+            assert!(found.len() >= synced && written.starts_with(&found), "{synced}, {how:?}");
+        }
+        wal.sync().unwrap();
+        assert!(open(&disk.crash(Crash::LoseAll)).unwrap().1.entries == written);
+    }
+    assert_eq!(wal.tail_seq(), 1);
+}
+
+#[test]
+fn the_snapshots_from_an_index_on_are_the_end_of_all_snapshots() {
+    let disk = disk();
+    let mut wal = create(&disk);
+    // The record at 33 is that of a leader's snapshot that was never installed.
+    for (entries, snapshot) in [(1..=9, 8), (10..=12, 33), (13..=40, 30), (41..=60, 60)] {
+        fill(&mut wal, entries, 700);
+        wal.save_snapshot(snapshot, 1, &ConfState::default()).unwrap();
+    }
+    let all = valid_snapshots(&disk, dir()).unwrap();
+    assert!(all.len() > 1 && wal.tail_seq() > 3);
+    for from in 0..=61 {
+        let expected: Vec<_> = all.iter().filter(|note| note.index() >= from).cloned().collect();
+        assert_eq!(valid_snapshots_from(&disk, dir(), from).unwrap(), expected, "{from}");
     }
 }

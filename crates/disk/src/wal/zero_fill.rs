@@ -22,6 +22,11 @@ pub(super) struct ZeroFill {
 }
 
 impl ZeroFill {
+    /// Records a write that is too large to be padded.
+    pub fn after_large_write(&mut self) {
+        self.backoff = BACKOFF_WRITES;
+    }
+
     /// Records a write of `len` bytes that ends at offset `end`. Returns the offset up to which zeros must follow it.
     /// `fill` and `segment_bytes` are the options of the WAL.
     pub fn after_write(
@@ -32,7 +37,7 @@ impl ZeroFill {
         segment_bytes: u64,
     ) -> Option<u64> {
         if len > SMALL_WRITE_MAX_BYTES {
-            self.backoff = BACKOFF_WRITES;
+            self.after_large_write();
             return None;
         }
         if self.backoff > 0 {

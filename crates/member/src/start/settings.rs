@@ -48,7 +48,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> anyhow::Result<Recover
         may_create: config.mode().joins_by_itself() || config.initial_cluster_state != "existing",
         force_new_cluster: config.force_new_cluster,
         memory,
-        wal: wal::Options::default(),
+        wal: wal::Options { keep_cached: config.archive.is_on(), ..wal::Options::default() },
         backend: backend::Options { checks, ..backend::Options::default() },
         state: StateConfig {
             quota_bytes: u64::try_from(config.quota()).unwrap_or(0),

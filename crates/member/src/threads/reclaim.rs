@@ -159,7 +159,7 @@ mod tests {
     fn a_purged_segment_loses_its_name_at_once_and_its_space_later() {
         let (dir, []) = files([]);
         let disk = Arc::new(RealDisk::without_flush());
-        let options = wal::Options { segment_bytes: LEN, fill: 0 };
+        let options = wal::Options { segment_bytes: LEN, fill: 0, keep_cached: false };
         let mut wal = Wal::create(disk.clone(), &dir.path().join("wal"), b"", options).unwrap();
         let oldest = wal.tail_path().to_owned();
         let entries = vec![Entry::normal(1, 1, vec![0; LEN as usize].into())];

@@ -106,8 +106,8 @@ impl LogWriter {
                 return Ok(Some(Command::LogWritten(*sequence)));
             }
             LogStep::Purge(index) => {
-                let oldest = self.snapshots.oldest_index().ok().flatten().unwrap_or(*index);
-                self.wal.release_to(oldest.min(*index));
+                let files = self.snapshots.indexes().unwrap_or_default();
+                self.wal.release_to(files.into_iter().fold(*index, u64::min));
                 self.wal.purge(self.max_segments)?;
             }
         }

@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
-use etch_api::pb::walpb;
 use etch_disk::backend::{self, Backend, Batch, Bolt};
 use etch_disk::fs::{Disk, Open};
 use etch_disk::snap::Snapshotter;
@@ -127,8 +126,7 @@ impl Recovery {
         let snapshot = snapshot_of(disk.as_ref(), &path).map_err(at(&path))?;
         let index = snapshot.index;
         let term = snapshot.term;
-        let newest = wal::valid_snapshots(disk.as_ref(), &self.wal_dir)?.pop();
-        let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
+        let newest = self.newest_snapshot(disk, |_| Ok(true))?;
         let (mut wal, log) =
             Wal::open_with(Arc::clone(disk), &self.wal_dir, &newest, self.wal, &mut ())?;
         if (newest.index(), newest.term()) != (index, term) {

@@ -256,3 +256,27 @@ fn a_snapshot_that_was_never_installed_does_not_stop_a_start() {
     let member = recovery().open(&with_log(&steps)).expect("the log is whole").member;
     assert_eq!((member.state.index(), member.snapshot_index, member.log.last()), (1, 0, 9));
 }
+
+/// The first segment is made unreadable, so the start would fail if it read that segment.
+#[test]
+fn a_start_does_not_read_the_segments_before_the_newest_snapshot() {
+    let mut world = World::open(MemDisk::new());
+    for caller in 0..100 {
+        world.put(&"k".repeat(3000), caller);
+        world.settle();
+    }
+    let disk = world.disk.crash(Crash::KeepAll);
+    let files = recovery();
+    let newest = wal::newest_snapshot(&disk, &files.wal_dir).expect("the log is whole");
+    let newest = newest.expect("the log has snapshots");
+    let segments = wal::segments(&disk, &files.wal_dir).expect("the log is whole");
+    assert!(segments[1].index <= newest.index(), "{segments:?}, {newest:?}");
+    let first = disk.open(&segments[0].path, Open::Write).expect("the segment exists");
+    first.write_at(&[0xff; 64], 1000).expect("the disk has room");
+    // Only the names of the snapshot files matter. The second file has no record in the WAL.
+    for index in [newest.index(), newest.index() + 1] {
+        let name = format!("{:016x}-{index:016x}.snap", newest.term());
+        disk.open(&files.snap_dir.join(name), Open::Create).expect("the disk has room");
+        assert_eq!(World::open(disk.crash(Crash::KeepAll)).revision(), world.revision());
+    }
+}

@@ -93,7 +93,7 @@ pub fn snap_dir() -> PathBuf {
 pub fn recovery() -> Recovery {
     Recovery {
         new_member: Member::new("one", &["http://127.0.0.1:2380".into()], "token", None),
-        wal: wal::Options { segment_bytes: SEGMENT, fill: 1024 },
+        wal: wal::Options { segment_bytes: SEGMENT, fill: 1024, keep_cached: false },
         backend: backend::Options { page_size: 1024, grow: 16 << 10, ..Default::default() },
         ..Recovery::new(wal_dir(), snap_dir())
     }
