@@ -182,18 +182,7 @@ func (p *probe) end() {
 // ownMemory is what the process holds beside mapped files, in MiB.
 func (s *Server) ownMemory(t testing.TB) int {
 	t.Helper()
-	raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.cmd.Process.Pid))
-	if err != nil {
-		t.Fatalf("%v\n%s", err, s.Log.Tail())
-	}
-	for _, line := range strings.Split(string(raw), "\n") {
-		if rest, ok := strings.CutPrefix(line, "RssAnon:"); ok {
-			kb, _ := strconv.Atoi(strings.Fields(rest)[0])
-			return kb >> 10
-		}
-	}
-	t.Fatal("no RssAnon")
-	return 0
+	return s.procValue(t, "status", "RssAnon") >> 10
 }
 
 // attack runs one attack beside a probe and holds the server's memory to bounds, in MiB above what it was.

@@ -24,6 +24,7 @@ const kubeToken = "test-token"
 type apiServer struct {
 	url, config string
 	client      *http.Client
+	log         *Log
 }
 
 // daemon runs a program of .ci/setup until the test ends.
@@ -40,13 +41,19 @@ func daemon(t testing.TB, dir string, env []string, program string, args ...stri
 // startKubernetes starts an API server that keeps its objects in this store.
 func startKubernetes(t testing.TB, store *Server, flags ...string) *apiServer {
 	t.Helper()
+	return startAPIServer(t, "http://"+store.Endpoint(), flags...)
+}
+
+// startAPIServer starts an API server that keeps its objects in the store with this URL.
+func startAPIServer(t testing.TB, storeURL string, flags ...string) *apiServer {
+	t.Helper()
 	dir, port := t.TempDir(), freePort(t)
 	id := newAuthority(t, "kubernetes").sign(t, "api-server", nil)
 	k := &apiServer{url: fmt.Sprint("https://127.0.0.1:", port), client: &http.Client{
 		Timeout: patience, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, MaxIdleConnsPerHost: 32},
 	}}
-	log := daemon(t, dir, nil, "kube-apiserver", append([]string{
-		"--etcd-servers=http://" + store.Endpoint(), "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
+	k.log = daemon(t, dir, nil, "kube-apiserver", append([]string{
+		"--etcd-servers=" + storeURL, "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
 		"--endpoint-reconciler-type=none", fmt.Sprint("--secure-port=", port), "--service-cluster-ip-range=10.96.0.0/16",
 		"--tls-cert-file=" + id.cert, "--tls-private-key-file=" + id.key, "--service-account-issuer=https://kubernetes.test",
 		"--service-account-key-file=" + id.cert, "--service-account-signing-key-file=" + id.key,
@@ -59,7 +66,7 @@ func startKubernetes(t testing.TB, store *Server, flags ...string) *apiServer {
 		"contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}]}`, k.url, kubeToken))
 	settles(t, "the API server is ready", func() error {
 		if err := k.call("GET", "/readyz", nil, nil); err != nil {
-			return fmt.Errorf("%w\n%s", err, log.Tail())
+			return fmt.Errorf("%w\n%s", err, k.log.Tail())
 		}
 		return nil
 	})
@@ -74,13 +81,14 @@ func settles(t testing.TB, what string, try func() error) {
 	}
 }
 
-// startControllers starts those that a StatefulSet, a Job and a Service need.
-func (k *apiServer) startControllers(t testing.TB) {
+// startControllers starts those that a StatefulSet, a Job and a Service need, and the further controllers.
+func (k *apiServer) startControllers(t testing.TB, further ...string) {
+	controllers := append([]string{"statefulset,deployment,replicaset,job,endpoint,garbagecollector,serviceaccount"}, further...)
 	daemon(t, t.TempDir(), nil, "kube-controller-manager", "--kubeconfig="+k.config, "--leader-elect=false", "--secure-port=0",
-		"--kube-api-qps=200", "--controllers=statefulset,deployment,replicaset,job,endpoint,garbagecollector,serviceaccount")
+		"--kube-api-qps=200", "--controllers="+strings.Join(controllers, ","))
 }
 
-// call sends a request. The body is JSON as a string, or a value.
+// call sends a request. The body is JSON as a string, or a value. A *string receives the response as text.
 func (k *apiServer) call(method, path string, body, into any) error {
 	sent, isText := body.(string)
 	if !isText && body != nil {
@@ -109,6 +117,10 @@ func (k *apiServer) call(method, path string, body, into any) error {
 	case err != nil || response.StatusCode >= 300:
 		return fmt.Errorf("%s %s: %s: %s (%v)", method, path, response.Status, answer, err)
 	case into == nil:
+		return nil
+	}
+	if text, wantsText := into.(*string); wantsText {
+		*text = string(answer)
 		return nil
 	}
 	decoder := json.NewDecoder(bytes.NewReader(answer))

@@ -225,6 +225,18 @@ func (s *Server) Pause(t testing.TB) {
 	})
 }
 
+// procValue returns the number in a line "field: number" of one of the process's files in /proc.
+func (s *Server) procValue(t testing.TB, name, field string) (value int) {
+	t.Helper()
+	text, readErr := os.ReadFile(fmt.Sprintf("/proc/%d/%s", s.cmd.Process.Pid, name))
+	_, rest, _ := strings.Cut("\n"+string(text), "\n"+field+":")
+	_, scanErr := fmt.Sscan(rest, &value)
+	if err := errors.Join(readErr, scanErr); err != nil {
+		t.Fatalf("reading %s of %s: %v\n%s", field, s.Program, err, s.Log.Tail())
+	}
+	return value
+}
+
 // AwaitExit waits for the process to end and gives its exit code (-1 after a signal).
 func (s *Server) AwaitExit(t testing.TB) int {
 	t.Helper()
