@@ -21,9 +21,9 @@ use crate::options::Options;
 use crate::server::{Server, Subject};
 
 /// The approximate size of one version of an object in the database file, in bytes.
-const VERSION_BYTES: u64 = 13_000;
+const VERSION_BYTES: u64 = 13_400;
 /// The space that a member needs for its log and for the puts of the phases, in GiB.
-const SPARE_GIB: u64 = 4;
+const SPARE_GIB: u64 = 5;
 const GIB: f64 = (1 << 30) as f64;
 
 /// The member count and size of a large store.
@@ -155,6 +155,6 @@ mod tests {
         let store: Store = "3x10".parse().unwrap();
         check_free_space(store, dir.path(), 1).unwrap();
         let why = check_free_space(store, dir.path(), 1 << 50).unwrap_err().to_string();
-        assert!(why.contains("3 members, 10 GiB each: the store needs 44040192.0 GiB"), "{why}");
+        assert!(why.contains("3 members, 10 GiB each: the store needs 47185920.0 GiB"), "{why}");
     }
 }
