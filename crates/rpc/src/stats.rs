@@ -24,8 +24,9 @@ impl Counter {
     }
 }
 
-/// The counters of one thread's connections.
+/// The counters of one thread's connections, on cache lines that no other thread writes.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct Stats {
     /// Connections that finished the HTTP/2 handshake.
     pub connections_opened: Counter,

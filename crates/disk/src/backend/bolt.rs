@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use etch_mutant::mutant;
+use etch_per_thread::{Padded, SLOTS, slot};
 
 use super::commit::Moves;
 use super::damage::{Damage, Signal};
@@ -19,7 +20,9 @@ use crate::fs::{File, Mapping};
 
 /// etcd's `db` file.
 pub struct Bolt {
-    current: Mutex<Arc<Root>>,
+    /// The current root, with a copy for each thread, so that readers share neither a lock nor a
+    /// reference count. A commit replaces all copies, so an idle thread pins no old root.
+    current: [Padded<Mutex<Arc<Root>>>; SLOTS],
     writer: Mutex<Writer>,
     /// The size in bytes of the freed pages that readers of older roots may still use, as of the
     /// last commit.
@@ -38,7 +41,8 @@ pub(super) struct Writer {
     /// The page budget for shrinking that earlier commits left unused. It accumulates until it is
     /// enough to move a large value from the end of the file.
     pub saved: u64,
-    /// The roots that may have readers, oldest first. Always includes the newest root.
+    /// The roots that may have readers, oldest first. Always includes all copies of the newest
+    /// root.
     pub roots: VecDeque<Weak<Root>>,
     /// The reason for refusing all further commits, set after a failed sync.
     pub broken: Option<Broken>,
@@ -73,25 +77,32 @@ impl Broken {
 
 impl Bolt {
     pub(super) fn new(root: Root, mut writer: Writer) -> Self {
-        let root = Arc::new(root);
-        writer.roots.push_back(Arc::downgrade(&root));
         let signal = Arc::default();
         root.shared.findings.connect(Arc::clone(&signal));
         Self {
-            current: Mutex::new(root),
+            current: writer.share(&root).map(|copy| Padded(Mutex::new(copy))),
             writer: Mutex::new(writer),
             held: AtomicU64::new(0),
             signal,
         }
     }
 
-    pub(super) fn current(&self) -> MutexGuard<'_, Arc<Root>> {
-        // Poisoning is harmless, because the lock only guards the swap of an `Arc`.
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns all copies of the current root.
+    pub(super) fn copies(&self) -> [Arc<Root>; SLOTS] {
+        self.current.each_ref().map(|copy| Arc::clone(&lock_copy(copy)))
+    }
+
+    /// Exchanges the copies of the current root with `copies`. All threads switch at the same
+    /// moment: once one thread has seen the new root, no thread gets the old root.
+    pub(super) fn swap_current(&self, copies: &mut [Arc<Root>; SLOTS]) {
+        let mut locked = self.current.each_ref().map(|copy| lock_copy(copy));
+        for (current, copy) in locked.iter_mut().zip(copies) {
+            std::mem::swap(&mut **current, copy);
+        }
     }
 
     pub(super) fn root(&self) -> Arc<Root> {
-        Arc::clone(&self.current())
+        Arc::clone(&lock_copy(&self.current[slot()]))
     }
 
     /// Commits `batch` together with the page moves in `moves`, and publishes the new root.
@@ -106,13 +117,12 @@ impl Bolt {
         }
         let base = self.root();
         let (root, done) = base.shared.findings.note(writer.commit(&base, batch, moves))?;
-        let root = Arc::new(root);
-        writer.roots.push_back(Arc::downgrade(&root));
+        let mut copies = writer.share(&root);
         let held = writer.space.waiting_pages() * writer.page_size as u64;
         self.held.store(held, Ordering::Relaxed);
         // Drop the old root outside the lock, because doing so may unmap a large memory mapping.
-        let old = std::mem::replace(&mut *self.current(), root);
-        drop(old);
+        self.swap_current(&mut copies);
+        drop(copies);
         Ok(done)
     }
 
@@ -131,7 +141,7 @@ impl Bolt {
     /// commit.
     pub fn open_reads(&self) -> Option<usize> {
         let writer = self.writer.try_lock().ok()?;
-        Some(writer.roots.iter().map(Weak::strong_count).sum())
+        Some(writer.roots.iter().map(Weak::strong_count).sum::<usize>() - (SLOTS - 1))
     }
 
     /// Returns whether `path` still refers to the open file. It does not if the directory was
@@ -187,7 +197,20 @@ impl Bolt {
     }
 }
 
+/// Locks one copy of the current root. Poisoning is harmless, because the lock only guards the swap
+/// of an `Arc`.
+fn lock_copy(copy: &Mutex<Arc<Root>>) -> MutexGuard<'_, Arc<Root>> {
+    copy.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Writer {
+    /// Creates the copies of a new root for [`Bolt::current`], and tracks their readers.
+    fn share(&mut self, root: &Root) -> [Arc<Root>; SLOTS] {
+        let copies = std::array::from_fn(|_| Arc::new(root.clone()));
+        self.roots.extend(copies.iter().map(Arc::downgrade));
+        copies
+    }
+
     /// Returns the oldest transaction ID and the largest high-water page among the roots that still
     /// have readers.
     pub fn readers(&mut self) -> (u64, u64) {

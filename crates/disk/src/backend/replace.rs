@@ -75,7 +75,9 @@ impl<'a> Replacement<'a> {
         let other = &*self.received.bolt;
         let mut writer = other.lock().expect("only this thread uses the received file");
         std::mem::swap(&mut *self.writer, &mut *writer);
-        std::mem::swap(&mut *self.bolt.current(), &mut *other.current());
+        let mut copies = other.copies();
+        self.bolt.swap_current(&mut copies);
+        other.swap_current(&mut copies);
         // Damage that remaining readers find in the old file must not be reported for the new file.
         other.root().shared.findings.connect(Arc::clone(&other.signal));
         self.bolt.root().shared.findings.connect(Arc::clone(&self.bolt.signal));

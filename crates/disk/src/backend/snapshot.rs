@@ -32,7 +32,11 @@ impl SharedFile {
     }
 }
 
-/// One committed version of the whole tree.
+/// One committed version of the whole tree. It is cheap to clone.
+///
+/// The alignment gives the reference count of an `Arc<Root>` its own cache lines.
+#[derive(Clone)]
+#[repr(align(128))]
 pub(super) struct Root {
     map: Arc<dyn Mapping>,
     pub meta: Meta,
@@ -40,7 +44,7 @@ pub(super) struct Root {
     buckets: [Start; Bucket::ALL.len()],
     pub shared: Arc<SharedFile>,
     /// The page usage of this root. Empty if the file was opened read-only.
-    pub census: PageUsage,
+    pub census: Arc<PageUsage>,
 }
 
 /// The location of a bucket's root: a page, or the row that holds an inline bucket.
@@ -59,6 +63,7 @@ impl Root {
         meta: Meta,
         census: PageUsage,
     ) -> io::Result<Self> {
+        let census = Arc::new(census);
         let mut root =
             Self { map, meta, buckets: [Start::Missing; Bucket::ALL.len()], shared, census };
         let view = root.view();

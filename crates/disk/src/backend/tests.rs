@@ -17,6 +17,7 @@ mod damage;
 mod interop;
 mod replace;
 mod shrink;
+mod threads;
 
 type Model = BTreeMap<(Bucket, Vec<u8>), Vec<u8>>;
 

@@ -1,6 +1,6 @@
 //! The metric families by area, with etcd's names and types.
 
-use etch_os::metrics::{Counter, Counters, Gauge, Gauges, Histogram, Info, Page};
+use etch_os::metrics::{Counter, Counters, FrequentCounters, Gauge, Gauges, Histogram, Info, Page};
 
 /// Defines a group of metrics: a struct with a field for each family, and a method that writes the
 /// families to `/metrics`.
@@ -66,7 +66,7 @@ area! {
         leases_expired: Counter = counter(), "etcd_debugging_server_lease_expired_total", "Leases expired.";
         alarms: Gauges<2> = Gauges::new(["alarm_type", "server_id"]), "etcd_debugging_server_alarms", "1 for each active alarm.";
         auth_revision: Gauge = gauge(), "etcd_debugging_auth_revision", "The revision of the auth store.";
-        requests: Counters<2> = Counters::new(["client_api_version", "type"]), "etcd_server_client_requests_total", "Requests by the client's version.";
+        requests: FrequentCounters<2> = FrequentCounters::new(["client_api_version", "type"]), "etcd_server_client_requests_total", "Requests by the client's version.";
         features: Gauges<2> = Gauges::new(["name", "stage"]), "etcd_server_feature_enabled", "1 if the feature gate is enabled.";
         health_success: Counter = counter(), "etcd_server_health_success", "Successful checks of /health.";
         health_failures: Counter = counter(), "etcd_server_health_failures", "Failed checks of /health.";

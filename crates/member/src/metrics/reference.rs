@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use etch_config::Config;
-use etch_os::metrics::{Counter, Gauge, Histogram, Info, Labelled};
+use etch_os::metrics::{Counter, FrequentCounters, Gauge, Histogram, Info, Labelled};
 use etch_raft_transport::{PeerStats, Stats, Transfers};
 
 use super::{Metrics, Op};
@@ -53,6 +53,12 @@ impl AddSeries for Info {
 impl<const N: usize, const COUNTER: bool> AddSeries for Labelled<N, COUNTER> {
     fn add_series(&self) {
         self.add([""; N], 0);
+    }
+}
+
+impl<const N: usize> AddSeries for FrequentCounters<N> {
+    fn add_series(&self) {
+        self.series([""; N]);
     }
 }
 

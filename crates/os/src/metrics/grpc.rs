@@ -1,19 +1,14 @@
 //! Counters of gRPC calls by method: started, handled by code, messages in and out. Each network
 //! thread counts on its own cache lines.
 
-use std::cell::Cell;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use etch_api::methods::Streaming;
 use etch_api::{Code, Method};
 use etch_gotext::Float;
+use etch_per_thread::PerThread;
 
 use super::{Counter, Histogram, Page};
-
-/// Threads beyond this number share a shard.
-const SHARDS: usize = 8;
 
 /// One thread's counts for one method, on cache lines of their own.
 #[derive(Default)]
@@ -27,8 +22,8 @@ struct Counts {
 
 /// The counters of all methods.
 pub struct Grpc {
-    /// The counters, indexed by shard and then by method.
-    shards: Vec<Vec<Counts>>,
+    /// The counters of each thread, indexed by method.
+    shards: PerThread<Vec<Counts>>,
     /// A histogram of call durations for each method. Present only with `--metrics=extensive`.
     times: Option<Vec<Histogram>>,
     /// The methods in the order of the `/metrics` output. Lock, election and etch-specific methods
@@ -36,21 +31,6 @@ pub struct Grpc {
     sorted: Vec<Method>,
     /// Whether series are omitted while their count is zero.
     is_sparse: bool,
-}
-
-thread_local! {
-    static SHARD: Cell<Option<usize>> = const { Cell::new(None) };
-}
-
-fn shard() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    SHARD.with(|shard| {
-        shard.get().unwrap_or_else(|| {
-            let own = NEXT.fetch_add(1, Relaxed) % SHARDS;
-            shard.set(Some(own));
-            own
-        })
-    })
 }
 
 impl Grpc {
@@ -61,11 +41,10 @@ impl Grpc {
 
     /// Creates the gRPC call counters of a member. `extensive` adds histograms of call durations.
     pub fn new(extensive: bool) -> Grpc {
-        let methods = || Method::ALL.iter().map(|_| Counts::default()).collect();
         let mut sorted = Method::ALL.to_vec();
         sorted.sort_by_key(|method| (method.name(), method.service()));
         Grpc {
-            shards: (0..SHARDS).map(|_| methods()).collect(),
+            shards: PerThread::default(),
             times: extensive.then(|| Method::ALL.iter().map(|_| Histogram::calls()).collect()),
             sorted,
             is_sparse: false,
@@ -73,7 +52,8 @@ impl Grpc {
     }
 
     fn counts(&self, method: Method) -> &Counts {
-        &self.shards[shard()][method as usize]
+        let methods = || Method::ALL.iter().map(|_| Counts::default()).collect();
+        &self.shards.own_or_init(methods)[method as usize]
     }
 
     /// Counts the start of a call, and for a unary call its request message.
@@ -112,7 +92,7 @@ impl Grpc {
     pub fn failed(&self) -> u64 {
         let unary = |method: &&Method| method.streaming() == Streaming::Unary;
         let methods = || Method::ALL.iter().filter(unary);
-        let counts = self.shards.iter().flat_map(|s| methods().map(|method| &s[*method as usize]));
+        let counts = self.shards.all().flat_map(|s| methods().map(|method| &s[*method as usize]));
         let failed = |code: &&Code| **code != Code::Ok;
         let of = |c: &Counts| -> u64 {
             Code::ALL.iter().filter(failed).map(|code| c.handled[*code as usize].get()).sum()
@@ -129,7 +109,7 @@ impl Grpc {
     /// Adds the `grpc_server_*` metric families to the `/metrics` response `page`.
     pub fn write(&self, page: &mut Page) {
         let total = |method: Method, of: fn(&Counts) -> u64| -> f64 {
-            self.shards.iter().map(|shard| of(&shard[method as usize])).sum::<u64>() as f64
+            self.shards.all().map(|shard| of(&shard[method as usize])).sum::<u64>() as f64
         };
         for (name, help, of) in [
             (
@@ -154,7 +134,7 @@ impl Grpc {
             let number = code as usize;
             let code = code.name();
             for &method in &self.sorted {
-                let counts = self.shards.iter().map(|shard| &shard[method as usize]);
+                let counts = self.shards.all().map(|shard| &shard[method as usize]);
                 let n: u64 = counts.map(|counts| counts.handled[number].get()).sum();
                 if n == 0 && self.appears_on_first_call(method) {
                     continue;

@@ -6,5 +6,5 @@ mod text;
 mod value;
 
 pub use grpc::Grpc;
-pub use text::{Counters, Family, Gauges, Info, Labelled, Metric, Page, label};
+pub use text::{Counters, Family, FrequentCounters, Gauges, Info, Labelled, Metric, Page, label};
 pub use value::{Counter, Gauge, Histogram};

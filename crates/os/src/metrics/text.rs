@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use etch_gotext::Float;
 
@@ -54,6 +54,12 @@ impl<'a> Family<'a> {
 pub fn label(name: &str, value: &str) -> String {
     let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     format!("{name}=\"{value}\"")
+}
+
+/// Formats labels with commas between them.
+fn labels(names: &[&str], values: &[String]) -> String {
+    let pairs = names.iter().zip(values);
+    pairs.map(|(name, value)| label(name, value)).collect::<Vec<_>>().join(",")
 }
 
 /// The body of a `/metrics` response. Collects metric families and sorts them by name.
@@ -234,9 +240,47 @@ impl<const N: usize, const COUNTER: bool> Metric for Labelled<N, COUNTER> {
 
     fn write(&self, family: &mut Family<'_>) {
         for (values, value) in self.series.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            let labels: Vec<String> =
-                self.labels.iter().zip(values).map(|(name, value)| label(name, value)).collect();
-            family.sample(&labels.join(","), Float(*value as f64));
+            family.sample(&labels(&self.labels, values), Float(*value as f64));
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.series.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+}
+
+/// A family of counters with `N` labels, for frequent events. A thread looks up a series once, and
+/// then increments it without a lock.
+#[derive(Debug)]
+pub struct FrequentCounters<const N: usize> {
+    labels: [&'static str; N],
+    series: Mutex<BTreeMap<[String; N], Arc<etch_per_thread::Counter>>>,
+}
+
+impl<const N: usize> FrequentCounters<N> {
+    /// A family with these label names and no series.
+    pub fn new(labels: [&'static str; N]) -> Self {
+        FrequentCounters { labels, series: Mutex::default() }
+    }
+
+    /// Returns the counter of the series with these label values, which is created if necessary. If
+    /// the family has too many series, the new counter is not exported.
+    pub fn series(&self, values: [&str; N]) -> Arc<etch_per_thread::Counter> {
+        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = values.map(str::to_owned);
+        if series.len() >= SERIES_MAX && !series.contains_key(&key) {
+            return Arc::default();
+        }
+        Arc::clone(series.entry(key).or_default())
+    }
+}
+
+impl<const N: usize> Metric for FrequentCounters<N> {
+    const TYPE: &'static str = "counter";
+
+    fn write(&self, family: &mut Family<'_>) {
+        for (values, count) in self.series.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            family.sample(&labels(&self.labels, values), Float(count.get() as f64));
         }
     }
 
@@ -279,6 +323,18 @@ mod tests {
         };
         assert_eq!(set_only(&["1", "2"]), "x{a=\"1\"} 1\nx{a=\"2\"} 1\n");
         assert_eq!(set_only(&["2", "3"]), "x{a=\"1\"} 0\nx{a=\"2\"} 1\nx{a=\"3\"} 1\n");
+    }
+
+    #[test]
+    fn frequent_counters_keep_counting_known_series_at_the_bound() {
+        let counters = FrequentCounters::new(["a"]);
+        for n in (0..2 * SERIES_MAX).chain([0]) {
+            counters.series([&n.to_string()]).add(1);
+        }
+        let mut out = String::new();
+        counters.write(&mut Family { out: &mut out, name: "x" });
+        assert_eq!(out.lines().count(), SERIES_MAX);
+        assert!(out.starts_with("x{a=\"0\"} 2\nx{a=\"1\"} 1\n"), "{out}");
     }
 
     #[test]

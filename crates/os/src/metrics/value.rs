@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use etch_gotext::Float;
+use etch_per_thread::PerThread;
 
 use super::Family;
 
@@ -81,10 +82,19 @@ impl Drop for GaugeGuard<'_> {
 #[derive(Debug)]
 pub struct Histogram {
     bounds: Box<[u64]>,
-    /// One count for each bound, and a last count for the values above all bounds.
-    buckets: Box<[AtomicU64]>,
-    sum: AtomicU64,
+    recorded: PerThread<Recorded>,
     scale: f64,
+}
+
+/// The maximum number of buckets in a histogram.
+const BUCKETS_MAX: usize = 31;
+
+/// The values that one thread has recorded in a histogram.
+#[derive(Debug, Default)]
+struct Recorded {
+    sum: AtomicU64,
+    /// One count for each bound, and then a count for the values above all bounds.
+    buckets: [AtomicU64; BUCKETS_MAX],
 }
 
 /// Returns `N` bucket bounds that start at `first` and double each time.
@@ -102,8 +112,8 @@ impl Histogram {
     fn new(bounds: &[f64], scale: f64) -> Histogram {
         let bounds: Box<[u64]> =
             bounds.iter().map(|bound| (bound / scale).round() as u64).collect();
-        let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Histogram { bounds, buckets, sum: AtomicU64::new(0), scale }
+        assert!(bounds.len() < BUCKETS_MAX, "a histogram has too many buckets");
+        Histogram { bounds, recorded: PerThread::default(), scale }
     }
 
     /// Creates a histogram of durations, exported in seconds, with bounds from 1 ms to 8.192 s.
@@ -158,18 +168,20 @@ impl Histogram {
     /// Records `value` `n` times.
     pub fn record_many(&self, value: u64, n: u64) {
         let at = self.bounds.iter().position(|bound| value <= *bound).unwrap_or(self.bounds.len());
-        self.buckets[at].fetch_add(n, Relaxed);
-        self.sum.fetch_add(value.saturating_mul(n), Relaxed);
+        let own = self.recorded.own();
+        own.buckets[at].fetch_add(n, Relaxed);
+        own.sum.fetch_add(value.saturating_mul(n), Relaxed);
     }
 
     /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
-        self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum()
+        self.buckets().iter().sum()
     }
 
     /// How many values are in each bucket.
     pub fn buckets(&self) -> Vec<u64> {
-        self.buckets.iter().map(|bucket| bucket.load(Relaxed)).collect()
+        let count = |at: usize| self.recorded.all().map(|of| of.buckets[at].load(Relaxed)).sum();
+        (0..=self.bounds.len()).map(count).collect()
     }
 
     /// Estimates the quantile `share` (0 to 1) of the counts in `buckets`, in the exported unit.
@@ -198,12 +210,13 @@ impl Histogram {
         // Round after scaling, so that 0.1 is not printed as 0.09999999999999999.
         let scaled = |n: u64| rounded(n as f64 * self.scale);
         let mut count = 0;
-        let cumulative = self.buckets.iter().map(|bucket| {
-            count += bucket.load(Relaxed);
+        let cumulative = self.buckets().into_iter().map(|bucket| {
+            count += bucket;
             Float(count as f64)
         });
         let bounds = self.bounds.iter().map(|bound| scaled(*bound));
-        family.histogram(labels, bounds, cumulative, scaled(self.sum.load(Relaxed)));
+        let sum = self.recorded.all().map(|of| of.sum.load(Relaxed)).fold(0, u64::wrapping_add);
+        family.histogram(labels, bounds, cumulative, scaled(sum));
     }
 }
 
@@ -220,7 +233,10 @@ mod tests {
     fn a_histogram_counts_up_to_each_bound() {
         let histogram = Histogram::millis();
         histogram.observe(Duration::from_millis(1));
-        histogram.observe(Duration::from_micros(1_001));
+        // Another thread has its own counts.
+        std::thread::scope(|scope| {
+            scope.spawn(|| histogram.observe(Duration::from_micros(1_001)));
+        });
         histogram.observe(Duration::from_secs(9));
         let mut out = String::new();
         histogram.write(&mut Family::begin(&mut out, "x", "histogram", ""), "a=\"b\"");

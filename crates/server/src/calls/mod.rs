@@ -30,6 +30,7 @@ use etch_member::Member;
 use etch_member::cluster::leader;
 use etch_member::defrag::ROOT_AGE;
 use etch_member::inbox::Command;
+use etch_per_thread::Counter;
 use etch_raft_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
@@ -111,8 +112,8 @@ pub struct NetThreadState {
     pub budgets: RefCell<budgets::CachedBudgets>,
     /// Cache of verified JWTs.
     pub verified: VerifiedTokens,
-    /// Call counts by client API version that are not in the metrics yet.
-    versions: RefCell<Vec<(Vec<u8>, CallKind, u64)>>,
+    /// Cache of the metrics' call counters, by client API version.
+    versions: RefCell<Vec<(Vec<u8>, CallKind, Arc<Counter>)>>,
     /// Ranges whose index scan is in progress.
     pub searches: Searches<RangeScan>,
     /// Watch streams that wait to read history.
@@ -145,6 +146,9 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of permits in [`NetThreadState::extra_renewals`].
 const EXTRA_RENEWALS_MAX: usize = 16 << 10;
+
+/// The maximum length of [`NetThreadState::versions`]. Clients choose their version freely.
+const CACHED_VERSIONS_MAX: usize = 16;
 
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
@@ -253,9 +257,6 @@ impl NetThreadState {
         if !self.outbox.borrow().is_empty() || !self.reads.borrow().is_empty() {
             self.flush_due.notify_one();
         }
-        // Update the metrics before the responses are written, so that a client that has received a
-        // response finds its call counted.
-        self.flush_version_counts();
     }
 
     /// The task that flushes the batch. It runs after all connections that were ready at the same time, so the node is
@@ -282,22 +283,19 @@ impl NetThreadState {
         }
     }
 
-    /// Counts a call by its client's API version. [`NetThreadState::flush_version_counts`] moves the counts to the metrics.
-    pub fn count_version(&self, version: &[u8], flow: CallKind) {
+    /// Counts a call by its client's API version.
+    pub fn count_version(&self, version: &[u8], kind: CallKind) {
         let mut versions = self.versions.borrow_mut();
-        match versions.iter_mut().find(|(v, f, _)| v == version && *f == flow) {
-            Some((.., count)) => *count += 1,
-            None => versions.push((version.to_vec(), flow, 1)),
+        if let Some((.., calls)) = versions.iter().find(|(v, k, _)| v == version && *k == kind) {
+            return calls.add(1);
         }
-    }
-
-    /// Adds the buffered counts by client API version to the metrics.
-    pub fn flush_version_counts(&self) {
-        for (version, flow, count) in self.versions.borrow_mut().drain(..) {
-            let count = i64::try_from(count).unwrap_or(i64::MAX);
-            let version = String::from_utf8_lossy(&version);
-            self.member.metrics.server.requests.add([&version, flow.name()], count);
+        if versions.len() >= CACHED_VERSIONS_MAX {
+            versions.clear();
         }
+        let label = String::from_utf8_lossy(version);
+        let calls = self.member.metrics.server.requests.series([&label, kind.name()]);
+        calls.add(1);
+        versions.push((version.to_vec(), kind, calls));
     }
 
     /// Waits until there is a leader, or there has been none for [`LEADER_WAIT_ELECTIONS`] election timeouts.

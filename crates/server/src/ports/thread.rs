@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::accept::Accepted;
+use super::accept::{Accepted, stopped};
 use super::connection::{self, Connections};
 use super::port::PortKind;
 use super::router::HttpApis;
@@ -79,6 +79,7 @@ impl NetThread {
     }
 
     async fn serve(mut self, net: Rc<NetThreadState>) {
+        self.stop = relay(self.stop);
         let mut tasks = JoinSet::new();
         tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
         let own = Rc::clone(&net);
@@ -138,6 +139,17 @@ impl NetThread {
         // gRPC connections close themselves within this timeout; the others are dropped.
         let _ = tokio::time::timeout(drain_timeout, drained).await;
     }
+}
+
+/// Returns a copy of the stop signal for this thread alone. A connection polls the signal whenever
+/// it wakes, and each poll takes a lock inside the channel, which threads must not share.
+fn relay(stop: watch::Receiver<bool>) -> watch::Receiver<bool> {
+    let (sender, own) = watch::channel(*stop.borrow());
+    tokio::task::spawn_local(async move {
+        stopped(stop).await;
+        sender.send_replace(true);
+    });
+    own
 }
 
 /// The runtime of a network thread. Its blocking threads run large read-only transactions, and need as much stack as

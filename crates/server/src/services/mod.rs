@@ -353,9 +353,6 @@ pub async fn stream(
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
     net.count_version(&Metadata::of(&call.info).version, CallKind::Stream);
-    // Update the metrics now. The stream's task runs after the connection has flushed its batch of calls, and the next
-    // flush may not come for a long time.
-    net.flush_version_counts();
     if Metadata::of(&call.info).requires_leader {
         net.next_leader().await;
     }

@@ -1,14 +1,13 @@
 //! Counts requests by key prefix, user and client address, for `etchctl top`. Each network thread
 //! has counts of its own, which are added up when a client asks.
 
-use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use etch_api::KeyRange;
 use etch_api::levels::Levels;
+use etch_per_thread::PerThread;
 
 use super::busiest::Busiest;
 use super::load::{Load, Names};
@@ -18,9 +17,8 @@ use super::{ClientIdentity, EndedRequest, sampler};
 /// The thresholds, in events and in bytes, from which a batch or an answer is always counted instead of sampled.
 pub const LARGE: (usize, usize) = (100, 64 << 10);
 
-/// The counts of one thread, on cache lines of their own.
+/// The counts of one thread.
 #[derive(Default)]
-#[repr(align(128))]
 struct ThreadCounts {
     total: Load,
     prefixes: Busiest,
@@ -45,9 +43,7 @@ impl ThreadCounts {
 /// The counts of all threads.
 pub struct Traffic {
     levels: Levels,
-    /// The counts of each thread. If there are more threads than entries, some threads share an
-    /// entry.
-    counted: Vec<Mutex<ThreadCounts>>,
+    counted: PerThread<Mutex<ThreadCounts>>,
     /// The totals over all threads by prefix, by user and by address, in that order.
     sums: Mutex<[Sums; 3]>,
     began: Instant,
@@ -67,22 +63,6 @@ pub struct Top {
     pub addresses: Names,
 }
 
-thread_local! {
-    static THREAD: Cell<Option<usize>> = const { Cell::new(None) };
-}
-
-/// Returns the calling thread's unique index, which is assigned on first use.
-pub(super) fn thread() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    THREAD.with(|thread| {
-        thread.get().unwrap_or_else(|| {
-            let own = NEXT.fetch_add(1, Ordering::Relaxed);
-            thread.set(Some(own));
-            own
-        })
-    })
-}
-
 fn locked<T>(counted: &Mutex<T>) -> MutexGuard<'_, T> {
     counted.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -90,11 +70,9 @@ fn locked<T>(counted: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Traffic {
     /// Empty counts. `levels` defines the prefixes; a depth of 0 turns counting off.
     pub fn new(levels: Levels) -> Self {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let counted = (0..threads).map(|_| Mutex::default()).collect();
         let began = Instant::now();
         let sums = Mutex::new([(); 3].map(|()| Sums::new(began)));
-        Self { levels, counted, sums, began }
+        Self { levels, counted: PerThread::default(), sums, began }
     }
 
     /// Whether requests are counted.
@@ -108,7 +86,7 @@ impl Traffic {
     }
 
     fn own(&self) -> MutexGuard<'_, ThreadCounts> {
-        locked(&self.counted[thread() % self.counted.len()])
+        locked(self.counted.own())
     }
 
     fn prefix<'k>(&self, keys: &'k KeyRange) -> &'k [u8] {
@@ -172,7 +150,7 @@ impl Traffic {
         let mut total = Load::default();
         // Load that is added from here on may be in this answer or in the next.
         let now = Instant::now();
-        for counted in &self.counted {
+        for counted in self.counted.all() {
             let mut counted = locked(counted);
             total += counted.total;
             let ThreadCounts { prefixes, users, addresses, .. } = &mut *counted;

@@ -4,8 +4,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use etch_per_thread::PerThread;
 use subtle::ConstantTimeEq as _;
 
 /// The default TTL of a simple token, in milliseconds.
@@ -16,9 +17,31 @@ const UNARMED: u64 = 0;
 
 struct Token {
     text: Box<str>,
-    user: Arc<str>,
+    user: Box<str>,
     ends_ms: AtomicU64,
 }
+
+impl Token {
+    /// Renews the token and returns its user, if `text` is the token's text and the token has not expired.
+    fn renew(&self, text: &str, now_ms: u64, ttl_ms: u64) -> Option<Arc<str>> {
+        if !bool::from(self.text.as_bytes().ct_eq(text.as_bytes())) {
+            return None;
+        }
+        let ends_ms = self.ends_ms.load(Ordering::Acquire);
+        if ends_ms != UNARMED && ends_ms <= now_ms {
+            return None;
+        }
+        // Many threads can use one token, so write to it only once in a millisecond, and copy the name instead of
+        // sharing a reference count.
+        if ends_ms != now_ms + ttl_ms {
+            self.ends_ms.store(now_ms + ttl_ms, Ordering::Release);
+        }
+        Some(Arc::from(&*self.user))
+    }
+}
+
+/// Tokens by the log index in their text.
+type ByIndex = HashMap<u64, Arc<Token>>;
 
 /// The simple tokens, keyed by the log index in their text. The index is not secret. The secret part of a token is
 /// never used for a lookup, and is compared in constant time.
@@ -26,12 +49,15 @@ struct Token {
 struct Table {
     /// Tokens are given out only while auth is on.
     on: bool,
-    by_index: HashMap<u64, Token>,
+    by_index: ByIndex,
 }
 
 /// All tokens of a member.
 pub struct SimpleTokens {
     table: RwLock<Table>,
+    /// The tokens that each thread has used since the last change of `table`, so that most calls need no shared lock. A
+    /// cache is filled only under the table's read lock, and emptied under its write lock.
+    caches: PerThread<Mutex<ByIndex>>,
     ttl_ms: AtomicU64,
 }
 
@@ -43,8 +69,16 @@ impl std::fmt::Debug for SimpleTokens {
 
 impl Default for SimpleTokens {
     fn default() -> Self {
-        Self { table: RwLock::default(), ttl_ms: AtomicU64::new(TTL_MS) }
+        Self {
+            table: RwLock::default(),
+            caches: PerThread::default(),
+            ttl_ms: AtomicU64::new(TTL_MS),
+        }
     }
+}
+
+fn lock(cache: &Mutex<ByIndex>) -> MutexGuard<'_, ByIndex> {
+    cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Parses the log index after the dot in a token.
@@ -78,17 +112,15 @@ impl SimpleTokens {
     /// The token's user. The lookup renews the token.
     pub fn user(&self, token: &str, now_ms: u64) -> Option<Arc<str>> {
         let index = index_of(token)?;
+        let ttl_ms = self.ttl_ms.load(Ordering::Acquire);
+        let cache = self.caches.own();
+        if let Some(known) = lock(cache).get(&index) {
+            return known.renew(token, now_ms, ttl_ms);
+        }
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         let known = table.by_index.get(&index)?;
-        if !bool::from(known.text.as_bytes().ct_eq(token.as_bytes())) {
-            return None;
-        }
-        let ends_ms = known.ends_ms.load(Ordering::Acquire);
-        if ends_ms != UNARMED && ends_ms <= now_ms {
-            return None;
-        }
-        known.ends_ms.store(now_ms + self.ttl_ms.load(Ordering::Acquire), Ordering::Release);
-        Some(Arc::clone(&known.user))
+        lock(cache).insert(index, Arc::clone(known));
+        known.renew(token, now_ms, ttl_ms)
     }
 
     /// Drops expired tokens, and starts the TTL of tokens that have not been used yet.
@@ -98,12 +130,12 @@ impl SimpleTokens {
         }
         let ends = now_ms + self.ttl_ms.load(Ordering::Acquire);
         self.write(|table| {
-            table.by_index.retain(|_, token| match token.ends_ms.get_mut() {
-                unarmed if *unarmed == UNARMED => {
-                    *unarmed = ends;
+            table.by_index.retain(|_, token| match token.ends_ms.load(Ordering::Acquire) {
+                UNARMED => {
+                    token.ends_ms.store(ends, Ordering::Release);
                     true
                 }
-                ends_ms => *ends_ms > now_ms,
+                ends_ms => ends_ms > now_ms,
             });
         });
     }
@@ -117,7 +149,7 @@ impl SimpleTokens {
         self.write(|table| {
             if table.on {
                 let token = Token { text: kept, user, ends_ms: AtomicU64::new(UNARMED) };
-                table.by_index.insert(before, token);
+                table.by_index.insert(before, Arc::new(token));
             }
         });
         text
@@ -138,7 +170,10 @@ impl SimpleTokens {
     }
 
     fn write(&self, change: impl FnOnce(&mut Table)) {
-        change(&mut self.table.write().unwrap_or_else(PoisonError::into_inner));
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        // Empty the caches first, so that no token is used or renewed during the change.
+        self.caches.all().for_each(|cache| lock(cache).clear());
+        change(&mut table);
     }
 }
 
@@ -196,6 +231,18 @@ mod tests {
         assert_eq!(tokens.len(), 1);
         tokens.sweep(1_001_000);
         assert!(tokens.is_empty());
+    }
+
+    #[test]
+    fn a_token_that_a_thread_has_cached_is_revoked_by_another_thread() {
+        let revocations: [fn(&SimpleTokens); 2] =
+            [|tokens| tokens.drop_user("ann"), |tokens| tokens.switch(false)];
+        for revoke in revocations {
+            let (tokens, token) = with_one();
+            assert!(tokens.user(&token, 5).is_some());
+            std::thread::scope(|scope| scope.spawn(|| revoke(&tokens)).join().unwrap());
+            assert_eq!(tokens.user(&token, 5), None);
+        }
     }
 
     #[test]

@@ -316,8 +316,8 @@ impl Store {
         if compacted <= 0 {
             return Ok(true);
         }
-        let finished = Tree::new(recent.backend.snapshot()).meta_revision(FINISHED)?;
-        let forgotten = recent.tail.first().is_none_or(|first| first > compacted);
+        let finished = Tree::new(self.backend.snapshot()).meta_revision(FINISHED)?;
+        let forgotten = recent.first().is_none_or(|first| first > compacted);
         Ok(forgotten && finished.is_some_and(|finished| finished >= compacted))
     }
 }

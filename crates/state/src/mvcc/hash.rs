@@ -253,16 +253,16 @@ impl Store {
 
     fn stored(&self, from: Revision, to: i64, max: usize) -> Stored {
         let recent = self.recent();
-        let boundary = recent.tail.first().unwrap_or(i64::MAX);
-        let upto = recent.tail.from(from).take_while(|event| event.revision.main <= to);
+        let boundary = recent.first().unwrap_or(i64::MAX);
+        let upto = recent.from(from).take_while(|event| event.revision.main <= to);
         let tail = upto.take(max).cloned().collect();
-        Stored { from, to, max, tree: Tree::new(recent.backend.snapshot()), boundary, tail }
+        Stored { from, to, max, tree: Tree::new(self.backend.snapshot()), boundary, tail }
     }
 
     /// The hash of the whole file for the Hash call, and the store's revision. It covers all buckets, except the
     /// applied index, its term and the storage version. Uncommitted changes are not included: commit first.
     pub fn hash(&self) -> io::Result<(u32, i64)> {
-        let snapshot = self.recent().backend.snapshot();
+        let snapshot = self.backend.snapshot();
         let revision = self.revision();
         let mut crc = 0;
         let mut buckets = Bucket::ALL;

@@ -195,8 +195,8 @@ impl Store {
         let mut next = from;
         let (boundary, tree) = {
             let recent = self.recent();
-            let boundary = recent.tail.first().unwrap_or(i64::MAX);
-            (boundary, (from < boundary).then(|| Tree::new(recent.backend.snapshot())))
+            let boundary = recent.first().unwrap_or(i64::MAX);
+            (boundary, (from < boundary).then(|| Tree::new(self.backend.snapshot())))
         };
         if let Some(mut tree) = tree {
             tree.set_paging(gather.paging);
@@ -209,12 +209,12 @@ impl Store {
             return Ok(to + 1);
         }
         let recent = self.recent();
-        if recent.tail.first().is_none_or(|first| first > next) {
+        if recent.first().is_none_or(|first| first > next) {
             // The changes were committed and left the in-memory tail meanwhile. The next call finds
             // them in the B+tree.
             return Ok(next);
         }
-        for event in recent.tail.from(Revision::new(next, 0)) {
+        for event in recent.from(Revision::new(next, 0)) {
             let main = event.revision.main;
             if main > to {
                 break;

@@ -5,13 +5,15 @@
 use std::cell::RefCell;
 use std::sync::RwLockWriteGuard;
 
+use etch_per_thread::Padded;
+
 use super::index::Index;
 use super::store::Store;
 
 #[derive(Debug)]
 pub(super) struct IndexLock<'a> {
     store: &'a Store,
-    held: RefCell<Option<RwLockWriteGuard<'a, Index>>>,
+    held: RefCell<Option<RwLockWriteGuard<'a, Padded<Index>>>>,
 }
 
 impl<'a> IndexLock<'a> {

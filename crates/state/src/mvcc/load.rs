@@ -233,8 +233,9 @@ impl Writer {
         store.revision.store(content.revision, Ordering::Release);
         at_once();
         store.unknown.replace(content.unknown);
-        let old_index = std::mem::replace(&mut *index, content.index);
-        let old_tail = std::mem::take(&mut recent.tail);
+        let old_index = std::mem::replace(&mut index.0, content.index);
+        let old_tail = std::mem::take(&mut *recent);
+        store.in_tree.store(content.revision, Ordering::Release);
         store.hashes.lock().expect("a thread panicked with the hashes locked").clear();
         drop((recent, index));
         Replaced { _index: old_index, _tail: old_tail, _state: old_state }

@@ -20,10 +20,10 @@ pub(crate) struct PreviousValues {
 impl PreviousValues {
     pub fn new<'e>(store: &Store, events: impl Iterator<Item = &'e Arc<Event>>) -> Self {
         let newest = store.recent();
-        let boundary = newest.tail.first().unwrap_or(i64::MAX);
+        let boundary = newest.first().unwrap_or(i64::MAX);
         let wanted = events.filter_map(|event| event.previous).filter(|at| at.main >= boundary);
-        let mut recent: Vec<_> = wanted.filter_map(|at| newest.tail.get(at).cloned()).collect();
-        let tree = Tree::new(newest.backend.snapshot());
+        let mut recent: Vec<_> = wanted.filter_map(|at| newest.get(at).cloned()).collect();
+        let tree = Tree::new(store.backend.snapshot());
         drop(newest);
         recent.sort_unstable_by_key(|event| event.revision);
         // Read the compacted revision after taking the B+tree snapshot, so that any version missing
@@ -62,8 +62,8 @@ impl PreviousValues {
     /// the main revision `from` on.
     pub fn renew(&mut self, store: &Store, from: i64) -> bool {
         let newest = store.recent();
-        let boundary = newest.tail.first().unwrap_or(i64::MAX);
-        let tree = Tree::new(newest.backend.snapshot());
+        let boundary = newest.first().unwrap_or(i64::MAX);
+        let tree = Tree::new(store.backend.snapshot());
         drop(newest);
         if store.compact_revision() > self.compacted.max(from - 1) {
             return false;

@@ -139,9 +139,9 @@ impl View for Pinned<'_> {
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
         let recent = self.store.recent();
-        let events = items.iter().filter_map(|item| recent.tail.get(item.revision).cloned());
+        let events = items.iter().filter_map(|item| recent.get(item.revision).cloned());
         let events = events.collect();
-        let mut tree = Tree::new(recent.backend.snapshot());
+        let mut tree = Tree::new(self.store.backend.snapshot());
         drop(recent);
         tree.set_paging(self.reading.paging());
         let end = out.len() + items.iter().map(|item| field_len(item.size)).sum::<usize>();

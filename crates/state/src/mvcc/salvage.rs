@@ -173,8 +173,8 @@ fn copy_live(
 fn newest_root(store: &Store) -> io::Result<(Snapshot, i64)> {
     let published = store.revision();
     let recent = store.recent();
-    let committed = recent.tail.first().map_or(published, |first| first - 1);
-    let root = recent.backend.snapshot();
+    let committed = recent.first().map_or(published, |first| first - 1);
+    let root = store.backend.snapshot();
     drop(recent);
     // If the last row is damaged, no concurrent commit has added a row, so the uncommitted changes
     // begin right after this snapshot.

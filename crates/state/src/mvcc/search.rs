@@ -146,16 +146,14 @@ impl Progress {
         let mut tree = None;
         if !selection.items.is_empty() {
             let recent = view.store.recent();
-            let boundary = recent.tail.first().unwrap_or(i64::MAX);
+            let boundary = recent.first().unwrap_or(i64::MAX);
             let new = selection.items.range(known..).flatten();
             let new = new.filter(|item| item.revision.main >= boundary);
             self.recent.extend(
-                new.map(|item| {
-                    recent.tail.get(item.revision).expect("the tail has no gaps").clone()
-                }),
+                new.map(|item| recent.get(item.revision).expect("the tail has no gaps").clone()),
             );
             if !more && self.recent.len() < selection.kvs {
-                tree = Some(Tree::new(recent.backend.snapshot()));
+                tree = Some(Tree::new(view.store.backend.snapshot()));
             }
         }
         if more {

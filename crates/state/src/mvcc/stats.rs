@@ -27,8 +27,8 @@ pub struct Stats {
     pub deletes: Counter,
     /// Transactions with more than one operation, as etcd counts them.
     pub txns: Counter,
-    /// Range operations.
-    pub ranges: Counter,
+    /// Range operations. Every network thread counts them.
+    pub ranges: etch_per_thread::Counter,
     /// Changes handed to the watchers.
     pub events: Counter,
     /// Bytes of keys and values written.

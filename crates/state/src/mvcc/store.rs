@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Bucket, Paging};
+use etch_per_thread::Padded;
 
 use super::damage::Unknown;
 use super::hash::HashKv;
@@ -25,8 +26,13 @@ pub(crate) const WALK: usize = 1000;
 /// change is removed from the tail only after a B+tree version that has it is published. So a reader looks in the tail
 /// first, and takes its snapshot of the B+tree afterwards.
 pub struct Store {
-    pub(super) index: RwLock<Index>,
-    recent: RwLock<Recent>,
+    /// Every read writes to this lock, so the padding keeps all other data off its cache line.
+    pub(super) index: RwLock<Padded<Index>>,
+    recent: Padded<RwLock<Tail>>,
+    /// The changes up to this main revision are in the current root of the B+tree, so that a read of such a change need
+    /// not lock the tail.
+    pub(super) in_tree: AtomicI64,
+    pub(super) backend: Arc<dyn Backend>,
     /// The last published revision. The index may have newer changes.
     pub(super) revision: AtomicI64,
     /// The compacted revision; -1 before the first compaction. It is raised before anything is removed.
@@ -34,13 +40,7 @@ pub struct Store {
     pub(super) holds: Arc<Holds>,
     pub(super) hashes: Mutex<Vec<HashKv>>,
     pub(crate) unknown: Unknown,
-    stats: Stats,
-}
-
-/// The recent changes in memory (the tail), and the backend with the older changes.
-pub(super) struct Recent {
-    pub tail: Tail,
-    pub backend: Arc<dyn Backend>,
+    stats: Padded<Stats>,
 }
 
 /// Where a version's bytes were found.
@@ -68,14 +68,16 @@ impl Store {
         compacted: i64,
     ) -> Self {
         Self {
-            index: RwLock::new(index),
-            recent: RwLock::new(Recent { tail: Tail::default(), backend }),
+            index: RwLock::new(Padded(index)),
+            recent: Padded::default(),
+            in_tree: AtomicI64::new(revision),
+            backend,
             revision: AtomicI64::new(revision),
             compacted: AtomicI64::new(compacted),
             holds: Holds::new(compacted),
             hashes: Mutex::default(),
             unknown: Unknown::default(),
-            stats: Stats::default(),
+            stats: Padded::default(),
         }
     }
 
@@ -101,12 +103,13 @@ impl Store {
 
     /// The B+tree behind this store.
     pub fn backend(&self) -> Arc<dyn Backend> {
-        self.recent().backend.clone()
+        Arc::clone(&self.backend)
     }
 
     /// Records that the changes up to a main revision are in the published root of the B+tree.
     pub fn committed(&self, revision: i64) {
-        let trimmed = self.recent_mut().tail.trim(revision);
+        self.in_tree.store(revision, Ordering::Release);
+        let trimmed = self.recent_mut().trim(revision);
         // Free the removed changes only now, after the write lock is released.
         drop(trimmed);
     }
@@ -116,26 +119,27 @@ impl Store {
         self.index().get(key, i64::MAX).map_or(0, |version| version.size.into())
     }
 
-    pub(super) fn index(&self) -> RwLockReadGuard<'_, Index> {
+    pub(super) fn index(&self) -> RwLockReadGuard<'_, Padded<Index>> {
         self.index.read().expect("a thread panicked with the index locked")
     }
 
-    pub(super) fn recent(&self) -> RwLockReadGuard<'_, Recent> {
+    pub(super) fn recent(&self) -> RwLockReadGuard<'_, Tail> {
         self.recent.read().expect("a thread panicked with the tail locked")
     }
 
-    pub(super) fn recent_mut(&self) -> RwLockWriteGuard<'_, Recent> {
+    pub(super) fn recent_mut(&self) -> RwLockWriteGuard<'_, Tail> {
         self.recent.write().expect("a thread panicked with the tail locked")
     }
 
     /// Looks for the change with this revision among the recent changes in memory. If it is not there, returns a
     /// snapshot of the B+tree to read it from.
     pub(super) fn find(&self, revision: Revision) -> Found {
-        let recent = self.recent();
-        match recent.tail.get(revision) {
-            Some(event) => Found::Recent(event.clone()),
-            None => Found::Tree(Tree::new(recent.backend.snapshot())),
+        if revision.main > self.in_tree.load(Ordering::Acquire)
+            && let Some(event) = self.recent().get(revision)
+        {
+            return Found::Recent(Arc::clone(event));
         }
+        Found::Tree(Tree::new(self.backend.snapshot()))
     }
 
     /// The encoded `KeyValue` of a version, copied if it has to come from the B+tree.

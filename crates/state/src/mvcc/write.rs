@@ -344,7 +344,7 @@ impl WriteBatch<'_> {
         self.index.release();
         let store = self.store;
         if !self.events.is_empty() {
-            store.recent_mut().tail.extend(&self.events);
+            store.recent_mut().extend(&self.events);
             store.revision.store(self.state.revision, Ordering::Release);
             store.stats().events.add(self.events.len() as u64);
         }

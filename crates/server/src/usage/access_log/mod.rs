@@ -16,8 +16,9 @@ use etch_member::metrics::Metrics;
 use etch_member::thread_group::ThreadGroup;
 use etch_os::log_warn;
 use etch_os::logging::{LineFile, Logger, Timestamps};
+use etch_per_thread::PerThread;
 
-use super::{EndedRequest, traffic};
+use super::EndedRequest;
 
 /// Lines are dropped while a thread's buffer has this size.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
@@ -70,8 +71,9 @@ impl Buffer {
     }
 }
 
+#[derive(Default)]
 struct Shared {
-    threads: Box<[Mutex<Buffer>]>,
+    buffers: PerThread<Mutex<Buffer>>,
     is_stopping: AtomicBool,
 }
 
@@ -85,11 +87,8 @@ pub struct AccessLog {
     ended: Mutex<Receiver<()>>,
 }
 
-impl Shared {
-    /// The buffer of a thread. If there are more threads than buffers, some share one.
-    fn buffer(&self, thread: usize) -> MutexGuard<'_, Buffer> {
-        self.threads[thread % self.threads.len()].lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock(buffer: &Mutex<Buffer>) -> MutexGuard<'_, Buffer> {
+    buffer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AccessLog {
@@ -101,9 +100,7 @@ impl AccessLog {
         log: Logger,
         group: &ThreadGroup,
     ) -> std::io::Result<Self> {
-        let threads = thread::available_parallelism().map_or(1, usize::from);
-        let threads = (0..threads).map(|_| Mutex::default()).collect();
-        let shared = Arc::new(Shared { threads, is_stopping: AtomicBool::new(false) });
+        let shared = Arc::<Shared>::default();
         let (runs, ended) = mpsc::channel();
         let writer = Writer {
             shared: Arc::clone(&shared),
@@ -119,7 +116,7 @@ impl AccessLog {
 
     /// Logs a request that has ended, if it is sampled.
     pub fn record(&self, ended: &EndedRequest<'_>) {
-        if self.shared.buffer(traffic::thread()).add(ended, self.sample) {
+        if lock(self.shared.buffers.own()).add(ended, self.sample) {
             self.writer.unpark();
         }
     }
@@ -156,18 +153,19 @@ struct Writer {
 
 impl Writer {
     fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
         let mut lines = String::new();
         let mut followed = Instant::now();
         loop {
             // Read before the buffers, so that all lines added before the stop are written.
-            let is_stopping = self.shared.is_stopping.load(Ordering::Acquire);
+            let is_stopping = shared.is_stopping.load(Ordering::Acquire);
             if followed.elapsed() >= REFRESH_INTERVAL {
                 followed = Instant::now();
                 let found = self.file.follow_name();
                 self.warn("cannot open the access log anew", found);
             }
-            for thread in 0..self.shared.threads.len() {
-                self.write(thread, &mut lines);
+            for buffer in shared.buffers.all() {
+                self.write(buffer, &mut lines);
             }
             if is_stopping {
                 return;
@@ -177,8 +175,8 @@ impl Writer {
     }
 
     /// Writes the lines of one thread, which continues with an empty buffer meanwhile.
-    fn write(&mut self, thread: usize, lines: &mut String) {
-        let mut buffer = self.shared.buffer(thread);
+    fn write(&mut self, buffer: &Mutex<Buffer>, lines: &mut String) {
+        let mut buffer = lock(buffer);
         let dropped = mem::take(&mut buffer.dropped);
         mem::swap(&mut buffer.lines, lines);
         drop(buffer);
@@ -270,7 +268,7 @@ mod tests {
         let fd = std::os::fd::AsRawFd::as_raw_fd(&writer);
         let (log, _) = start(format!("/proc/self/fd/{fd}").as_ref(), 1);
         // More than a pipe holds.
-        log.shared.buffer(0).lines = "x".repeat(1 << 20);
+        lock(log.shared.buffers.own()).lines = "x".repeat(1 << 20);
         let began = Instant::now();
         log.close();
         assert!(began.elapsed() >= CLOSE_TIMEOUT, "nothing held the writer up");
@@ -287,7 +285,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("access.log");
         let (log, metrics) = start(&path, 1);
-        log.shared.buffer(0).dropped = full.dropped;
+        lock(log.shared.buffers.own()).dropped = full.dropped;
         log.close();
         assert_eq!(metrics.server.access_log_dropped.get(), 3);
     }

@@ -6,6 +6,26 @@ use super::*;
 const KEYS: i64 = 3000;
 
 #[test]
+fn a_get_of_a_committed_version_does_not_wait_for_the_tail() {
+    let mut world = World::new();
+    let mut batch = world.writer.begin();
+    batch.txn_begin();
+    batch.put(&mut world.leases, b"k", b"v", 0);
+    batch.txn_end();
+    batch.finish();
+    world.commit();
+    let store = Arc::clone(&world.store);
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let _locked = world.store.recent_mut();
+    std::thread::spawn(move || {
+        let request = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+        sender.send(store.range(&request).unwrap().into_bytes().unwrap()).unwrap();
+    });
+    let reply = receiver.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+    assert_eq!(RangeResponse::decode(reply).unwrap().kvs[0].value, "v");
+}
+
+#[test]
 fn readers_see_the_published_keys_during_many_puts_a_large_delete_and_a_range() {
     let mut world = World::new();
     let mut batch = world.writer.begin();
