@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::io::{self, Read, Write as _};
 
 use etch_state::offline;
-use sha2::{Digest as _, Sha256};
 
 use crate::ages::Ages;
-use crate::codec::compress;
+use crate::codec::Compressor;
 use crate::digest::state_digest;
 use crate::file_store::FileCursor;
-use crate::format::{Manifest, hex};
+use crate::format::Manifest;
 use crate::replay::TempFile;
+use crate::sha256::Sha256;
 use crate::{Archive, Base, End, Error, Member, Settings, Step, Timeline, Watcher, Workspace};
 
 /// Bytes that are copied at a time.
@@ -50,23 +50,29 @@ impl Archive {
         let mut out = io::BufWriter::with_capacity(PIECE, FileCursor::new(file.clone()));
         let written = self.codec.encrypt(&mut out, &mut |out| {
             let mut piece = vec![0; PIECE];
+            let mut compressor = Compressor::default();
             let mut frame = Vec::new();
+            let mut write_frame = |content: &[u8]| {
+                frame.clear();
+                compressor.append_frame(content, &mut frame);
+                out.write_all(&frame)
+            };
             let mut offset = 0;
             while let read @ 1.. = database.read_at(offset, &mut piece)? {
                 go_on(0)?;
                 member.check_room(None).map_err(io::Error::other)?;
                 sum.update(&piece[..read]);
-                out.write_all(compress(&piece[..read], &mut frame))?;
+                write_frame(&piece[..read])?;
                 offset += read as u64;
             }
-            out.write_all(compress(&sum.clone().finalize(), &mut frame))
+            write_frame(&sum.bytes())
         });
         written.and_then(|()| out.flush()).map_err(local)?;
         let manifest = Manifest {
             timeline: timeline.id,
             base,
             size: database.size(),
-            sha256: hex(sum),
+            sha256: sum.hex(),
             digest: state_digest(&database, &mut go_on).map_err(local)?,
             segment: end.segment,
             log_bytes: end.log_bytes,
@@ -137,7 +143,7 @@ impl Archive {
         }
         let mut rest = Vec::new();
         content.take(64).read_to_end(&mut rest).map_err(damaged)?;
-        if rest != sum.clone().finalize()[..] || hex(sum) != manifest.sha256 {
+        if rest != sum.bytes() || sum.hex() != manifest.sha256 {
             return Err(Error::damaged(&name, "its SHA-256 is wrong"));
         }
         Ok(())

@@ -59,12 +59,12 @@ impl End {
         Self { mark: timeline.start, fingerprint, uploader, ..Self::default() }
     }
 
-    pub(crate) fn after(segment: &Segment) -> Self {
-        let format::Header { first, uploader, log_bytes, count, .. } = segment.header;
-        let fingerprint = segment.header.fingerprint.clone();
-        let jumps = segment.header.jumps.clone();
+    pub(crate) fn after(header: &format::Header) -> Self {
+        let format::Header { first, uploader, log_bytes, count, .. } = *header;
+        let fingerprint = header.fingerprint.clone();
+        let jumps = header.jumps.clone();
         Self {
-            mark: segment.last_mark(),
+            mark: header.last_mark(),
             fingerprint,
             segment: first,
             uploader,
@@ -144,7 +144,7 @@ impl Archive {
             _ => 0,
         };
         match self.count_segments(timeline, from..=u64::MAX)?.1 {
-            Some(last) => Ok(End::after(&self.read_segment(timeline, last)?)),
+            Some(last) => Ok(End::after(&self.read_segment(timeline, last)?.header)),
             None if from == 0 => self.check_key(timeline).map(|()| End::of_empty(timeline)),
             None => Err(Error::missing(&timeline.segment(from))),
         }
@@ -255,8 +255,7 @@ impl Archive {
 
     /// Writes `value` as a JSON object. `name` must be unique.
     pub(crate) fn put(&self, name: &str, value: &impl Serialize) -> Result<(), Error> {
-        let object =
-            self.codec.encode_all(&serde_json::to_vec(value).expect("plain data"), &mut Vec::new());
+        let object = self.codec.encode_all(&serde_json::to_vec(value).expect("plain data"));
         self.store.create(name, object).map(drop).map_err(Error::store)
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
 use anyhow::anyhow;
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes, BytesMut};
 use zstd::zstd_safe::CParameter;
 
 use crate::Error;
@@ -72,13 +72,22 @@ impl Codec {
         (self.0.len() > 1).then(|| Self(self.0[..1].to_vec()))
     }
 
-    /// Compresses and encrypts a small object. `buffer` is scratch space for the compressed data.
-    pub(crate) fn encode_all(&self, content: &[u8], buffer: &mut Vec<u8>) -> Bytes {
-        let frame = compress(content, buffer);
+    /// Compresses and encrypts a small object.
+    pub(crate) fn encode_all(&self, content: &[u8]) -> Bytes {
+        let mut frame = Vec::new();
+        Compressor::default().append_frame(content, &mut frame);
+        self.encrypt_frames(&[&frame], &mut BytesMut::new())
+    }
+
+    /// Encrypts the concatenated zstd `frames`. The result is split off `buffer`, which can reuse
+    /// the memory once the result is dropped.
+    pub(crate) fn encrypt_frames(&self, frames: &[&[u8]], buffer: &mut BytesMut) -> Bytes {
+        let len: usize = frames.iter().map(|frame| frame.len()).sum();
         // Leave room for the age header and for the 16-byte tag of each 64 KiB chunk.
-        let mut out = Vec::with_capacity(frame.len() + frame.len() / 4096 + 4096);
-        self.encrypt(&mut out, &mut |out| out.write_all(frame)).expect("memory takes any bytes");
-        out.into()
+        buffer.reserve(len + len / 4096 + 4096);
+        let mut write = |out: &mut dyn Write| frames.iter().try_for_each(|f| out.write_all(f));
+        self.encrypt(&mut buffer.writer(), &mut write).expect("memory takes any bytes");
+        buffer.split().freeze()
     }
 
     /// Calls `write` with a writer that encrypts its input into `out`. Without a key, `write` gets
@@ -130,16 +139,27 @@ impl Codec {
     }
 }
 
-/// Compresses `content` into a single zstd frame in `buffer`. The streaming API would cost an extra
-/// copy, and a slower match search across chunks.
-pub(crate) fn compress<'b>(content: &[u8], buffer: &'b mut Vec<u8>) -> &'b [u8] {
-    buffer.clear();
-    buffer.reserve(zstd::zstd_safe::compress_bound(content.len()));
-    let compressed = zstd::bulk::Compressor::new(ZSTD_LEVEL).and_then(|mut compressor| {
-        compressor.set_parameter(CHECKSUM)?;
-        compressor.compress_to_buffer(content, buffer)
-    });
-    &buffer[..compressed.expect("the buffer has room")]
+/// A zstd context, which keeps its tables from one frame to the next.
+pub(crate) struct Compressor(zstd::bulk::Compressor<'static>);
+
+impl Default for Compressor {
+    fn default() -> Self {
+        let mut context = zstd::bulk::Compressor::new(ZSTD_LEVEL).expect("the level is valid");
+        context.set_parameter(CHECKSUM).expect("the parameter is valid");
+        Self(context)
+    }
+}
+
+impl Compressor {
+    /// Compresses `content` into one zstd frame at the end of `out`. The streaming API would cost
+    /// an extra copy, and a slower match search across chunks.
+    pub fn append_frame(&mut self, content: &[u8], out: &mut Vec<u8>) {
+        out.reserve(zstd::zstd_safe::compress_bound(content.len()));
+        let start = out.len() as u64;
+        let mut end = io::Cursor::new(out);
+        end.set_position(start);
+        self.0.compress_to_buffer(content, &mut end).expect("the buffer has room");
+    }
 }
 
 #[cfg(test)]
@@ -158,7 +178,7 @@ mod tests {
     #[test]
     fn no_cut_and_no_flipped_byte_changes_the_content() {
         for codec in [Codec::unencrypted(), Codec::parse(X25519).unwrap()] {
-            let object = codec.encode_all(b"some content", &mut vec![]).to_vec();
+            let object = codec.encode_all(b"some content").to_vec();
             assert_eq!(codec.decode_all("o", &object).unwrap(), "some content");
             for at in 1..object.len() {
                 assert!(codec.decode_all("o", &object[..at]).is_err(), "cut at {at}");
@@ -178,13 +198,10 @@ mod tests {
         let new = new_key();
         let keys = [format!("{new}\n{X25519}"), X25519.into(), new];
         let [both, old, new] = keys.map(|text| Codec::parse(&text).unwrap());
-        assert!(both.decode_all("o", &old.encode_all(b"x", &mut vec![])).is_ok());
-        assert!(new.decode_all("o", &both.encode_all(b"x", &mut vec![])).is_ok());
-        assert!(matches!(
-            old.decode_all("o", &both.encode_all(b"x", &mut vec![])),
-            Err(Error::Key(_))
-        ));
-        assert!(both.decode_all("o", &Codec::unencrypted().encode_all(b"x", &mut vec![])).is_err());
+        assert!(both.decode_all("o", &old.encode_all(b"x")).is_ok());
+        assert!(new.decode_all("o", &both.encode_all(b"x")).is_ok());
+        assert!(matches!(old.decode_all("o", &both.encode_all(b"x")), Err(Error::Key(_))));
+        assert!(both.decode_all("o", &Codec::unencrypted().encode_all(b"x")).is_err());
     }
 
     #[test]

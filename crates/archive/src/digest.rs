@@ -1,14 +1,13 @@
 //! The digest by which a replayed state is compared with the state of a live member.
 
-use std::io;
+use std::io::{self, BufWriter, Write as _};
 
 use etch_api::pb::leasepb::Lease;
 use etch_disk::backend::{Bucket, Snapshot};
 use etch_state::offline;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
-use crate::format::hex;
+use crate::sha256::Sha256;
 
 /// Computes a SHA-256 over the revision, the live keys, the leases, the users and the roles. Unlike
 /// `HashKV`, the digest does not depend on compactions.
@@ -19,14 +18,16 @@ pub fn state_digest(
     database: &Snapshot,
     go_on: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<String> {
-    let mut sum = Sha256::new_with_prefix(offline::revision(database)?.to_be_bytes());
+    // Most fields are short, and hashing is faster in large pieces.
+    let mut sum = BufWriter::new(Sha256::new());
+    sum.write_all(&offline::revision(database)?.to_be_bytes())?;
     let mut add = |kind: u8, fields: [&[u8]; 2], numbers: &[i64]| {
-        sum.update([kind]);
+        sum.write_all(&[kind])?;
         for field in fields {
-            sum.update((field.len() as u64).to_be_bytes());
-            sum.update(field);
+            sum.write_all(&(field.len() as u64).to_be_bytes())?;
+            sum.write_all(field)?;
         }
-        numbers.iter().for_each(|number| sum.update(number.to_be_bytes()));
+        numbers.iter().try_for_each(|number| sum.write_all(&number.to_be_bytes()))?;
         go_on(fields[1].len() as u64)
     };
     offline::live_keys(database, &mut |kv| {
@@ -46,5 +47,6 @@ pub fn state_digest(
     }
     let is_enabled = database.get(Bucket::Auth, b"authEnabled")? == Some(&[1]);
     add(b'a', [b"", b""], &[is_enabled.into()])?;
-    Ok(hex(sum))
+    sum.flush()?;
+    Ok(sum.get_ref().hex())
 }

@@ -93,7 +93,10 @@ impl Store for FileStore {
         let create = || {
             let dir = self.prepare(&path)?;
             absent_as_none(self.disk.remove(&self.temporary))?;
-            self.write(&self.temporary, &mut &content[..])?;
+            let file = self.disk.open(&self.temporary, Open::Create)?;
+            FileCursor::new(Arc::clone(&file)).write_all(&content)?;
+            file.sync()?;
+            drop(file);
             self.disk.rename_new(&self.temporary, &path)?;
             self.disk.sync_dir(&dir)?;
             self.disk.sync_dir(&self.root)

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, EntryType};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::Findings;
+use crate::sha256::Sha256;
 
 /// The version of the format. A timeline has one version for all of its objects.
 pub(crate) const VERSION: u32 = 1;
@@ -57,7 +57,6 @@ pub(crate) struct Fingerprint {
 impl Fingerprint {
     /// Returns the fingerprint of the log after `entries` are appended.
     pub fn after(&self, entries: &[Entry]) -> Self {
-        let is_request = |e: &Entry| e.r#type() == EntryType::EntryNormal && !e.data().is_empty();
         let (mut next, entries) = match entries.iter().rposition(is_request) {
             Some(at) => (Self { from: entries[at].index(), ..Self::default() }, &entries[at..]),
             None => (self.clone(), entries),
@@ -65,15 +64,16 @@ impl Fingerprint {
         for entry in entries {
             let numbers =
                 [entry.index(), entry.term(), entry.r#type() as u64].map(u64::to_be_bytes);
-            let sum = Sha256::new_with_prefix(&next.sha256).chain_update(numbers.as_flattened());
-            next.sha256 = hex(sum.chain_update(entry.data()));
+            let parts = [next.sha256.as_bytes(), numbers.as_flattened(), entry.data()];
+            next.sha256 = Sha256::hex_of(&parts);
         }
         next
     }
 }
 
-pub(crate) fn hex(sum: Sha256) -> String {
-    sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns whether an entry holds a request, and therefore a unique request ID.
+pub(crate) fn is_request(entry: &Entry) -> bool {
+    entry.r#type() == EntryType::EntryNormal && !entry.data().is_empty()
 }
 
 /// Why a timeline was begun.
@@ -298,6 +298,19 @@ pub(crate) struct Header {
     pub jumps: Vec<Jump>,
 }
 
+impl Header {
+    /// Returns the first line of a segment.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut line = serde_json::to_vec(self).expect("plain data");
+        line.push(b'\n');
+        line
+    }
+
+    pub fn last_mark(&self) -> Mark {
+        *self.marks.last().expect("a segment ends with a mark")
+    }
+}
+
 /// A run of consecutive committed log entries, stored as one object.
 pub struct Segment {
     pub(crate) header: Header,
@@ -305,16 +318,6 @@ pub struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
-        out.clear();
-        serde_json::to_writer(&mut *out, &self.header).expect("plain data");
-        out.push(b'\n');
-        out.reserve(self.entries.iter().map(|entry| entry.encoded_len() + 5).sum());
-        for entry in self.entries {
-            entry.encode_length_delimited(out).expect("a vector grows");
-        }
-    }
-
     /// Parses a decompressed segment, and checks that its entries match its header.
     pub fn decode(mut bytes: Bytes) -> anyhow::Result<Self> {
         let end = bytes
@@ -342,6 +345,6 @@ impl Segment {
     }
 
     pub(crate) fn last_mark(&self) -> Mark {
-        *self.header.marks.last().expect("a segment ends with a mark")
+        self.header.last_mark()
     }
 }

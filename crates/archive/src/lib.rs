@@ -33,6 +33,7 @@ mod prune;
 mod replay;
 mod restore;
 mod segments;
+mod sha256;
 mod store;
 mod timelines;
 mod times;

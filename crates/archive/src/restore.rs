@@ -4,9 +4,9 @@ use etch_disk::backend::{Batch, Bucket};
 use etch_disk::fs::Open;
 use etch_state::offline;
 use etch_state::raise::{Cause, raise_revision};
-use sha2::{Digest as _, Sha256};
 
 use crate::origin::Origin;
+use crate::sha256::Sha256;
 use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
 
 const PIECE: usize = 1 << 20;
@@ -65,7 +65,7 @@ impl Archive {
             done += read as u64;
             watcher.step(Step::Hashed(read as u64))?;
         }
-        file.write_at(&sum.finalize(), size).map_err(&local)?;
+        file.write_at(&sum.bytes(), size).map_err(&local)?;
         temporary.keep();
         Ok(Restored { mark, raised })
     }

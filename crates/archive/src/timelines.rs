@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use etch_mutant::mutant;
-use sha2::{Digest as _, Sha256};
 
-use crate::format::{self, DELETED, Fingerprint, Manifest, TIMELINES, VERSION, hex};
+use crate::format::{self, DELETED, Fingerprint, Manifest, TIMELINES, VERSION};
+use crate::sha256::Sha256;
 use crate::{Archive, Base, Error, Reason, Timeline};
 
 /// The start of a timeline's JSON description. The field's value is the SHA-256 of the remaining
@@ -162,14 +162,14 @@ impl Archive {
 fn encode_timeline(timeline: &Timeline) -> Bytes {
     let json = serde_json::to_string_pretty(timeline).expect("plain data") + "\n";
     let lines = json.trim_start_matches("{\n");
-    format!("{CHECKSUM_FIELD}{}\",\n{lines}", hex(Sha256::new_with_prefix(lines))).into()
+    format!("{CHECKSUM_FIELD}{}\",\n{lines}", Sha256::hex_of(&[lines.as_bytes()])).into()
 }
 
 fn decode_timeline(number: u32, name: &str, object: Option<Bytes>) -> Result<Timeline, Error> {
     let object = object.ok_or_else(|| Error::missing(name))?;
     let text = String::from_utf8_lossy(&object);
     let checked = text.strip_prefix(CHECKSUM_FIELD).and_then(|rest| rest.split_once("\",\n"));
-    if checked.is_some_and(|(sum, lines)| sum != hex(Sha256::new_with_prefix(lines))) {
+    if checked.is_some_and(|(sum, lines)| sum != Sha256::hex_of(&[lines.as_bytes()])) {
         return Err(Error::damaged(name, "its SHA-256 is wrong"));
     }
     let json: serde_json::Value =

@@ -5,6 +5,7 @@
 //! the next one; the others stand by, and take over if their entries wait for too long.
 
 mod ancestry;
+mod draft;
 mod timeline;
 
 use std::sync::Arc;
@@ -15,12 +16,11 @@ use etch_disk::wal::{Tail, WalError};
 use etch_mutant::mutant;
 use etch_raft_node::Position;
 
+use self::draft::Draft;
 use self::timeline::{KnownArchive, Lookup};
 use crate::clock::{Reading, jumps_after};
 use crate::format::Header;
-use crate::{
-    Archive, End, Error, Mark, Member, Note, Operation, Segment, Settings, Shared, Timeline,
-};
+use crate::{Archive, End, Error, Mark, Member, Note, Operation, Settings, Shared, Timeline};
 
 /// How long beyond the upload interval an entry must wait before a standby member uploads it.
 const TAKEOVER_MS: u64 = 4000;
@@ -40,6 +40,8 @@ const PAUSE_MAX_MS: u64 = 1000;
 /// The pause before an upload is tried again, for example while applied entries are not yet in the
 /// WAL.
 const PAUSE_MIN_MS: u64 = 50;
+/// Entries are read and compressed in pieces of this size, which fit into the CPU's cache.
+const PIECE_BYTES: usize = 512 << 10;
 /// The name of the object that is used to test whether the store honors conditional puts.
 const PROBE: &str = "probe";
 
@@ -50,9 +52,8 @@ pub struct Uploader {
     settings: Settings,
     shared: Arc<Shared>,
     tail: Tail,
-    /// Buffers for a segment before and after compression. They are reused while the cluster has
-    /// writes, to avoid page faults.
-    buffers: [Vec<u8>; 2],
+    /// The buffers for the next segment. They are freed while the cluster has no writes.
+    draft: Draft,
     is_probed: bool,
     /// Why the test object `PROBE` could not be written. A standby member writes nothing else, so
     /// only this error shows that the member lacks the permission to upload.
@@ -82,7 +83,7 @@ impl Uploader {
             settings,
             shared,
             known: KnownArchive::default(),
-            buffers: Default::default(),
+            draft: Draft::default(),
             listed_ms: None,
             checked_ms: 0,
             next_upload_ms: 0,
@@ -138,7 +139,7 @@ impl Uploader {
         let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist)
             || now >= self.checked_ms + RELIST_MS;
         if now > self.next_upload_ms + PAUSE_MAX_MS {
-            self.buffers = Default::default();
+            self.draft = Draft::default();
         }
         if !is_due && !is_stale {
             return Ok(due.map_or(idle, |due| idle.min(due - now)));
@@ -224,7 +225,6 @@ impl Uploader {
         let began = member.now_ms();
         let position = self.shared.mark(member);
         let first = end.mark.index + 1;
-        let bytes = self.settings.segment_bytes;
         if position.index < first {
             return Ok(());
         }
@@ -235,19 +235,16 @@ impl Uploader {
             self.settings.is_single_writer && (id, from) == (timeline.id, first)
         });
         let limit = repeated.map_or(position.index, |(.., last)| last.min(position.index));
-        let Some(entries) = self.read(position, first, limit, bytes)? else {
+        let bytes = if repeated.is_some() { usize::MAX } else { self.settings.segment_bytes };
+        if !self.fill_draft(position, first, limit, bytes)? {
             self.known.dead_end = Some((timeline.id, end.mark.index));
             self.set_current(None);
             return Ok(());
-        };
-        let Some(last) = entries.last().map(Entry::index) else {
+        }
+        let Some(last) = self.draft.last else {
             self.next_upload_ms = began + PAUSE_MIN_MS;
             return Ok(());
         };
-        assert!(
-            entries.iter().map(Entry::index).eq(first..=last),
-            "invariant I18: the segment does not continue the timeline at entry {first}"
-        );
         assert!(
             last <= position.index,
             "invariant I18: entry {last} is uploaded before it is applied"
@@ -263,20 +260,17 @@ impl Uploader {
             timeline: timeline.id,
             first,
             previous: end.fingerprint.clone(),
-            fingerprint: end.fingerprint.after(&entries),
+            fingerprint: self.draft.fingerprint(&end.fingerprint),
             // A member that is shutting down does not take over the uploader role.
             uploader: if is_last { end.uploader } else { self.settings.identity.member },
-            log_bytes: end.log_bytes + entries.iter().map(|e| e.data().len() as u64).sum::<u64>(),
+            log_bytes: end.log_bytes + self.draft.data_bytes,
             marks: marks.iter().map(|reading| reading.mark).collect(),
             count: end.count + 1,
             untimed: self.shared.lock().untimed.max(self.started_at.unwrap_or(0)),
             jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };
-        let segment = Segment { header, entries };
-        let next = End::after(&segment);
-        let [content, compressed] = &mut self.buffers;
-        segment.encode(content);
-        let object = self.archive.codec.encode_all(content, compressed);
+        let next = End::after(&header);
+        let object = self.draft.finish(&header, &self.archive.codec);
         let size = object.len() as u64;
         self.attempt = Some((timeline.id, first, last));
         if self.archive.store.create(&timeline.segment(first), object).map_err(Error::store)? {
@@ -290,6 +284,35 @@ impl Uploader {
         // did.
         self.next_upload_ms = began + PAUSE_MIN_MS;
         self.find_timeline(member, Lookup::End)
+    }
+
+    /// Fills the draft with the entries `first..=last`, as far as they are written, up to a size of
+    /// about `bytes`. Returns `false` if the WAL does not reach back to `first`.
+    fn fill_draft(
+        &mut self,
+        applied: Position,
+        first: u64,
+        last: u64,
+        mut bytes: usize,
+    ) -> Result<bool, Error> {
+        self.draft.clear();
+        let mut next = first;
+        while next <= last && bytes > 0 {
+            let Some(entries) = self.read(applied, next, last, bytes.min(PIECE_BYTES))? else {
+                return Ok(next > first);
+            };
+            let count = entries.len() as u64;
+            if count == 0 {
+                break;
+            }
+            assert!(
+                entries.iter().map(Entry::index).eq(next..next + count),
+                "invariant I18: the segment does not continue the timeline at entry {next}"
+            );
+            next += count;
+            bytes = bytes.saturating_sub(self.draft.add(entries).max(PIECE_BYTES));
+        }
+        Ok(true)
     }
 
     /// Returns the marks (timestamped log positions) for a segment with the entries after `before`

@@ -4,13 +4,13 @@
 //! Each change is a [`Batch`] for one commit, so that a file has all of it or nothing.
 
 use std::collections::HashSet;
+use std::hash::BuildHasher as _;
 use std::io;
 
 use bytes::Bytes;
 use etch_api::pb::mvccpb::KeyValue;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 pub use crate::auth::enable_root;
 use crate::members::{Member, key_of};
@@ -71,13 +71,17 @@ pub fn live_keys(
     visit: &mut dyn FnMut(mvcc::KeyValue<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut rows = snapshot.cursor(Bucket::Key)?;
+    // A key is remembered by 128 bits of a hash with a secret seed, so that no client can choose
+    // keys that collide. The seed does not affect the result.
+    #[allow(clippy::disallowed_types)]
+    let hasher = std::hash::RandomState::new();
     let mut seen = HashSet::new();
     let mut row = rows.last()?;
     while let Some((key, value)) = row {
         let decoded = Revision::decode(key).zip(mvcc::KeyValue::decode(value));
         let ((_, is_deleted), kv) =
             decoded.ok_or_else(|| damaged("a row of the bucket `key` cannot be read".into()))?;
-        let hash = Sha256::digest(kv.key).first_chunk::<16>().copied();
+        let hash = [0_u8, 1].map(|half| hasher.hash_one((half, kv.key)));
         // The row that a revision bump writes has no key.
         if !kv.key.is_empty() && seen.insert(hash) && !is_deleted {
             visit(kv)?;

@@ -213,7 +213,7 @@ impl Uploader {
                 let Ok(object) = archive.get(&timeline.segment(first)) else { break };
                 let Some(object) = object else { return Ok(end) };
                 let Ok(segment) = archive.segment(timeline, first, Some(object)) else { break };
-                end = End::after(&segment);
+                end = End::after(&segment.header);
             }
         }
         match archive.count_segments(timeline, end.segment..=u64::MAX)?.1.unwrap_or(0) {
@@ -223,7 +223,7 @@ impl Uploader {
             last => match archive.read_segment(timeline, last) {
                 // The segment may just have been pruned, so search for the end again.
                 Err(Error::Damaged(_)) => archive.end(timeline),
-                segment => Ok(End::after(&segment?)),
+                segment => Ok(End::after(&segment?.header)),
             },
         }
     }
