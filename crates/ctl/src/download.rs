@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use aws_lc_rs::digest::{self, SHA256};
 use etch_cli::progress::Progress;
 use etch_client::Snapshot;
 use etch_gotext as go;
-use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt as _;
 
 /// The length in bytes of the SHA-256 digest at the end of a snapshot.
@@ -69,7 +69,7 @@ impl PartialFile {
         let text = |e: io::Error| format!("could not write snapshot: {e}");
         let mut piece = vec![0; PIECE];
         let mut size = 0;
-        let mut checksum = Checksum::default();
+        let mut checksum = Checksum::new();
         let mut progress: Option<Progress> = None;
         loop {
             let read = tokio::time::timeout(stall_timeout, from.read(&mut piece)).await;
@@ -127,14 +127,17 @@ pub fn stalled(timeout: Duration) -> DownloadError {
 }
 
 /// Checks a stream that ends with the SHA-256 of the bytes before.
-#[derive(Default)]
 struct Checksum {
-    sum: Sha256,
+    sum: digest::Context,
     /// The last bytes so far, which may be the digest.
     tail: Vec<u8>,
 }
 
 impl Checksum {
+    fn new() -> Self {
+        Self { sum: digest::Context::new(&SHA256), tail: Vec::new() }
+    }
+
     fn add(&mut self, piece: &[u8]) {
         self.tail.extend_from_slice(piece);
         let data = self.tail.len().saturating_sub(DIGEST as usize);
@@ -143,7 +146,7 @@ impl Checksum {
     }
 
     fn is_right(&self) -> bool {
-        self.sum.clone().finalize()[..] == self.tail[..]
+        self.sum.clone().finish().as_ref() == self.tail
     }
 }
 
@@ -153,10 +156,10 @@ mod tests {
 
     #[test]
     fn the_checksum_is_found_however_the_stream_is_divided() {
-        let good = [&[7; 100][..], &Sha256::digest([7; 100])[..]].concat();
+        let good = [&[7; 100][..], digest::digest(&SHA256, &[7; 100]).as_ref()].concat();
         for (piece, damaged) in [(1, 0), (31, 99), (33, 100), (200, 131)] {
             let is_right = |stream: &[u8]| {
-                let mut checksum = Checksum::default();
+                let mut checksum = Checksum::new();
                 stream.chunks(piece).for_each(|piece| checksum.add(piece));
                 checksum.is_right()
             };

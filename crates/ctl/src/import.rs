@@ -5,13 +5,13 @@ use std::fs::File;
 use std::io::{self, Seek as _};
 
 use anyhow::anyhow;
+use aws_lc_rs::digest::{SHA256, digest};
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_client::pb::response_op::Response;
 use etch_client::{Compare, Error, EtcdError, get, put};
 use etch_values::export::{self, Record};
-use sha2::{Digest as _, Sha256};
 
 use crate::connect::Ctl;
 use crate::display::Format;
@@ -137,7 +137,7 @@ fn check(file: &File) -> anyhow::Result<(u64, u64)> {
     read(file, |record| {
         progress.add(1);
         leased += u64::from(record.has_lease);
-        match seen.insert(Sha256::digest(&record.key).first_chunk::<16>().copied()) {
+        match seen.insert(digest(&SHA256, &record.key).as_ref().first_chunk::<16>().copied()) {
             true => Ok(()),
             false => Err(anyhow!("the key {} is repeated", visible(&record.key))),
         }

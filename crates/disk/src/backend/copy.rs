@@ -8,6 +8,12 @@ use etch_mutant::mutant;
 use super::Snapshot;
 use super::meta::Meta;
 
+/// The file is read ahead in steps of this many bytes.
+const STEP_BYTES: u64 = 1 << 20;
+/// The number of steps that are requested beyond the step that is being read. More would only
+/// delay the WAL's syncs.
+const STEPS_AHEAD: u64 = 2;
+
 impl Snapshot {
     /// Reads from this snapshot as if it were a standalone database file of [`Snapshot::size`]
     /// bytes. Returns the number of bytes read, which is 0 at the end.
@@ -19,6 +25,7 @@ impl Snapshot {
         let metas = 2 * meta.page_size as u64;
         if offset >= metas {
             let end = meta.len().min(offset + buf.len() as u64);
+            self.fetch_ahead(offset..end);
             let piece = view.bytes.get(offset as usize..end as usize).unwrap_or_default();
             buf[..piece.len()].copy_from_slice(piece);
             mutant!(SendUnchecked, return Ok(piece.len()));
@@ -35,6 +42,18 @@ impl Snapshot {
         let len = piece.len().min(buf.len());
         buf[..len].copy_from_slice(&piece[..len]);
         Ok(len)
+    }
+
+    /// Starts to load the steps that follow, if a read of these bytes reaches a new step. Page
+    /// faults alone would wait for the disk every few hundred kilobytes.
+    fn fetch_ahead(&self, bytes: Range<u64>) {
+        let view = self.root.view();
+        let step_pages = STEP_BYTES / view.page_size as u64;
+        for step in bytes.start.div_ceil(STEP_BYTES)..bytes.end.div_ceil(STEP_BYTES) {
+            for ahead in step..=step + STEPS_AHEAD {
+                view.fetch(ahead * step_pages..(ahead + 1) * step_pages);
+            }
+        }
     }
 
     /// Checks the nodes that begin or end in these bytes.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest;
 use bytes::{Bytes, BytesMut};
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
@@ -19,7 +20,6 @@ use etch_os::log_info;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use etch_state::mvcc::salvage::{self, Losses};
 use prost::Message as _;
-use sha2::{Digest, Sha256};
 use tokio::time::MissedTickBehavior;
 
 use crate::calls::metadata::Metadata;
@@ -59,7 +59,8 @@ struct Reader {
     file: DatabaseReader,
     /// Held once the rest of a slow download is read from a temporary copy.
     copy: Option<CopyPermit>,
-    sum: Sha256,
+    /// The SHA-256 so far. On processors without SHA instructions, `aws-lc-rs` is twice as fast as `sha2`.
+    sum: digest::Context,
     version: String,
 }
 
@@ -79,7 +80,7 @@ impl Reader {
 
     /// The last message: the SHA-256 of the file.
     fn digest(self) -> Bytes {
-        piece(0, Bytes::copy_from_slice(&self.sum.finalize()), &self.version)
+        piece(0, Bytes::copy_from_slice(self.sum.finish().as_ref()), &self.version)
     }
 }
 
@@ -106,7 +107,8 @@ async fn send(
     };
     let total = file.size();
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
-    let mut reader = Reader { file, copy: None, sum: Sha256::new(), version };
+    let mut reader =
+        Reader { file, copy: None, sum: digest::Context::new(&digest::SHA256), version };
     sender.send_large();
     let mut polls = tokio::time::interval(PINNED_SPACE_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

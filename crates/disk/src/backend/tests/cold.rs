@@ -69,3 +69,18 @@ fn opening_passes_on_the_rows_of_the_bucket_key_in_order() {
     Bolt::open_reading(Arc::new(disk), db(), OPTIONS, &mut push).unwrap();
     assert!(rows.into_iter().eq((0..ROWS).map(|row| (row.to_be_bytes().to_vec(), VALUE_BYTES))));
 }
+
+#[test]
+fn a_copy_of_the_file_fetches_a_few_megabytes_ahead() {
+    let disk = MemDisk::new();
+    let bolt = filled(&disk);
+    disk.evict();
+    let snapshot = bolt.snapshot();
+    let mut piece = vec![0; 32 << 10];
+    let mut at = 0;
+    while at < 2 << 20 {
+        at += snapshot.read_at(at, &mut piece).unwrap() as u64;
+    }
+    let ahead = disk.fetched_bytes() as u64 - at;
+    assert!((1 << 20..4 << 20).contains(&ahead), "{ahead}");
+}
