@@ -22,7 +22,7 @@ use etch_rpc::{CallInfo, MessageStream, Payload, RunBuf, Status, StreamSender};
 use futures_util::FutureExt as _;
 use prost::encoding::int64;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Proxy;
 use super::metadata::Forwarded;
@@ -41,6 +41,10 @@ const REQUESTS_AT_ONCE: usize = 64;
 /// The timeout for reading the cluster's revision. On a timeout, the revision of the member that
 /// serves the watches is used.
 const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a stopping proxy waits for the progress of its watches. Together with the grace period of
+/// running calls, this is less than 1 s.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
+const REFRESH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Watch responses of up to this many bytes are copied together into one buffer. Larger responses
 /// are sent without a copy.
 const COPY_BYTES_MAX: usize = 4 << 10;
@@ -96,12 +100,16 @@ impl Hub {
     }
 
     /// Requests progress for all watches before shutdown, so that client streams can end with a
-    /// recent progress notification.
+    /// recent progress notification. Waits for the responses for at most [`REFRESH_TIMEOUT`].
     pub(super) async fn prepare_stop(&self) {
-        if self.counts().watchers > 0 {
-            self.with(|engine| engine.refresh_all());
-            tokio::time::sleep(session::TICK).await;
-        }
+        self.with(|engine| engine.refresh_all());
+        let refreshed = async {
+            while self.with(|engine| engine.is_refreshing()) {
+                sleep(REFRESH_POLL_INTERVAL).await;
+            }
+        };
+        // After a timeout, watchers resume from the last revision that the proxy knows.
+        let _ = timeout(REFRESH_TIMEOUT, refreshed).await;
     }
 }
 

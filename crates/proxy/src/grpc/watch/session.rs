@@ -24,7 +24,7 @@ use crate::grpc::upstream::{
 };
 use crate::grpc::{Proxy, metadata};
 
-pub(super) const TICK: Duration = Duration::from_millis(TICK_MS);
+const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The minimum and maximum backoff between sessions.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// If upstream sessions keep failing immediately for this long, the clients' watch streams end with

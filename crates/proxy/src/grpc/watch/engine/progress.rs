@@ -206,6 +206,12 @@ impl Engine {
         self.ask_older_than(0);
     }
 
+    /// Whether a stream of shared watches awaits a progress response that the engine would use.
+    pub(crate) fn is_refreshing(&self) -> bool {
+        !self.distrusts_progress
+            && self.streams.values().any(|stream| stream.role == Role::Live && stream.is_asking)
+    }
+
     /// Requests progress on the streams of shared watches that were asked longest ago. The first
     /// stream is always asked, to learn whether the revision has moved. The others are asked only if
     /// they are behind.
@@ -285,5 +291,27 @@ impl Engine {
         if client.progress.round.is_none() && seen.iter().all(|seen| revision >= *seen) {
             client.push(notification(watch_id, self.head, revision), &mut self.wakers);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::watch::Caller;
+
+    #[test]
+    fn a_refresh_lasts_until_each_stream_has_reported_its_progress() {
+        let mut engine = Engine::default();
+        let streams = [(); 2].map(|()| engine.open_stream(Role::Live, Caller::default()));
+        engine.refresh_all();
+        for stream in streams {
+            assert!(engine.is_refreshing());
+            engine.receive(stream, WatchResponse { watch_id: NO_WATCHER, ..<_>::default() });
+        }
+        assert!(!engine.is_refreshing());
+
+        engine.distrusts_progress = true;
+        engine.refresh_all();
+        assert!(!engine.is_refreshing());
     }
 }
