@@ -52,6 +52,7 @@ func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleet
 	// This certificate names no user, so clients have to log in.
 	c.clientTLS = c.ca.tlsConfig(t, c.ca.sign(t, "client", nil))
 	c.clientTLS.CurvePreferences = []tls.CurveID{tls.X25519}
+	pinServer(t, c.clientTLS, c.identity)
 	for i, s := range c.members {
 		flags := append(c.commonFlags(t, s), plan.flags...)
 		if plan.distance > 0 || setup.linkRate > 0 {

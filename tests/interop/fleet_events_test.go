@@ -19,8 +19,6 @@ import (
 const (
 	// fleetFaultLength is how long a follower is frozen or a link is saturated. Sessions and requests can outlast it.
 	fleetFaultLength = 4 * time.Second
-	// fleetRestartGap is the time between the return of one member and the stop of the next.
-	fleetRestartGap = time.Second
 	// frontRestart names the only event that needs gateways, proxies or replicas.
 	frontRestart = "front-restart"
 )
@@ -96,7 +94,7 @@ func (f *fleet) restartFronts(t testing.TB) {
 // beforeRestart waits before the restart of the process with this position in a rolling restart.
 func (f *fleet) beforeRestart(t testing.TB, position int) {
 	if position > 0 {
-		time.Sleep(fleetRestartGap)
+		time.Sleep(f.plan.restartGap)
 	}
 	// On a slow machine, clients may still be logging in after the previous stop, and a failed login cancels a watch.
 	if f.plan.isShort {

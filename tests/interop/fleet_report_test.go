@@ -235,7 +235,7 @@ func fleetTable(plan fleetPlan, rows []fleetRow) string {
 	lines := []string{
 		fmt.Sprintf("%d clients with %s, a TTL of %.0f s, %d bulk keys, %d ms between members, %d cores.",
 			plan.clients, connections, plan.ttl.Seconds(), plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
-		route + ".",
+		fmt.Sprintf("%s. A rolling restart waits %v between two processes.", route, plan.restartGap),
 		"Times are the longest pauses in ms. The load generator may have caused a pause that is in parentheses.",
 		"",
 		markdownRow(fleetColumns),

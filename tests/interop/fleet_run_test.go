@@ -11,7 +11,6 @@ import (
 	"math"
 	"os"
 	"runtime"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"syscall"
@@ -26,6 +25,7 @@ var (
 	fleetDistanceFlag      = flag.Duration("fleet-distance", 0, "the round-trip time between the members of TestFleet")
 	fleetRoutesFlag        = flag.String("fleet-routes", "", "what the clients of TestFleet connect to: direct, gateway, proxy, replicas (default direct; all in the short form)")
 	fleetFrontDistanceFlag = flag.Duration("fleet-front-distance", 0, "the round-trip time from the gateways, proxies or replicas of TestFleet to the members")
+	fleetRestartGapFlag    = flag.Duration("fleet-restart-gap", time.Second, "the time between the return of one process and the stop of the next in TestFleet")
 	fleetRoundRobinFlag    = flag.Bool("fleet-round-robin", false, "each client of TestFleet connects to all endpoints instead of one")
 )
 
@@ -36,6 +36,7 @@ type fleetPlan struct {
 	distance      time.Duration // the round-trip time between members
 	route         fleetRoute
 	frontDistance time.Duration // the round-trip time between the fronts and the members
+	restartGap    time.Duration // between the return of one process and the stop of the next
 	ttl           time.Duration // of sessions
 	pace          time.Duration // between the puts of a writer, and between its gets
 	recovery      time.Duration // how long clients may take to recover from an event
@@ -68,15 +69,16 @@ func TestFleet(t *testing.T) {
 		t.Parallel()
 		plan = shortFleetPlan()
 		routes = "direct,gateway,proxy,replicas"
-	} else {
-		// A garbage collection scans the stacks of all clients, and delays them.
-		defer debug.SetGCPercent(debug.SetGCPercent(300))
 	}
 	plan.clients = cmp.Or(*fleetClientsFlag, plan.clients)
 	plan.distance = *fleetDistanceFlag
 	plan.frontDistance = *fleetFrontDistanceFlag
+	plan.restartGap = *fleetRestartGapFlag
 	plan.roundRobin = *fleetRoundRobinFlag
 	plan.check(t)
+	if !plan.isShort {
+		tuneRuntime(t, plan.clients)
+	}
 	for route := range strings.SplitSeq(cmp.Or(*fleetRoutesFlag, routes), ",") {
 		plan := plan
 		plan.route = fleetRoute(route)
