@@ -79,7 +79,7 @@ fn halve(searches: &mut [Search<'_, '_>]) -> io::Result<bool> {
 fn descend<'a>(view: View<'a>, searches: &mut [Search<'a, '_>]) -> io::Result<()> {
     for search in searches.iter().filter(|search| !search.page.leaf) {
         let child = search.page.child(search.at)?;
-        view.fetch(child..child.saturating_add(1));
+        view.fetch_node(child);
         view.prefetch(child, HEAD);
     }
     for search in searches.iter_mut().filter(|search| !search.page.leaf) {

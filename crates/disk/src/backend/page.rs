@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::io;
 use std::ops::Range;
 
+use super::bit_set::BitSet;
 use super::checksum::Require;
 use super::damage::Damage;
 use super::meta::Meta;
@@ -18,6 +19,8 @@ pub(super) const ELEMENT: usize = 16;
 pub(super) const BUCKET_HEAD: usize = 16;
 /// The maximum depth of a tree. Valid trees are far shallower, so the limit detects cycles.
 pub(super) const MAX_DEPTH: usize = 48;
+/// The most pages that are fetched for a node before its header tells its length.
+const PRESUMED_PAGES_MAX: u64 = 8;
 
 pub(super) const BRANCH: u16 = 1;
 pub(super) const LEAF: u16 = 2;
@@ -48,7 +51,7 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 pub(super) enum OnCacheMiss {
     /// Take a page fault, so that the kernel also reads ahead. Best for scans.
     Fault,
-    /// Read only this page. Best for lookups, where read-ahead would read a hundred times too much.
+    /// Read only this node. Best for lookups, where read-ahead would read a hundred times too much.
     Fetch,
     /// Fail with `WouldBlock`.
     Refuse,
@@ -58,6 +61,8 @@ pub(super) enum OnCacheMiss {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     map: &'a dyn Mapping,
+    /// The first page of each node, if known.
+    heads: Option<&'a BitSet>,
     miss: OnCacheMiss,
     pub require: Require,
     /// Whether [`View::page`] checks the checksum of the structure.
@@ -77,7 +82,13 @@ impl<'a> View<'a> {
         };
         let page_size = meta.page_size;
         let high = meta.high;
-        Self { map, miss, require, checks_structure: true, bytes: map.bytes(), page_size, high }
+        let bytes = map.bytes();
+        Self { map, heads: None, miss, require, checks_structure: true, bytes, page_size, high }
+    }
+
+    /// Returns a view that knows the first page of each node, and so can fetch a node at once.
+    pub fn with_heads(self, heads: &'a BitSet) -> Self {
+        Self { heads: Some(heads), ..self }
     }
 
     /// Returns a view that verifies the checksums of rows, but not of the nodes' structure.
@@ -97,6 +108,21 @@ impl<'a> View<'a> {
         if self.miss == OnCacheMiss::Fetch && !self.map.is_cached(bytes.clone()) {
             self.map.fetch(bytes);
         }
+    }
+
+    /// Like [`View::fetch`], for the node `id`. The node is presumed to reach to the next node, so
+    /// that a value of several pages waits for the disk only once.
+    #[inline]
+    pub fn fetch_node(self, id: u64) {
+        let next = id.saturating_add(1);
+        if self.miss != OnCacheMiss::Fetch || self.map.is_cached(self.byte_range(id..next)) {
+            return;
+        }
+        let end = self.heads.filter(|heads| heads.get(id)).map_or(next, |heads| {
+            let limit = id + PRESUMED_PAGES_MAX;
+            (next..limit).find(|page| heads.get(*page)).unwrap_or(limit)
+        });
+        self.map.fetch(self.byte_range(id..end));
     }
 
     /// Applies the [`OnCacheMiss`] policy to these pages. Call this before reading them.
@@ -131,7 +157,10 @@ impl<'a> View<'a> {
         if id < 2 || id >= self.high {
             return Err(damaged(id, "outside of the file's pages"));
         }
-        self.load(id..id + 1)?;
+        match self.miss {
+            OnCacheMiss::Fetch => self.fetch_node(id),
+            _ => self.load(id..id + 1)?,
+        }
         // `high` times the page size was checked to fit when the view was made.
         let rest = self.bytes.get(id as usize * self.page_size..).unwrap_or_default();
         let overflow = overflow_of(rest, id, self.high)?;

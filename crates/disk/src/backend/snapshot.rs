@@ -85,6 +85,7 @@ impl Root {
 
     pub fn view(&self) -> View<'_> {
         View::new(&*self.map, &self.meta, OnCacheMiss::Fetch, self.shared.is_checked)
+            .with_heads(&self.census.heads)
     }
 
     pub fn map(&self) -> &Arc<dyn Mapping> {
@@ -208,6 +209,7 @@ impl Snapshot {
         let mut is_checked = self.root.shared.is_checked;
         mutant!(ReadUnchecked, is_checked = false);
         View::new(&*self.root.map, &self.root.meta, miss, is_checked)
+            .with_heads(&self.root.census.heads)
     }
 
     pub(super) fn findings(&self) -> &Findings {

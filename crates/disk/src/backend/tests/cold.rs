@@ -44,6 +44,7 @@ fn a_lookup_refuses_to_wait_or_fetches_only_its_pages() {
     bolt.snapshot().get(Bucket::Key, &700_u32.to_be_bytes()).unwrap();
     assert!(is_cached(&bolt, 700) && !is_cached(&bolt, 710));
     assert!(disk.fetched_bytes() <= 5 * 4096, "two branches and a leaf");
+    assert_eq!(disk.fetches(), 3, "a leaf of several pages is one request to the disk");
 }
 
 #[test]

@@ -9,13 +9,19 @@ use crate::fs::Mapping;
 
 const PAGE_BYTES: usize = 4096;
 
-/// The page numbers fetched since the last eviction, shared by all files. `None` before the first
-/// eviction, which means that everything is cached.
+/// What was fetched since the last eviction, shared by all files. `None` before the first eviction,
+/// which means that everything is cached.
 #[derive(Default)]
-pub(super) struct Cache(Mutex<Option<BTreeSet<usize>>>);
+pub(super) struct Cache(Mutex<Option<Fetched>>);
+
+#[derive(Default)]
+struct Fetched {
+    pages: BTreeSet<usize>,
+    requests: usize,
+}
 
 impl Cache {
-    fn lock(&self) -> MutexGuard<'_, Option<BTreeSet<usize>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<Fetched>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -28,12 +34,17 @@ impl MemDisk {
     /// Empties the simulated page cache. Pages stay readable, but count as uncached until they are
     /// fetched.
     pub fn evict(&self) {
-        *self.lock().cache.lock() = Some(BTreeSet::new());
+        *self.lock().cache.lock() = Some(Fetched::default());
     }
 
     /// The bytes that were fetched since [`MemDisk::evict`].
     pub fn fetched_bytes(&self) -> usize {
-        self.lock().cache.lock().as_ref().map_or(0, BTreeSet::len) * PAGE_BYTES
+        self.lock().cache.lock().as_ref().map_or(0, |fetched| fetched.pages.len()) * PAGE_BYTES
+    }
+
+    /// The number of requests for pages since [`MemDisk::evict`].
+    pub fn fetches(&self) -> usize {
+        self.lock().cache.lock().as_ref().map_or(0, |fetched| fetched.requests)
     }
 }
 
@@ -50,12 +61,15 @@ impl Mapping for MemMapping {
 
     fn is_cached(&self, bytes: Range<usize>) -> bool {
         let fetched = self.cache.lock();
-        fetched.as_ref().is_none_or(|fetched| pages(bytes).all(|page| fetched.contains(&page)))
+        fetched
+            .as_ref()
+            .is_none_or(|fetched| pages(bytes).all(|page| fetched.pages.contains(&page)))
     }
 
     fn fetch(&self, bytes: Range<usize>) {
         if let Some(fetched) = self.cache.lock().as_mut() {
-            fetched.extend(pages(bytes));
+            fetched.pages.extend(pages(bytes));
+            fetched.requests += 1;
         }
     }
 }
