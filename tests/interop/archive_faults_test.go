@@ -313,6 +313,29 @@ func TestArchiveTrialFindsDamage(t *testing.T) {
 }
 
 // TestArchiveWithoutSegments: a time between two bases is not restored as the first of them.
+// Writes that were made while the uploader was away have no known time, even if they fill several segments.
+func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := writeSegments(t, a)
+	s.Env = nil
+	s.Args = nil
+	s.Restart(t, syscall.SIGTERM)
+	// Within a second of the last upload, a time is not in doubt.
+	moment := time.Now().Add(1100 * time.Millisecond)
+	c := newClient(t, s)
+	var revision int64
+	for range 12 {
+		revision = putAll(t, c, "key="+strings.Repeat("x", 1<<20))
+	}
+	time.Sleep(time.Until(moment))
+	s.Env = a.variables()
+	s.Restart(t, syscall.SIGTERM)
+	a.reaches(t, revision)
+	command := fmt.Sprintf("restore %s --output %s/out.db", moment.Format(time.RFC3339Nano), t.TempDir())
+	a.refuses(t, command, "is ambiguous", fmt.Sprintf("rev:%d --timeline 1: written at an unknown time", revision))
+}
+
 func TestArchiveWithoutSegments(t *testing.T) {
 	t.Parallel()
 	a := archiveInDirectory(t)

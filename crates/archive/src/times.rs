@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use etch_api::internal::{RequestKind, decode_entry};
+use etch_api::pb::raftpb::Entry;
 use etch_mutant::mutant;
 
 use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Period, periods};
-use crate::format::Header;
-use crate::format::Jump;
+use crate::format::{Header, Jump, is_request};
 use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
 
 /// A candidate for the state at the requested time.
@@ -41,6 +42,8 @@ struct Next {
     mark: Mark,
     /// The index of the first entry that the mark timestamps.
     first: u64,
+    /// The first index of the segment that has the mark.
+    segment: u64,
     /// Whether the mark's timestamp may be too late. See [`Header::untimed`].
     is_untimed: bool,
 }
@@ -159,7 +162,37 @@ impl Archive {
             )));
         }
         let untimed = after.filter(|next| next.is_untimed && time_ms > mark.time_ms + JUMP_MIN_MS);
-        Ok(Some((mark, untimed.map(|next| next.mark).filter(|next| next.revision > mark.revision))))
+        let later = untimed.map(|next| self.later_state(&range.timeline, end, mark, next));
+        Ok(Some((mark, later.transpose()?.flatten())))
+    }
+
+    /// Returns the first mark with a higher revision than `mark`, if the entries that `next`
+    /// timestamps may have changed keys. `end` is the last index of the timeline.
+    fn later_state(
+        &self,
+        timeline: &Timeline,
+        end: u64,
+        mark: Mark,
+        next: Next,
+    ) -> Result<Option<Mark>, Error> {
+        if next.mark.revision > mark.revision {
+            return Ok(Some(next.mark));
+        }
+        // If a segment was cut at its size limit, its last mark repeats the previous revision. Only
+        // the entries tell such a mark from that of an idle cluster.
+        let segment = self.read_segment(timeline, next.segment)?;
+        let timestamped = next.first.max(mark.index + 1)..=next.mark.index;
+        let mut entries = segment.entries.iter().filter(|e| timestamped.contains(&e.index()));
+        if !entries.any(may_change_keys) {
+            return Ok(None);
+        }
+        match self.search(timeline, end, |other| other.revision <= mark.revision)?.after {
+            Some(later) => Ok(Some(later.mark)),
+            None => Err(Error::Ambiguous(format!(
+                "the time is ambiguous, since the requests after rev:{} were made at an unknown time, while the uploader was away; give a revision",
+                mark.revision
+            ))),
+        }
     }
 
     /// Finds the first mark (a timestamped log position) for which `is_before` is false, and the
@@ -179,12 +212,12 @@ impl Archive {
                 high = middle - 1;
                 continue;
             };
-            let Header { first, marks, untimed, jumps, .. } = header;
+            let Header { first: segment, marks, untimed, jumps, .. } = header;
             found.seen.extend(marks.iter().map(|mark| (mark.index, mark.time_ms)));
             let (before, after) = marks.split_at(marks.iter().take_while(|m| is_before(m)).count());
             if let Some(&mark) = after.first() {
-                let first = before.last().map_or(first, |mark| mark.index + 1);
-                found.after = Some(Next { mark, first, is_untimed: first <= untimed });
+                let first = before.last().map_or(segment, |mark| mark.index + 1);
+                found.after = Some(Next { mark, first, segment, is_untimed: first <= untimed });
                 high = middle - 1;
             }
             if let Some(&mark) = before.last() {
@@ -214,6 +247,14 @@ impl Archive {
         }
         Ok(None)
     }
+}
+
+/// Returns whether an entry is a put, a delete or a transaction.
+fn may_change_keys(entry: &Entry) -> bool {
+    use RequestKind::{DeleteRange, Put, Txn};
+
+    let request = entry.data.as_ref().filter(|_| is_request(entry)).map(decode_entry);
+    matches!(request.and_then(|request| request.ok()?.kind), Some(Put | DeleteRange | Txn))
 }
 
 /// Fails if `times` go backwards by more than `DELAY_MAX_MS`. This detects clock jumps that an
