@@ -144,7 +144,8 @@ impl Tail {
                 (pause, _) => break pause,
             }
         };
-        self.cursor = Some(cursor);
+        // After a gap, the cursor's checksum may not fit the segment in which the caller continues.
+        self.cursor = (pause != ScanEnd::Gap).then_some(cursor);
         Ok(pause)
     }
 
@@ -303,6 +304,18 @@ mod tests {
             log.tail.seek(index + 1);
             assert_eq!(log.terms((index + 1, 2), usize::MAX), Some(vec![2]));
         }
+    }
+
+    #[test]
+    fn a_damaged_segment_is_one_gap() {
+        let mut log = Log::new(512);
+        (1..=30).for_each(|index| log.append([index], 1, index - 1));
+        let all = segments(&*log.disk, Path::new("/wal")).unwrap();
+        log.disk.open(&all[1].path, Open::Write).unwrap().write_at(b"damage", 300).unwrap();
+        while log.terms((30, 1), usize::MAX).is_some() {}
+        log.tail.seek(all[2].index);
+        let rest = log.terms((30, 1), usize::MAX).expect("the later segments are intact");
+        assert_eq!(rest.len() as u64, 31 - all[2].index);
     }
 
     #[test]
