@@ -243,3 +243,28 @@ func TestSalvageWithADamagedLog(t *testing.T) {
 		runWithInput(t, s, "utl get "+file+" "+kept, "", 0, kept+"x")
 	}
 }
+
+// TestDamageBeforeTheNewestSnapshot: only the checks read the log files that a start does not need.
+func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--snapshot-count=3")
+	client := newClient(t, s)
+	for n := range 72 {
+		revision := putAll(t, client, "large="+strings.Repeat("x", 1<<20))
+		if n >= 62 {
+			// The compaction waits for a commit, and commits save the raft snapshots.
+			ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+		}
+	}
+	putAll(t, client, "last=acknowledged")
+	s.Stop(t, syscall.SIGKILL)
+	damage(t, only(t, s.Dir+"/member/wal/0000000000000000-*.wal"), 20_000, []byte("damage"))
+	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "unless the damaged file is older")
+	file := filepath.Join(t.TempDir(), "intact.db")
+	runWithInput(t, s, "utl salvage "+s.Dir+" "+file, "", 0, "Snapshot saved")
+	for _, source := range []string{s.Dir, file} {
+		runWithInput(t, s, "utl get "+source+" last", "", 0, "acknowledged")
+	}
+	s.Start(t)
+	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+}

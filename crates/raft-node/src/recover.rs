@@ -428,32 +428,13 @@ impl Recovery {
     /// is older than such a snapshot was replaced externally, and the entries before a leader's
     /// snapshot may never have been committed.
     fn log_start(&self, disk: &Arc<dyn Disk>, reached: u64) -> Result<walpb::Snapshot, WalError> {
-        self.newest_snapshot(disk, |snapshot| {
+        let snapshots = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
+        let newest = snapshots.newest_record(&self.wal_dir, |snapshot| {
             Ok(snapshot.index() <= reached
                 || snap::was_sent(disk.as_ref(), &self.snap_dir, snapshot.index())
                 || !wal::is_abandoned(disk.as_ref(), &self.wal_dir, snapshot)?)
-        })
-    }
-
-    /// The newest valid snapshot record of the WAL that `accepts`, or the beginning of the log.
-    ///
-    /// The names of the snapshot files tell where to look first, so that a start does not read the
-    /// older segments, which can have 2 GiB. The result does not depend on those files.
-    fn newest_snapshot(
-        &self,
-        disk: &Arc<dyn Disk>,
-        accepts: impl Fn(&walpb::Snapshot) -> Result<bool, WalError>,
-    ) -> Result<walpb::Snapshot, WalError> {
-        let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir).indexes();
-        for from in files.unwrap_or_default().into_iter().rev().chain([0]) {
-            let found = wal::valid_snapshots_from(disk.as_ref(), &self.wal_dir, from)?;
-            for snapshot in found.into_iter().rev() {
-                if accepts(&snapshot)? {
-                    return Ok(snapshot);
-                }
-            }
-        }
-        Ok(walpb::Snapshot::of(0, 0, None))
+        })?;
+        Ok(newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None)))
     }
 
     /// Opens an existing directory.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use etch_cli::{Failure, Matches, Value};
 use etch_disk::backend::{self, Bolt, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk};
+use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
 
 use crate::exit;
@@ -28,6 +29,11 @@ pub fn disk() -> Arc<dyn Disk> {
 /// `DATA-DIR/member/snap/db`.
 pub fn db_path(data_dir: &Path) -> PathBuf {
     data_dir.join("member").join("snap").join("db")
+}
+
+/// The snapshot files in `DATA-DIR/member/snap`.
+pub fn snapshots(data_dir: &Path) -> Snapshotter {
+    Snapshotter::new(disk(), &data_dir.join("member").join("snap"))
 }
 
 /// `DATA-DIR/member/wal`.

@@ -50,7 +50,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
     let unreadable = |why| format!("cannot read the WAL in {}: {why}", wal_dir.display());
-    let (entries, lost_entries) = match log_after(&wal_dir, applied) {
+    let (entries, lost_entries) = match log_after(dir, &wal_dir, applied) {
         Ok(log) => (log.entries, String::new()),
         // A directory without a log is more likely a wrong --wal-dir than damage.
         Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir) => {
@@ -76,12 +76,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 
 /// Reads the WAL entries after the index `applied`. Includes entries beyond the recorded commit
 /// index, which can lag behind acknowledged writes.
-pub fn log_after(wal_dir: &Path, applied: u64) -> anyhow::Result<wal::Recovered> {
+pub fn log_after(data_dir: &Path, wal_dir: &Path, applied: u64) -> anyhow::Result<wal::Recovered> {
     let disk = files::disk();
-    let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir)?;
-    let start = snapshots.iter().rfind(|snapshot| snapshot.index() <= applied);
+    let snapshots = files::snapshots(data_dir);
+    let start = snapshots.newest_record(wal_dir, |snapshot| Ok(snapshot.index() <= applied))?;
     let start = start.ok_or_else(|| anyhow!("it begins after the database's index {applied}"))?;
-    let mut log = wal::read(disk.as_ref(), wal_dir, start)?;
+    let mut log = wal::read(disk.as_ref(), wal_dir, &start)?;
     log.entries.retain(|entry| entry.index() > applied);
     Ok(log)
 }

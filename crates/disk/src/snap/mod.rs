@@ -16,6 +16,7 @@ use etch_mutant::mutant;
 use prost::Message;
 
 use crate::fs::{Disk, Open, read_all};
+use crate::wal::{self, WalError};
 
 mod v2;
 
@@ -168,6 +169,26 @@ impl Snapshotter {
             }
         }
         Ok(loaded)
+    }
+
+    /// Returns the newest [valid snapshot record](wal::valid_snapshots) in `wal_dir` that `accepts`.
+    ///
+    /// The names of the snapshot files tell where to look first, so that the older segments are not
+    /// read. They can have 2 GiB. The result does not depend on the files.
+    pub fn newest_record(
+        &self,
+        wal_dir: &Path,
+        accepts: impl Fn(&walpb::Snapshot) -> Result<bool, WalError>,
+    ) -> Result<Option<walpb::Snapshot>, WalError> {
+        for from in self.indexes().unwrap_or_default().into_iter().rev().chain([0]) {
+            let records = wal::valid_snapshots_from(self.disk.as_ref(), wal_dir, from)?;
+            for record in records.into_iter().rev() {
+                if accepts(&record)? {
+                    return Ok(Some(record));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Removes the oldest snapshots until `keep` are left; 0 keeps all. Returns what was removed.

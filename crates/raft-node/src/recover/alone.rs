@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
+use etch_api::pb::walpb;
 use etch_disk::backend::{self, Backend, Batch, Bolt};
 use etch_disk::fs::{Disk, Open};
 use etch_disk::snap::Snapshotter;
@@ -126,7 +127,9 @@ impl Recovery {
         let snapshot = snapshot_of(disk.as_ref(), &path).map_err(at(&path))?;
         let index = snapshot.index;
         let term = snapshot.term;
-        let newest = self.newest_snapshot(disk, |_| Ok(true))?;
+        let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
+        let newest = files.newest_record(&self.wal_dir, |_| Ok(true))?;
+        let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
         let (mut wal, log) =
             Wal::open_with(Arc::clone(disk), &self.wal_dir, &newest, self.wal, &mut ())?;
         if (newest.index(), newest.term()) != (index, term) {

@@ -88,8 +88,15 @@ pub fn look(
         Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))
     };
     if let Some(what) = log {
-        let effect = "does not start, or loses the log entries after the damage";
-        out.push(error("damaged-log", what, effect));
+        let effect = |target| match target {
+            Target::Etcd(_) => "does not start, or loses the log entries after the damage",
+            Target::Etch => {
+                "does not start, or loses the log entries after the damage, unless the damaged file is older than \
+                 the newest raft snapshot"
+            }
+        };
+        let finding = Finding::new("damaged-log", what, action);
+        out.push(finding.on(targets, |target| Some((Severity::Error, effect(target)))));
     }
     if let Some(what) = data {
         let effect = "does not start, or fails where it reads the damage; etcd may also serve the damaged data";

@@ -44,19 +44,20 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let in_log =
         |why: anyhow::Error| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
     let disk = files::disk();
-    let snap_dir = path.join("member").join("snap");
+    let snapshots = files::snapshots(path);
     let mut state = load(root)?;
-    let newest = wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.into()))?;
+    let newest =
+        snapshots.newest_record(&wal_dir, |_| Ok(true)).map_err(|why| in_log(why.into()))?;
     let index = newest.map_or(0, |snapshot| snapshot.index());
-    if index > state.index() && snap::was_sent(disk.as_ref(), &snap_dir, index) {
+    if index > state.index() && snap::was_sent(disk.as_ref(), snapshots.dir(), index) {
         // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
         // database instead.
-        let sent = snap::Snapshotter::new(Arc::clone(&disk), &snap_dir).db_path(index);
+        let sent = snapshots.db_path(index);
         state = load(
             backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
         )?;
     }
-    let log = salvage::log_after(&wal_dir, state.index()).map_err(in_log)?;
+    let log = salvage::log_after(path, &wal_dir, state.index()).map_err(in_log)?;
     let owner = Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.into()))?.node_id();
     replay(&mut state, &log)?;
     // Check that the WAL belongs to this database. Do so after the replay, because the addition of

@@ -483,7 +483,9 @@ impl World {
         if self.is_replica(member) {
             return Ok(());
         }
-        let notes = wal::valid_snapshots(disk, WAL_DIR.as_ref())?;
+        // A start does not notice a flipped bit before its snapshot. Without a flip, all segments must be intact.
+        let from = if self.members[member].flipped.is_some() { snapshot_index } else { 0 };
+        let notes = wal::valid_snapshots_from(disk, WAL_DIR.as_ref(), from)?;
         let at = notes.into_iter().rfind(|note| note.index() == snapshot_index);
         let at = at.unwrap_or_else(|| etch_api::pb::walpb::Snapshot::of(0, 0, None));
         let found = wal::read(disk, WAL_DIR.as_ref(), &at)?;
