@@ -113,7 +113,7 @@ pub struct NetThreadState {
     /// Cache of verified JWTs.
     pub verified: VerifiedTokens,
     /// Cache of the metrics' call counters, by client API version.
-    versions: RefCell<Vec<(Vec<u8>, CallKind, Arc<Counter>)>>,
+    versions: RefCell<Vec<VersionCounter>>,
     /// Ranges whose index scan is in progress.
     pub searches: Searches<RangeScan>,
     /// Watch streams that wait to read history.
@@ -146,6 +146,9 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of permits in [`NetThreadState::extra_renewals`].
 const EXTRA_RENEWALS_MAX: usize = 16 << 10;
+
+/// A client's API version, a kind of call, and the counter of such calls.
+type VersionCounter = (Vec<u8>, CallKind, Arc<Counter>);
 
 /// The maximum length of [`NetThreadState::versions`]. Clients choose their version freely.
 const CACHED_VERSIONS_MAX: usize = 16;
