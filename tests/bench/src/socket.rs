@@ -60,7 +60,7 @@ impl Read for Socket {
                 Ok(0) => break,
                 Ok(bytes) => filled += bytes,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => match tls.read_tls(&mut self.tcp) {
-                    Ok(_) => drop(tls.process_new_packets().map_err(io::Error::other)?),
+                    Ok(_) => _ = tls.process_new_packets().map_err(io::Error::other)?,
                     Err(e) if e.kind() == ErrorKind::WouldBlock && filled > 0 => break,
                     Err(e) => return Err(e),
                 },
