@@ -1,16 +1,15 @@
 //! The server side of a TLS handshake, with its timeout and the check of the client's source
 //! address.
 
-use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 
+use futures_util::FutureExt as _;
 use rustls::server::Acceptor as Hello;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -105,22 +104,28 @@ impl Acceptor {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let refused = Refused::default();
-        let start = match LazyConfigAcceptor::new(Hello::default(), io).await {
+        let mut start = match LazyConfigAcceptor::new(Hello::default(), io).await {
             Ok(start) => start,
             Err(error) => return Err(refused.by_io(&error)),
         };
         let server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
         let refused = Refused { server_name, ..refused };
-        let loaded = self.current();
-        let config = Arc::clone(&loaded.config);
-        let mut accept = pin!(with_anchor(start.into_stream(config)));
-        // The first poll of the handshake computes the server's signature, which is the expensive step. Only that poll
-        // waits for its turn in the limiter.
-        let first = async || poll_fn(|cx| Poll::Ready(accept.as_mut().poll(cx))).await;
-        let (done, anchor) = match limiter.take_turn(first).await {
-            Poll::Ready(done) => done,
-            Poll::Pending => accept.await,
+        let turn = limiter.first_turn().await;
+        // Do no cryptography for a client that has left meanwhile. After 250 ms, a gRPC client also
+        // tries its next endpoint, and closes the slower connection.
+        let next_byte = match start.io.read_u8().now_or_never().transpose() {
+            Ok(byte) => byte,
+            Err(error) => return Err(refused.by_io(&error)),
         };
+        let loaded = self.current();
+        // This call already computes the key exchange and the server's signature.
+        let accept = start.into_stream_with(Arc::clone(&loaded.config), |connection| {
+            if let Some(byte) = next_byte {
+                // If this fails, a byte is missing, and the handshake fails too.
+                let _ = connection.read_tls(&mut [byte].as_slice());
+            }
+        });
+        let (done, anchor) = limiter.run(turn, pin!(with_anchor(accept))).await;
         let io = match done {
             Ok(io) => io,
             Err(error) => return Err(refused.by_io(&error)),

@@ -1,12 +1,24 @@
 //! Limits the number and duration of handshakes on one thread, and interleaves their cryptography
 //! with the thread's other tasks.
+//!
+//! When a server stops, all its clients arrive at another server at once. The order of work is then:
+//! established connections, handshakes that the server has answered, and new handshakes. Otherwise
+//! all clients would advance together, and none could renew its lease before the last had connected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::mem;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
+
+/// The most steps of handshakes that run before the thread polls its sockets again. More than one,
+/// so that a thread with many busy connections still accepts new clients quickly.
+pub(crate) const STEPS_PER_ROUND: usize = 8;
 
 /// The handshake limits of one thread.
 #[derive(Clone, Copy, Debug)]
@@ -31,9 +43,11 @@ pub struct HandshakeLimiter {
     next: Cell<u64>,
     /// The running handshakes, oldest first. Dropping a sender cancels its handshake.
     open: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
-    /// A single permit that a handshake holds while it computes its signature, which is the
-    /// CPU-intensive step.
-    turn: Semaphore,
+    /// A handshake holds one of these permits for each step.
+    turns: Semaphore,
+    /// A new handshake needs one of these permits to wait for `turns`, so that only a few new
+    /// handshakes are ahead of any handshake that has begun.
+    first_turns: Semaphore,
 }
 
 impl HandshakeLimiter {
@@ -43,7 +57,8 @@ impl HandshakeLimiter {
             bounds,
             next: Cell::new(0),
             open: RefCell::default(),
-            turn: Semaphore::new(1),
+            turns: Semaphore::new(STEPS_PER_ROUND),
+            first_turns: Semaphore::new(STEPS_PER_ROUND),
         })
     }
 
@@ -71,17 +86,47 @@ impl HandshakeLimiter {
         (HandshakePermit { limiter: Rc::clone(self), number }, pushed_out)
     }
 
-    /// Runs the expensive step of a handshake. The thread's other tasks run between any two such steps, however many
-    /// handshakes wait.
-    pub(crate) async fn take_turn<T>(&self, step: impl AsyncFnOnce() -> T) -> T {
+    /// Waits until a new handshake may take its first step. The caller must not wait for the client
+    /// while it holds the result.
+    pub(crate) async fn first_turn(&self) -> impl Sized {
+        let _place = self.first_turns.acquire().await;
+        self.turn().await
+    }
+
+    /// Polls a handshake until it is done. Each poll but the first waits for a turn, because any poll
+    /// may verify the client's certificate. `first_turn` covers the first poll.
+    pub(crate) async fn run<T>(
+        &self,
+        first_turn: impl Sized,
+        mut handshake: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        let mut step = async || poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
+        let mut polled = step().await;
+        drop(first_turn);
+        loop {
+            if let Poll::Ready(done) = polled {
+                return done;
+            }
+            woken().await;
+            let _turn = self.turn().await;
+            polled = step().await;
+        }
+    }
+
+    async fn turn(&self) -> impl Sized {
         // Acquiring a permit fails only if the semaphore is closed, which never happens. The result is therefore held
         // without being checked.
-        let turn = self.turn.acquire().await;
-        let done = step().await;
+        let turn = self.turns.acquire().await;
         tokio::task::yield_now().await;
-        drop(turn);
-        done
+        turn
     }
+}
+
+/// Completes when the task is polled again. Another future must have registered the task's waker.
+async fn woken() {
+    let mut is_woken = false;
+    poll_fn(|_| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending })
+        .await;
 }
 
 /// Counts a handshake as running until it is dropped.

@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
+mod bursts;
 mod certificates;
 mod members;
 mod rotation;
