@@ -331,11 +331,28 @@ func (l *fleetLock) enter(session *concurrency.Session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	isActive := func(s *concurrency.Session) bool { return s.Ctx().Err() == nil }
-	if isActive(session) && slices.ContainsFunc(l.holders, isActive) {
-		l.fleet.tally.add(locksHeldTwice, 1, "two active sessions held the lock")
+	if other := slices.IndexFunc(l.holders, isActive); other >= 0 && isActive(session) {
+		l.fleet.tally.add(locksHeldTwice, 1, l.explainOverlap(l.holders[other], session))
 	}
 	l.holders = append(l.holders, session)
 	l.acquisitions.Add(1)
+}
+
+// explainOverlap asks the cluster why two sessions believe that they hold the lock. A client learns only after a delay
+// that its lease has expired. If both leases are alive, the cluster is at fault.
+func (l *fleetLock) explainOverlap(sessions ...*concurrency.Session) string {
+	ctx, cancel := context.WithTimeout(l.fleet.ctx, patience)
+	defer cancel()
+	for _, session := range sessions {
+		lease, err := l.fleet.cluster.admin().TimeToLive(ctx, session.Lease())
+		if err != nil {
+			return fmt.Sprint("the lease of a holder could not be read: ", err)
+		}
+		if lease.TTL < 0 {
+			return "a holder had not yet noticed that its lease had expired"
+		}
+	}
+	return "the leases of both holders were alive"
 }
 
 func (l *fleetLock) leave(session *concurrency.Session) {
