@@ -312,8 +312,8 @@ func TestArchiveTrialFindsDamage(t *testing.T) {
 	}
 }
 
-// TestArchiveWithoutSegments: a time between two bases is not restored as the first of them.
-// Writes that were made while the uploader was away have no known time, even if they fill several segments.
+// Writes that were made while the uploader was away have no known time, even if they fill several segments, and
+// even if the first segment changes no key.
 func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
 	t.Parallel()
 	a := archiveInDirectory(t)
@@ -324,9 +324,14 @@ func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
 	// Within a second of the last upload, a time is not in doubt.
 	moment := time.Now().Add(1100 * time.Millisecond)
 	c := newClient(t, s)
+	large := strings.Repeat("x", 1<<20)
+	for range 10 {
+		_, err := c.UserGrantRole(timeout(), large, "role")
+		hasParts(t, "a grant to an unknown user", fmt.Sprint(err), "user name not found")
+	}
 	var revision int64
 	for range 12 {
-		revision = putAll(t, c, "key="+strings.Repeat("x", 1<<20))
+		revision = putAll(t, c, "key="+large)
 	}
 	time.Sleep(time.Until(moment))
 	s.Env = a.variables()
@@ -334,8 +339,15 @@ func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
 	a.reaches(t, revision)
 	command := fmt.Sprintf("restore %s --output %s/out.db", moment.Format(time.RFC3339Nano), t.TempDir())
 	a.refuses(t, command, "is ambiguous", fmt.Sprintf("rev:%d --timeline 1: written at an unknown time", revision))
+
+	// Without its last segment, the archive ends within the backlog, and no mark has the new revisions.
+	s.Stop(t, syscall.SIGTERM)
+	segments := a.objects(t, "*/log/*/*")
+	fine(t, os.Remove(segments[len(segments)-1]))
+	a.refuses(t, command, "is ambiguous")
 }
 
+// TestArchiveWithoutSegments: a time between two bases is not restored as the first of them.
 func TestArchiveWithoutSegments(t *testing.T) {
 	t.Parallel()
 	a := archiveInDirectory(t)

@@ -9,6 +9,7 @@ use etch_mutant::mutant;
 
 use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Period, periods};
 use crate::format::{Header, Jump, is_request};
+use crate::segments::Segments;
 use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
 
 /// A candidate for the state at the requested time.
@@ -96,7 +97,7 @@ impl Archive {
             if let Some((mark, untimed)) = self.find_in(range, period, time_ms)? {
                 let reason = "the last write before the clock showed that time".into();
                 choices.push(Choice { range, mark, is_shown: true, reason, doubt: doubt(period) });
-                let reason = "written at an unknown time after that, while the uploader was away";
+                let reason = "written at an unknown time while the uploader was away, like the revisions in between";
                 choices.extend(untimed.map(|mark| other(mark, reason.into())));
             }
             let shown_ms = time_ms.saturating_add_signed(period.later_ms.saturating_neg());
@@ -120,8 +121,8 @@ impl Archive {
     }
 
     /// Returns the mark (a timestamped log position) that was current when the uploader's clock
-    /// showed `time_ms` during `period`. Also returns the next mark if it was timestamped late and
-    /// so may precede `time_ms` too.
+    /// showed `time_ms` during `period`. If the following marks were timestamped late, their
+    /// writes may precede `time_ms` too, and the last of those marks is also returned.
     fn find_in(
         &self,
         range: &Range,
@@ -166,8 +167,8 @@ impl Archive {
         Ok(Some((mark, later.transpose()?.flatten())))
     }
 
-    /// Returns the first mark with a higher revision than `mark`, if the entries that `next`
-    /// timestamps may have changed keys. `end` is the last index of the timeline.
+    /// Returns the last of the consecutive late marks that begin with `next`, if their entries may
+    /// have changed keys after `mark`. `end` is the last index of the timeline.
     fn later_state(
         &self,
         timeline: &Timeline,
@@ -175,21 +176,36 @@ impl Archive {
         mark: Mark,
         next: Next,
     ) -> Result<Option<Mark>, Error> {
-        if next.mark.revision > mark.revision {
-            return Ok(Some(next.mark));
+        let mut segments = Segments::new(self, timeline, next.segment);
+        let mut last = mark;
+        let mut first = next.first;
+        let mut has_writes = false;
+        while let Some(segment) = segments.next(first)? {
+            for &later in segment.header.marks.iter().filter(|m| m.index >= next.first) {
+                if first > segment.header.untimed {
+                    break;
+                }
+                last = later;
+                first = later.index + 1;
+            }
+            let is_late = |entry: &&Entry| (mark.index + 1..first).contains(&entry.index());
+            has_writes = has_writes || segment.entries.iter().filter(is_late).any(may_change_keys);
+            if first <= segment.last_mark().index {
+                break;
+            }
+        }
+        if last.revision > mark.revision {
+            return Ok(Some(last));
         }
         // If a segment was cut at its size limit, its last mark repeats the previous revision. Only
         // the entries tell such a mark from that of an idle cluster.
-        let segment = self.read_segment(timeline, next.segment)?;
-        let timestamped = next.first.max(mark.index + 1)..=next.mark.index;
-        let mut entries = segment.entries.iter().filter(|e| timestamped.contains(&e.index()));
-        if !entries.any(may_change_keys) {
+        if !has_writes {
             return Ok(None);
         }
         match self.search(timeline, end, |other| other.revision <= mark.revision)?.after {
             Some(later) => Ok(Some(later.mark)),
             None => Err(Error::Ambiguous(format!(
-                "the time is ambiguous, since the requests after rev:{} were made at an unknown time, while the uploader was away; give a revision",
+                "the time is ambiguous, since the requests after rev:{} were made at an unknown time, while the uploader was away; give a revision, or latest",
                 mark.revision
             ))),
         }
