@@ -267,4 +267,12 @@ func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
 	}
 	s.Start(t)
 	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+
+	// The old damage hides no other fault.
+	s.Stop(t, syscall.SIGKILL)
+	newest := only(t, s.Dir+"/member/wal/0000000000000001-*.wal")
+	damage(t, newest, 20_000, []byte("damage"))
+	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, filepath.Base(newest))
+	fine(t, os.Remove(s.Dir+"/member/snap/db"))
+	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "the log is unreadable")
 }

@@ -16,7 +16,7 @@ use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryTy
 use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::{Bucket, Checked, Damage, Snapshot, open_read_only};
-use etch_disk::snap::{self, decode_v2};
+use etch_disk::snap::{self, Snapshotter, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
 use etch_raft_node::restore::digest;
@@ -226,8 +226,7 @@ impl Entries for EntryChecker<'_, '_> {
 /// Checks the WAL: checksums match, entries decode, indexes have no gaps, and terms never decrease.
 pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
     let disk = files::disk();
-    let newest = findings.take("log", wal::newest_snapshot(disk.as_ref(), dir))?;
-    let at = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
+    let at = log_start(dir, snap_dir, findings)?;
     let start = at.index();
     let terms = vec![(at.index(), at.term())];
     let added = Vec::new();
@@ -251,6 +250,23 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
         member: metadata.node_id(),
         joined: joined(&at, &added, metadata.node_id()),
     })
+}
+
+/// Reads all segments of the WAL, and returns the newest snapshot record. After damage, the search
+/// continues in the segments that a start reads, so that damage in an old segment does not hide
+/// damage in those segments.
+fn log_start(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<walpb::Snapshot> {
+    let newest = match wal::newest_snapshot(files::disk().as_ref(), dir) {
+        Ok(newest) => newest,
+        Err(first) => {
+            findings.add(format!("log: {first}"));
+            match Snapshotter::new(files::disk(), snap_dir).newest_record(dir, |_| Ok(true)) {
+                Err(why) if why.to_string() == first.to_string() => return None,
+                newest => findings.take("log", newest)?,
+            }
+        }
+    };
+    Some(newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None)))
 }
 
 /// Returns the index of the entry that adds `member`, or 0 if the snapshot `at` already includes

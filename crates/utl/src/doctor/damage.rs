@@ -149,11 +149,14 @@ pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
         let finding = Finding::new("damaged-database", why.to_string(), REPLACE);
         return finding.on(targets, |_| Some((Severity::Error, "does not start")));
     };
-    let newest = wal::newest_snapshot(&RealDisk::new(), wal).ok().flatten();
     let what = format!("{} is missing", snap.join("db").display());
-    let (severity, effect, action) = match newest.map_or(0, |note| note.index()) {
-        0 => (Severity::Note, "rebuilds the database from the log", "nothing"),
-        _ => (Severity::Error, "does not start: failed to find database snapshot file", REPLACE),
+    let newest = wal::newest_snapshot(&RealDisk::new(), wal);
+    let (severity, effect, action) = match newest.map(|note| note.map_or(0, |note| note.index())) {
+        Ok(0) => (Severity::Note, "rebuilds the database from the log", "nothing"),
+        Ok(_) => {
+            (Severity::Error, "does not start: failed to find database snapshot file", REPLACE)
+        }
+        Err(_) => (Severity::Error, "cannot rebuild the database: the log is unreadable", REPLACE),
     };
     Finding::new("missing-database", what, action).on(targets, |_| Some((severity, effect)))
 }
