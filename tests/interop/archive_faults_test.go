@@ -312,39 +312,64 @@ func TestArchiveTrialFindsDamage(t *testing.T) {
 	}
 }
 
-// Writes that were made while the uploader was away have no known time, even if they fill several segments, and
-// even if the first segment changes no key.
-func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
-	t.Parallel()
-	a := archiveInDirectory(t)
-	s := writeSegments(t, a)
+// writeWhileAway runs write while the member has no archive. It returns a command that restores a time of that absence.
+func writeWhileAway(t *testing.T, a archive, write func(*clientv3.Client)) (s *Server, command string) {
+	s = writeSegments(t, a)
 	s.Env = nil
 	s.Args = nil
 	s.Restart(t, syscall.SIGTERM)
 	// Within a second of the last upload, a time is not in doubt.
 	moment := time.Now().Add(1100 * time.Millisecond)
-	c := newClient(t, s)
-	large := strings.Repeat("x", 1<<20)
-	for range 10 {
-		_, err := c.UserGrantRole(timeout(), large, "role")
-		hasParts(t, "a grant to an unknown user", fmt.Sprint(err), "user name not found")
-	}
-	var revision int64
-	for range 12 {
-		revision = putAll(t, c, "key="+large)
-	}
+	write(newClient(t, s))
 	time.Sleep(time.Until(moment))
 	s.Env = a.variables()
 	s.Restart(t, syscall.SIGTERM)
+	return s, fmt.Sprintf("restore %s --output %s/out.db", moment.Format(time.RFC3339Nano), t.TempDir())
+}
+
+// Writes that were made while the uploader was away have no known time, even if they fill several segments, and
+// even if the first segment changes no key.
+func TestArchiveRefusesATimeWithinALargeBacklog(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	var revision int64
+	s, command := writeWhileAway(t, a, func(c *clientv3.Client) {
+		large := strings.Repeat("x", 1<<20)
+		for range 10 {
+			_, err := c.UserGrantRole(timeout(), large, "role")
+			hasParts(t, "a grant to an unknown user", fmt.Sprint(err), "user name not found")
+		}
+		for range 12 {
+			revision = putAll(t, c, "key="+large)
+		}
+	})
 	a.reaches(t, revision)
-	command := fmt.Sprintf("restore %s --output %s/out.db", moment.Format(time.RFC3339Nano), t.TempDir())
 	a.refuses(t, command, "is ambiguous", fmt.Sprintf("rev:%d --timeline 1: written at an unknown time", revision))
 
-	// Without its last segment, the archive ends within the backlog, and no mark has the new revisions.
+	// If a part of the backlog is damaged or missing, the error still names the revision before the backlog.
 	s.Stop(t, syscall.SIGTERM)
 	segments := a.objects(t, "*/log/*/*")
-	fine(t, os.Remove(segments[len(segments)-1]))
-	a.refuses(t, command, "is ambiguous")
+	last := segments[len(segments)-1]
+	flipMiddle(t, last)
+	a.refuses(t, command, "is ambiguous", "after rev:5", "is damaged")
+	fine(t, os.Remove(last))
+	a.refuses(t, command, "is ambiguous", "rev:5")
+}
+
+// A change of users has no revision that could be offered, so the restore only warns.
+func TestArchiveWarnsOfUsersWithinABacklog(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	_, command := writeWhileAway(t, a, func(c *clientv3.Client) {
+		ok[*clientv3.AuthRoleAddResponse](t)(c.RoleAdd(timeout(), "role"))
+	})
+	var out string
+	eventually(t, "the archive reaches the time", func() bool {
+		var err error
+		out, err = a.try(t, strings.Fields(command)...)
+		return err == nil
+	})
+	hasParts(t, command, out, "may have outdated users and roles")
 }
 
 // TestArchiveWithoutSegments: a time between two bases is not restored as the first of them.

@@ -16,6 +16,7 @@
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod ages;
+mod backlog;
 mod base;
 mod catalog;
 mod clock;

@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etch_api::internal::{RequestKind, decode_entry};
-use etch_api::pb::raftpb::Entry;
 use etch_mutant::mutant;
 
+use crate::backlog::Backlog;
 use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Period, periods};
-use crate::format::{Header, Jump, is_request};
+use crate::format::{Header, Jump};
 use crate::segments::Segments;
 use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
+
+const MAY_LACK_WRITES: &str = "this state may lack writes that were made before the time: the uploader had just \
+    started, or was catching up or about to stop";
+const MAY_LACK_AUTH: &str = "this state may have outdated users and roles: they were changed at an unknown time, while \
+    the uploader was away";
 
 /// A candidate for the state at the requested time.
 pub(crate) struct Choice<'r> {
@@ -22,6 +26,15 @@ pub(crate) struct Choice<'r> {
     reason: String,
     /// A warning for the operator, shown if this is the only candidate.
     pub doubt: Option<String>,
+}
+
+/// The state that was current when the uploader's clock showed a time.
+struct Found {
+    mark: Mark,
+    /// A later state with other keys, which may have been current instead.
+    later: Option<Mark>,
+    /// Why the state may lack changes that were made before the time.
+    doubt: Option<&'static str>,
 }
 
 /// The result of a binary search among the marks (timestamped log positions) in the archived
@@ -94,15 +107,17 @@ impl Archive {
         jumps.retain(|jump| jump.before.index >= range.bases[0].index);
         let other = |mark, reason| Choice { range, mark, is_shown: false, reason, doubt: None };
         for period in &periods {
-            if let Some((mark, untimed)) = self.find_in(range, period, time_ms)? {
+            if let Some(Found { mark, later, doubt }) = self.find_in(range, period, time_ms)? {
                 let reason = "the last write before the clock showed that time".into();
-                choices.push(Choice { range, mark, is_shown: true, reason, doubt: doubt(period) });
+                let doubts = doubt.map(String::from).into_iter().chain(clock_doubt(period));
+                let doubt = doubts.reduce(|one, other| format!("{one}; {other}"));
+                choices.push(Choice { range, mark, is_shown: true, reason, doubt });
                 let reason = "written at an unknown time while the uploader was away, like the revisions in between";
-                choices.extend(untimed.map(|mark| other(mark, reason.into())));
+                choices.extend(later.map(|mark| other(mark, reason.into())));
             }
             let shown_ms = time_ms.saturating_add_signed(period.later_ms.saturating_neg());
             if shown_ms != time_ms
-                && let Some((mark, _)) = self.find_in(range, period, shown_ms)?
+                && let Some(Found { mark, .. }) = self.find_in(range, period, shown_ms)?
             {
                 let reason = format!("if the clock was wrong until it {}", jumped(period.later_ms));
                 choices.push(other(mark, reason));
@@ -120,15 +135,13 @@ impl Archive {
         Ok(choices)
     }
 
-    /// Returns the mark (a timestamped log position) that was current when the uploader's clock
-    /// showed `time_ms` during `period`. If the following marks were timestamped late, their
-    /// writes may precede `time_ms` too, and the last of those marks is also returned.
+    /// Returns the state that was current when the uploader's clock showed `time_ms` during `period`.
     fn find_in(
         &self,
         range: &Range,
         period: &Period,
         time_ms: u64,
-    ) -> Result<Option<(Mark, Option<Mark>)>, Error> {
+    ) -> Result<Option<Found>, Error> {
         if !period.times.contains(&time_ms) {
             return Ok(None);
         }
@@ -162,53 +175,50 @@ impl Archive {
                 format_time(mark.time_ms)
             )));
         }
-        let untimed = after.filter(|next| next.is_untimed && time_ms > mark.time_ms + JUMP_MIN_MS);
-        let later = untimed.map(|next| self.later_state(&range.timeline, end, mark, next));
-        Ok(Some((mark, later.transpose()?.flatten())))
+        match after.filter(|next| next.is_untimed) {
+            Some(next) if time_ms > mark.time_ms + JUMP_MIN_MS => {
+                self.before_backlog(&range.timeline, end, mark, next).map(Some)
+            }
+            // The uploader was running shortly before the time, but may have been catching up.
+            late => {
+                let has_writes = late.is_some_and(|next| next.mark.revision > mark.revision);
+                Ok(Some(Found { mark, later: None, doubt: has_writes.then_some(MAY_LACK_WRITES) }))
+            }
+        }
     }
 
-    /// Returns the last of the consecutive late marks that begin with `next`, if their entries may
-    /// have changed keys after `mark`. `end` is the last index of the timeline.
-    fn later_state(
+    /// Judges the state at `mark` by the backlog that follows it, which begins with `next`. `end` is
+    /// the last index of the timeline.
+    fn before_backlog(
         &self,
         timeline: &Timeline,
         end: u64,
         mark: Mark,
         next: Next,
-    ) -> Result<Option<Mark>, Error> {
-        let mut segments = Segments::new(self, timeline, next.segment);
-        let mut last = mark;
-        let mut first = next.first;
-        let mut has_writes = false;
-        while let Some(segment) = segments.next(first)? {
-            for &later in segment.header.marks.iter().filter(|m| m.index >= next.first) {
-                if first > segment.header.untimed {
-                    break;
-                }
-                last = later;
-                first = later.index + 1;
-            }
-            let is_late = |entry: &&Entry| (mark.index + 1..first).contains(&entry.index());
-            has_writes = has_writes || segment.entries.iter().filter(is_late).any(may_change_keys);
-            if first <= segment.last_mark().index {
-                break;
-            }
-        }
-        if last.revision > mark.revision {
-            return Ok(Some(last));
-        }
-        // If a segment was cut at its size limit, its last mark repeats the previous revision. Only
-        // the entries tell such a mark from that of an idle cluster.
-        if !has_writes {
-            return Ok(None);
-        }
-        match self.search(timeline, end, |other| other.revision <= mark.revision)?.after {
-            Some(later) => Ok(Some(later.mark)),
-            None => Err(Error::Ambiguous(format!(
-                "the time is ambiguous, since the requests after rev:{} were made at an unknown time, while the uploader was away; give a revision, or latest",
+    ) -> Result<Found, Error> {
+        let ambiguous = |why: &str| {
+            Error::Ambiguous(format!(
+                "the time is ambiguous, since the requests after rev:{} were made at an unknown time, while the uploader was away; {why}",
                 mark.revision
-            ))),
-        }
+            ))
+        };
+        let segments = Segments::new(self, timeline, next.segment);
+        let backlog = match Backlog::read(segments, mark, next.first) {
+            Err(error) if error.allows_fallback() => {
+                return Err(ambiguous(&format!("give a revision, because {error}")));
+            }
+            backlog => backlog?,
+        };
+        let later = if backlog.last.revision > mark.revision {
+            Some(backlog.last)
+        } else if backlog.may_change_keys {
+            // If a segment was cut at its size limit, its last mark repeats the previous revision.
+            let found = self.search(timeline, end, |other| other.revision <= mark.revision)?;
+            Some(found.after.ok_or_else(|| ambiguous("give a revision, or latest"))?.mark)
+        } else {
+            None
+        };
+        Ok(Found { mark, later, doubt: backlog.may_change_auth.then_some(MAY_LACK_AUTH) })
     }
 
     /// Finds the first mark (a timestamped log position) for which `is_before` is false, and the
@@ -265,14 +275,6 @@ impl Archive {
     }
 }
 
-/// Returns whether an entry is a put, a delete or a transaction.
-fn may_change_keys(entry: &Entry) -> bool {
-    use RequestKind::{DeleteRange, Put, Txn};
-
-    let request = entry.data.as_ref().filter(|_| is_request(entry)).map(decode_entry);
-    matches!(request.and_then(|request| request.ok()?.kind), Some(Put | DeleteRange | Txn))
-}
-
 /// Fails if `times` go backwards by more than `DELAY_MAX_MS`. This detects clock jumps that an
 /// older release did not record.
 fn check_order(mut times: impl Iterator<Item = u64>, time_ms: u64) -> Result<(), Error> {
@@ -294,7 +296,7 @@ fn jumped(by_ms: i64) -> String {
     format!("jumped {} by {amount}", if by_ms < 0 { "back" } else { "forward" })
 }
 
-fn doubt(period: &Period) -> Option<String> {
+fn clock_doubt(period: &Period) -> Option<String> {
     let what = match *period {
         Period { is_uncertain: true, .. } => "jumped too often to keep track".into(),
         Period { earlier_ms: 0, later_ms: 0, skew_ms: 0, .. } => return None,
