@@ -3,16 +3,19 @@
 
 use etch_api::pb::etcdserverpb as pb;
 
-use crate::loads::{self, COMPACT, Scale};
+use crate::closed::{self, Lane, Until};
+use crate::loads::{self, COMPACT, PUT, Scale};
 use crate::measure::Measure::{self, Cpu};
 use crate::measure::{Sample, Window};
 use crate::rows::Aim::{self, AtMost};
 use crate::rows::Row;
 use crate::server::Server;
 use crate::streams::FanOutLoad;
-use crate::{call, official};
+use crate::{call, official, requests};
 
 const VALUE_BYTES: usize = 12_000;
+/// The number of revisions that a compaction keeps during the puts.
+const KEPT_REVISIONS: u64 = 10_000;
 /// The number of watchers. Each has its own connection.
 const WATCHERS: usize = 20;
 
@@ -94,9 +97,12 @@ pub const ROWS: &[Row] = &[
 
 fn puts(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     let total = scale.large_puts;
+    // `benchmark` panics if it compacts to revision 0 twice, so a slow server needs a head start.
+    let lane = Lane { path: PUT, connections: 4, streams: 50, requests: requests::puts(1, 8, 1) };
+    closed::run(&mut server.connect(4)?, vec![lane], Until::Calls(total.min(KEPT_REVISIONS)))?;
     let command = format!(
         "put --val-size={VALUE_BYTES} --total={total} --key-space-size=20000 --compact-interval=5s \
-         --compact-index-delta=10000 --conns=10 --clients=200"
+         --compact-index-delta={KEPT_REVISIONS} --conns=10 --clients=200"
     );
     let before = server.usage_of_each()?;
     let window = Window::open(server)?;
