@@ -23,8 +23,8 @@ var addressTable = []struct{ text, differs string }{
 	{"HTTP://localhost:PORT", ""},
 	{"http://127.0.0.1:238O", ""},
 	{"unix://SOCKET", ""},
-	{"http://127.0.0.1:PORT,http://[::g]:1", ""},
-	// With -short the table ends here.
+	// etcd's gateway refuses to start. etch's gateway treats the second host as a name that does not resolve.
+	{"http://127.0.0.1:PORT,http://[::g]:1", "gateway"},
 	{"unix:SOCKET", ""},
 	{"http://LOCALHOST:PORT", ""},
 	{"http://[::ffff:127.0.0.1]:PORT", ""},
@@ -44,6 +44,9 @@ var addressTable = []struct{ text, differs string }{
 	// etcd adds a member that can never be reached.
 	{"http://127.0.0.1:99999", "add update"},
 }
+
+// shortAddressRows is the number of rows that run with -short.
+const shortAddressRows = 5
 
 var addedMemberID = regexp.MustCompile(`Member +(\w+) added`)
 
@@ -144,7 +147,7 @@ func TestAddressTable(t *testing.T) {
 	startServer(t, "etch", "--listen-peer-urls=http://127.0.0.1:"+peer+",unix://"+socket,
 		"--initial-advertise-peer-urls=unix://"+socket, "--initial-cluster=default=unix://"+socket)
 	for i, row := range addressTable {
-		if !includesNightly() && i == 4 {
+		if !includesNightly() && i == shortAddressRows {
 			break
 		}
 		got, want := ours.try(t, row.text), theirs.try(t, row.text)
