@@ -115,6 +115,18 @@ test('a watch shows values and differences, but no Secret', async () => {
   await done();
 });
 
+test('a watch continues after a stopping member has ended its stream', async () => {
+  const { page, done } = await open('#/keys');
+  const body = '{"error":{"code":14,"message":"etcdserver: server stopped"}}\n';
+  await page.route('**/v3/watch', (route) => route.fulfill({ body }), { times: 1 });
+  const ended = page.waitForResponse('**/v3/watch');
+  await page.getByRole('button', { name: 'Watch' }).click();
+  await ended;
+  await first.put('mode', 'resumed');
+  await page.getByRole('table', { name: 'Changes' }).getByRole('button', { name: 'resumed' }).waitFor();
+  await done();
+});
+
 test('keys are found by a part of their name, among more than one request looks at', async (t) => {
   const alone = await Server.start(['--max-txn-ops=1000']);
   t.after(() => alone.stop());

@@ -7,6 +7,8 @@ import { toBase64 } from './bytes.js';
 /** @typedef {{ type?: 'DELETE', kv: KeyValue, prev_kv?: KeyValue }} Change */
 
 const PAUSE = 2000;
+/** The gRPC code with which a stopping member ends its streams. */
+const UNAVAILABLE = 14;
 
 /**
  * Reports all changes from a revision on, until the signal. It goes on where it was after a lost connection, and rests
@@ -33,6 +35,9 @@ export async function watch({ key, end, from, withPrevious }, signal, report) {
     try {
       const answer = await stream('watch', { create_request: request }, AbortSignal.any([signal, hidden.signal]));
       for await (const { result, error } of lines(answer)) {
+        if (error?.code === UNAVAILABLE) {
+          break;
+        }
         if (error) {
           throw new Refused(0, error.code, error.message);
         }
