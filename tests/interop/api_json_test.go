@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -502,21 +503,36 @@ func TestJSONHostile(t *testing.T) {
 	}
 }
 
-// A watch over JSON ends when the server does, and does not hold it up.
+// A stop ends the JSON streams with an error, so that no client takes an incomplete response for a success.
 func TestJSONStreamsEndWithTheServer(t *testing.T) {
-	t.Parallel()
-	s := startServer(t, "etch")
-	r, err := http.Post("http://"+s.Endpoint()+"/v3/watch", "", strings.NewReader(`{"create_request":{"key":"YQ=="}}`))
-	fine(t, err)
-	defer r.Body.Close()
-	ws, _, err := websocket.DefaultDialer.Dial("ws://"+s.Endpoint()+"/v3/watch", nil)
-	fine(t, err)
-	defer ws.Close()
-	fine(t, ws.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"YQ=="}}`)))
-	_, _, err = ws.ReadMessage()
-	fine(t, err)
-	s.Stop(t, 15)
-	if _, err := io.ReadAll(r.Body); err != nil {
-		t.Errorf("the stream was cut: %v", err)
-	}
+	onBoth(t, func(t *testing.T, program string) {
+		const unavailable = `{"error":{"code":14,`
+		s := startServer(t, program)
+		watch := ok[*http.Response](t)(http.Post("http://"+s.Endpoint()+"/v3/watch", "", strings.NewReader(`{"create_request":{"key":"YQ=="}}`)))
+		defer watch.Body.Close()
+		ws, _, err := websocket.DefaultDialer.Dial("ws://"+s.Endpoint()+"/v3/watch", nil)
+		fine(t, err)
+		defer ws.Close()
+		fine(t, ws.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"YQ=="}}`)))
+		_, _, err = ws.ReadMessage()
+		fine(t, err)
+
+		// The election has no leader, so this stream has sent nothing when the server stops.
+		observed := make(chan string, 1)
+		go func() {
+			response, err := http.Post("http://"+s.Endpoint()+"/v3/election/observe", "", strings.NewReader(`{"name":"YQ=="}`))
+			if err != nil {
+				observed <- err.Error()
+				return
+			}
+			defer response.Body.Close()
+			body, err := io.ReadAll(response.Body)
+			observed <- fmt.Sprintln(response.Status, string(body), err)
+		}()
+		metricIsPositive(t, s, `grpc_server_started_total{grpc_method="Observe",grpc_service="v3electionpb.Election",grpc_type="server_stream"}`)
+
+		s.Stop(t, syscall.SIGTERM)
+		hasParts(t, "the watch", string(ok[[]byte](t)(io.ReadAll(watch.Body))), `"created":true`, unavailable)
+		hasParts(t, "the observation", <-observed, "503 Service Unavailable", unavailable)
+	})
 }

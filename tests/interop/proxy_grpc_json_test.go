@@ -107,10 +107,7 @@ func TestGrpcProxyJSONEndsWithTheProxy(t *testing.T) {
 	r := ok[*http.Response](t)(http.Post("http://"+p.addr+"/v3/watch", "", strings.NewReader(`{"create_request":{"key":"YQ=="}}`)))
 	defer r.Body.Close()
 	p.cmd.Process.Signal(syscall.SIGTERM)
-	text, err := io.ReadAll(r.Body)
-	if err != nil || !strings.Contains(string(text), `"created":true`) {
-		t.Fatalf("%s %v", text, err)
-	}
+	hasParts(t, "the watch", string(ok[[]byte](t)(io.ReadAll(r.Body))), `"created":true`, `{"error":{"code":14,`)
 	fine(t, p.cmd.Wait())
 }
 

@@ -1,6 +1,5 @@
 //! HTTP bodies of the JSON gateway: incoming requests, large responses, and streaming responses.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -95,15 +94,14 @@ impl Body for Large {
     }
 }
 
-/// The body of a streaming response, with one JSON line for each message. The body ends when the
-/// gRPC stream ends or the server shuts down.
+/// The body of a streaming response, with one JSON line for each message. If the gRPC stream
+/// fails, the last line has the error.
 pub struct Lines {
     pub(super) common: Arc<Common>,
     pub(super) endpoint: Endpoint,
     /// The first line, which was read in advance to determine the HTTP status.
     pub(super) first: Option<Bytes>,
     pub(super) stream: Option<LocalStream>,
-    pub(super) cut: Pin<Box<dyn Future<Output = ()>>>,
 }
 
 /// Converts one protobuf message of a streaming response to a JSON line.
@@ -122,9 +120,6 @@ impl Body for Lines {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first))));
-        }
-        if self.cut.as_mut().poll(cx).is_ready() {
-            self.stream = None;
         }
         let Some(stream) = &mut self.stream else { return Poll::Ready(None) };
         let next = std::task::ready!(stream.poll_next(cx));

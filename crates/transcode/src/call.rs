@@ -104,7 +104,7 @@ impl<H: Handler> JsonHandler<H> {
         let mut requests = Requests::new(&self.common, body);
         if endpoint.client_streams {
             let stream = self.open(number, info, self.feed(requests, endpoint.clone()));
-            return self.lines(endpoint, number, stream).await;
+            return self.lines(endpoint, stream).await;
         }
         let message = match requests.next(&self.common, endpoint).await {
             // An empty body counts as an empty request message.
@@ -120,7 +120,7 @@ impl<H: Handler> JsonHandler<H> {
             let _ = sender.try_send(message);
             drop(sender);
             let stream = self.open(number, info, receiver);
-            return self.lines(endpoint, number, stream).await;
+            return self.lines(endpoint, stream).await;
         }
         match self.unary(number, info, message).await {
             Ok(answer) => self.written(endpoint, answer).await,
@@ -135,20 +135,12 @@ impl<H: Handler> JsonHandler<H> {
         message: Bytes,
     ) -> Result<CollectedResponse, Status> {
         let (reply, answer) = Responder::local();
-        let deadline = info.deadline();
-        let cut = self.cut(number);
+        let interrupted = self.interruption(number, &info);
         self.handler.unary(number, info, message, reply);
         self.handler.batch_end();
-        let time_is_up = async {
-            match deadline {
-                Some(at) => tokio::time::sleep_until(at.into()).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             answer = answer.answer() => answer,
-            () = time_is_up => Err(late()),
-            () = cut => Err(Status::new(Code::Unavailable, "etcdserver: server stopped")),
+            status = interrupted => Err(status),
         }
     }
 
@@ -176,16 +168,13 @@ impl<H: Handler> JsonHandler<H> {
 
     fn open(&self, number: u16, info: CallInfo, messages: mpsc::Receiver<Bytes>) -> LocalStream {
         let handler = Rc::clone(&self.handler);
-        let deadline = info.deadline();
+        let interrupted = self.interruption(number, &info);
         local_stream(messages, |messages, sender| {
             Box::pin(async move {
-                let serving = handler.stream(number, info, messages, sender);
-                match deadline {
-                    None => serving.await,
-                    Some(at) => {
-                        let done = tokio::time::timeout_at(at.into(), serving).await;
-                        done.unwrap_or_else(|_| late())
-                    }
+                tokio::select! {
+                    biased;
+                    status = handler.stream(number, info, messages, sender) => status,
+                    status = interrupted => status,
                 }
             })
         })
@@ -212,31 +201,28 @@ impl<H: Handler> JsonHandler<H> {
         receiver
     }
 
-    /// Completes when a call must end because the process is shutting down. Streams that only wait
-    /// for events, such as watches, end at once, and other calls get the grace period.
-    fn cut(&self, number: u16) -> impl Future<Output = ()> + use<H> {
+    /// Completes with an error when a call must end: at its deadline, or when its grace period after
+    /// the start of a shutdown is over.
+    fn interruption(&self, number: u16, info: &CallInfo) -> impl Future<Output = Status> + use<H> {
         let stopped = stopped(&self.stop);
         let only_waits = self.handler.only_waits(number);
-        let grace = if only_waits { Duration::ZERO } else { self.common.grace };
+        let grace = if only_waits { self.common.idle_grace } else { self.common.grace };
+        let deadline = info.deadline();
         async move {
-            stopped.await;
-            tokio::time::sleep(grace).await;
+            let shutdown = async {
+                stopped.await;
+                tokio::time::sleep(grace).await;
+                Status::new(Code::Unavailable, "etcdserver: server stopped")
+            };
+            let Some(at) = deadline else { return shutdown.await };
+            tokio::time::timeout_at(at.into(), shutdown).await.unwrap_or_else(|_| late())
         }
     }
 
     /// Builds the HTTP response for a stream. The stream's first message or error determines the
     /// HTTP status.
-    async fn lines(
-        &self,
-        endpoint: &Endpoint,
-        number: u16,
-        mut stream: LocalStream,
-    ) -> Response<PlainBody> {
-        let first = tokio::select! {
-            first = stream.next() => first,
-            () = self.cut(number) => Ok(None),
-        };
-        let first = match first {
+    async fn lines(&self, endpoint: &Endpoint, mut stream: LocalStream) -> Response<PlainBody> {
+        let first = match stream.next().await {
             Ok(Some(message)) => line(&self.common, endpoint, &message),
             Ok(None) => return Response::new(whole("")),
             Err(status) => Err(status),
@@ -248,7 +234,6 @@ impl<H: Handler> JsonHandler<H> {
                     endpoint: endpoint.clone(),
                     first: Some(first),
                     stream: Some(stream),
-                    cut: Box::pin(self.cut(number)),
                 };
                 let mut response = said(json(StatusCode::OK, Vec::new()));
                 *response.body_mut() = Box::pin(lines);
@@ -335,7 +320,10 @@ mod tests {
     use super::*;
     use crate::body::Channel;
 
-    /// Answers each unary call with this message.
+    const STREAM_DELAY: Duration = Duration::from_millis(100);
+
+    /// Answers each unary call with this message. A stream sends the message after `STREAM_DELAY`,
+    /// and then stays open.
     struct FixedHandler(Bytes, Stats);
 
     impl Handler for FixedHandler {
@@ -352,9 +340,17 @@ mod tests {
             _: u16,
             _: CallInfo,
             _: MessageStream,
-            _: StreamSender,
+            sender: StreamSender,
         ) -> LocalFuture<Status> {
-            Box::pin(std::future::ready(Status::OK))
+            Box::pin(async move {
+                tokio::time::sleep(STREAM_DELAY).await;
+                sender.send(self.0.clone()).await.expect("the stream is open");
+                std::future::pending().await
+            })
+        }
+
+        fn only_waits(&self, _: u16) -> bool {
+            true
         }
 
         fn stats(&self) -> &Stats {
@@ -364,6 +360,13 @@ mod tests {
 
     /// A gateway that answers a range with `kvs` keys, and the sender that stops it.
     fn gateway(kvs: usize) -> (JsonHandler<FixedHandler>, watch::Sender<bool>) {
+        gateway_with_grace(kvs, Duration::ZERO)
+    }
+
+    fn gateway_with_grace(
+        kvs: usize,
+        idle_grace: Duration,
+    ) -> (JsonHandler<FixedHandler>, watch::Sender<bool>) {
         // `kvs` of a `RangeResponse`, each an empty message.
         let message = [0x12u8, 0].repeat(kvs);
         let common = Common {
@@ -371,6 +374,7 @@ mod tests {
             version: "",
             max_message: 1 << 20,
             grace: Duration::ZERO,
+            idle_grace,
         };
         let (stop, stopped) = watch::channel(false);
         let says = Rc::new(FixedHandler(message.into(), Stats::default()));
@@ -379,6 +383,26 @@ mod tests {
 
     fn range() -> Parts {
         Request::post("/v3/kv/range").body(()).expect("good").into_parts().0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_during_a_stop_gets_its_answer_or_an_error() {
+        let error = r#"{"error":{"code":14,"message":"etcdserver: server stopped"}}"#;
+        for (idle_grace, status, lines) in [
+            (2 * STREAM_DELAY, StatusCode::OK, vec![r#"{"result":{}}"#, error]),
+            (STREAM_DELAY / 2, StatusCode::SERVICE_UNAVAILABLE, vec![error]),
+        ] {
+            let (json, stop) = gateway_with_grace(0, idle_grace);
+            stop.send_replace(true);
+            let mut head = Request::post("/v3/lease/keepalive").body(()).unwrap().into_parts().0;
+            let renew = async {
+                let response = json.respond(&mut head, whole("{}")).await;
+                assert_eq!(response.status(), status);
+                response.into_body().collect().await.expect("a body").to_bytes()
+            };
+            let body = tokio::task::LocalSet::new().run_until(renew).await;
+            assert_eq!(String::from_utf8_lossy(&body).lines().collect::<Vec<_>>(), lines);
+        }
     }
 
     #[tokio::test]

@@ -262,6 +262,7 @@ fn json(limits: &Limits) -> Arc<Common> {
         version: etch_api::ETCD_VERSION,
         max_message: limits.max_recv_message,
         grace: limits.call_grace(),
+        idle_grace: limits.drain_idle_grace,
     })
 }
 

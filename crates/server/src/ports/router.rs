@@ -56,6 +56,7 @@ impl HttpApis {
                 version: ETCD_VERSION,
                 max_message: limits.max_recv_message,
                 grace: limits.call_grace(),
+                idle_grace: limits.drain_idle_grace,
             })
         });
         let mut site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));

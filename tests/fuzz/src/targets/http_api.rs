@@ -23,7 +23,8 @@ pub const TARGET: Target =
 
 static COMMON: LazyLock<Arc<Common>> = LazyLock::new(|| {
     let gateway = etch_json::Gateway::new();
-    Arc::new(Common { gateway, version: "0", max_message: 1 << 20, grace: Duration::ZERO })
+    let grace = Duration::ZERO;
+    Arc::new(Common { gateway, version: "0", max_message: 1 << 20, grace, idle_grace: grace })
 });
 
 /// Returns the bytes that the server sends within 32 turns.
