@@ -534,5 +534,24 @@ func TestJSONStreamsEndWithTheServer(t *testing.T) {
 		s.Stop(t, syscall.SIGTERM)
 		hasParts(t, "the watch", string(ok[[]byte](t)(io.ReadAll(watch.Body))), `"created":true`, unavailable)
 		hasParts(t, "the observation", <-observed, "503 Service Unavailable", unavailable)
+		_, last, err := ws.ReadMessage()
+		hasParts(t, "the WebSocket", fmt.Sprint(string(last), err), unavailable)
 	})
+}
+
+// The key of a Lock call that waits over a WebSocket would otherwise block the lock until its lease ends. etcd does not
+// start such a call while the WebSocket is open, so there is nothing to compare.
+func TestStopRemovesAWebSocketFromTheQueue(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	c.lead(t, 0)
+	client, stopped := c.clientOf(t, c.members[0].own()), c.members[1]
+	putValue(t, client, "held/holder", "")
+	ws, _, err := websocket.DefaultDialer.Dial("ws://"+stopped.own()+"/v3/lock/lock", nil)
+	fine(t, err)
+	defer ws.Close()
+	fine(t, ws.WriteJSON(map[string]any{"name": b64("held"), "lease": fmt.Sprint(newLease(t, client, 600))}))
+	awaitKeyCount(t, client, "held/", 2)
+	stopped.Stop(t, syscall.SIGTERM)
+	awaitKeyCount(t, client, "held/", 1)
 }

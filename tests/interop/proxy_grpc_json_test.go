@@ -106,8 +106,19 @@ func TestGrpcProxyJSONEndsWithTheProxy(t *testing.T) {
 	p := startGrpcProxy(t, "--endpoints", s.Endpoint())
 	r := ok[*http.Response](t)(http.Post("http://"+p.addr+"/v3/watch", "", strings.NewReader(`{"create_request":{"key":"YQ=="}}`)))
 	defer r.Body.Close()
+	ws, _, err := websocket.DefaultDialer.Dial("ws://"+p.addr+"/v3/watch", nil)
+	fine(t, err)
+	defer ws.Close()
+	fine(t, ws.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"YQ=="}}`)))
+	_, _, err = ws.ReadMessage()
+	fine(t, err)
 	p.cmd.Process.Signal(syscall.SIGTERM)
 	hasParts(t, "the watch", string(ok[[]byte](t)(io.ReadAll(r.Body))), `"created":true`, `{"error":{"code":14,`)
+	var last []byte
+	for _, message, err := ws.ReadMessage(); err == nil; _, message, err = ws.ReadMessage() {
+		last = message
+	}
+	hasParts(t, "the WebSocket", string(last), `{"error":{"code":14,`)
 	fine(t, p.cmd.Wait())
 }
 

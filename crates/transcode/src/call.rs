@@ -284,7 +284,7 @@ async fn while_asking<T>(
 }
 
 /// Completes when the process stops.
-pub(crate) fn stopped(stop: &watch::Receiver<bool>) -> impl Future<Output = ()> + use<> {
+fn stopped(stop: &watch::Receiver<bool>) -> impl Future<Output = ()> + use<> {
     let mut stop = stop.clone();
     async move {
         // The sender is dropped only after shutdown, so an error also means that the process has

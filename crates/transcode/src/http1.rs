@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 
 /// How long the server waits for the client to close the connection, after closing its own side.
 const LINGER: Duration = Duration::from_millis(500);
@@ -21,7 +22,8 @@ const LINGER: Duration = Duration::from_millis(500);
 /// first byte of a request arrives.
 pub fn timed<IO>(io: IO) -> (TimedConnection<IO>, HeadTimer) {
     let heard = Arc::new(AtomicBool::new(false));
-    (TimedConnection { io, heard: Arc::clone(&heard), lingers: None }, HeadTimer { heard })
+    let open = watch::Sender::new(());
+    (TimedConnection { io, heard: Arc::clone(&heard), lingers: None, open }, HeadTimer { heard })
 }
 
 /// A connection wrapper that records whether bytes of a request have arrived. On shutdown during a
@@ -31,6 +33,19 @@ pub struct TimedConnection<IO> {
     heard: Arc<AtomicBool>,
     /// The `LINGER` timer, which starts when the server closes its side of the connection.
     lingers: Option<Pin<Box<tokio::time::Sleep>>>,
+    /// Sends nothing. Its receivers notice when the connection is dropped.
+    open: watch::Sender<()>,
+}
+
+impl<IO> TimedConnection<IO> {
+    /// Completes when the connection has been dropped. A WebSocket outlives hyper's future for the
+    /// connection, so a graceful stop must wait for this future too.
+    pub fn closed(&self) -> impl Future<Output = ()> + use<IO> {
+        let mut open = self.open.subscribe();
+        async move {
+            let _ = open.changed().await;
+        }
+    }
 }
 
 /// A hyper timer whose sleeps start only when the connection receives its next byte.

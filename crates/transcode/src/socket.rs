@@ -25,7 +25,6 @@ use tokio::io::{
 use tokio::sync::mpsc;
 
 use crate::body::RequestBody;
-use crate::call::stopped;
 use crate::{JsonHandler, whole};
 
 /// The maximum size of a WebSocket message from a client, in bytes.
@@ -108,11 +107,7 @@ impl<H: Handler> JsonHandler<H> {
         tokio::task::spawn_local(async move {
             // Ignore connection errors, which affect only this client.
             let Ok(upgraded) = upgrade.await else { return };
-            let stopped = stopped(&handler.stop);
-            tokio::select! {
-                _ = handler.talk(upgraded, inner) => {}
-                () = stopped => {}
-            }
+            let _ = handler.talk(upgraded, inner).await;
         });
         response
     }

@@ -57,6 +57,7 @@ pub(super) async fn serve<IO>(
         }
     });
     let (io, timer) = timed(io);
+    let closed = io.closed();
     let connection = http1::Builder::new()
         .timer(timer)
         .header_read_timeout(HEADERS_TIMEOUT)
@@ -64,13 +65,17 @@ pub(super) async fn serve<IO>(
         .title_case_headers(true)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
-    let mut connection = std::pin::pin!(connection);
-    // Ignore connection errors, because they affect only this client.
-    tokio::select! {
-        _ = connection.as_mut() => return,
-        () = stopped => connection.as_mut().graceful_shutdown(),
-    }
-    let _ = connection.await;
+    let served = async move {
+        let mut connection = std::pin::pin!(connection);
+        // Ignore connection errors, because they affect only this client.
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            () = stopped => connection.as_mut().graceful_shutdown(),
+        }
+        let _ = connection.await;
+    };
+    served.await;
+    closed.await;
 }
 
 pub(super) fn whole(body: Bytes) -> PlainBody {

@@ -97,6 +97,7 @@ where
         Ok::<_, Infallible>(answer(request).await)
     });
     let (io, timer) = timed(io);
+    let closed = io.closed();
     let connection = http1::Builder::new()
         .timer(timer)
         .header_read_timeout(limits.header_time)
@@ -107,12 +108,18 @@ where
         .title_case_headers(true)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
-    let mut connection = pin!(connection);
-    tokio::select! {
-        result = connection.as_mut() => return result,
-        () = shutdown => connection.as_mut().graceful_shutdown(),
-    }
-    connection.await
+    let result = {
+        let mut connection = pin!(connection);
+        tokio::select! {
+            result = connection.as_mut() => result,
+            () = shutdown => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
+    closed.await;
+    result
 }
 
 /// Serves a connection with the pages of its port. `first` sees each request first, and returns those that it does not
