@@ -35,6 +35,11 @@ impl RequestBody {
         Self { body: Box::pin(Channel(receiver)), ends: false }
     }
 
+    /// Returns whether the requests arrive over WebSocket.
+    pub fn is_websocket(&self) -> bool {
+        !self.ends
+    }
+
     /// Returns the next chunk, or `None` if the body has ended or the client has disconnected.
     pub async fn next(&mut self) -> Option<Bytes> {
         loop {

@@ -13,7 +13,7 @@ use etch_rpc::{
     Route, Status, local_stream,
 };
 use http::{HeaderValue, Response, StatusCode};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::body::{Large, Lines, RequestBody, line};
 use crate::{Common, GRPC_CONTENT, JsonHandler, http_status, json, refused, whole};
@@ -106,7 +106,14 @@ impl<H: Handler> JsonHandler<H> {
             let stream = self.open(number, info, self.feed(requests, endpoint.clone()));
             return self.lines(endpoint, stream).await;
         }
-        let message = match requests.next(&self.common, endpoint).await {
+        // A WebSocket can stay open for long before its request, which must not delay a stop.
+        let is_websocket = requests.body.is_websocket();
+        let first = tokio::select! {
+            biased;
+            first = requests.next(&self.common, endpoint) => first,
+            status = self.shutdown(self.common.idle_grace), if is_websocket => Err(status),
+        };
+        let message = match first {
             // An empty body counts as an empty request message.
             Ok(message) => message.unwrap_or_default(),
             Err(status) => return refused(&status),
@@ -204,18 +211,26 @@ impl<H: Handler> JsonHandler<H> {
     /// Completes with an error when a call must end: at its deadline, or when its grace period after
     /// the start of a shutdown is over.
     fn interruption(&self, number: u16, info: &CallInfo) -> impl Future<Output = Status> + use<H> {
-        let stopped = stopped(&self.stop);
         let only_waits = self.handler.only_waits(number);
         let grace = if only_waits { self.common.idle_grace } else { self.common.grace };
+        let shutdown = self.shutdown(grace);
         let deadline = info.deadline();
         async move {
-            let shutdown = async {
-                stopped.await;
-                tokio::time::sleep(grace).await;
-                Status::new(Code::Unavailable, "etcdserver: server stopped")
-            };
             let Some(at) = deadline else { return shutdown.await };
             tokio::time::timeout_at(at.into(), shutdown).await.unwrap_or_else(|_| late())
+        }
+    }
+
+    /// Waits until the process begins to stop, and then for `grace`. Returns the error for the calls
+    /// that are still running.
+    pub(super) fn shutdown(&self, grace: Duration) -> impl Future<Output = Status> + use<H> {
+        let mut stop = self.stop.clone();
+        async move {
+            // The sender is dropped only after shutdown, so an error also means that the process
+            // has stopped.
+            let _ = stop.wait_for(|stopped| *stopped).await;
+            tokio::time::sleep(grace).await;
+            Status::new(Code::Unavailable, "etcdserver: server stopped")
         }
     }
 
@@ -283,16 +298,6 @@ async fn while_asking<T>(
     }
 }
 
-/// Completes when the process stops.
-fn stopped(stop: &watch::Receiver<bool>) -> impl Future<Output = ()> + use<> {
-    let mut stop = stop.clone();
-    async move {
-        // The sender is dropped only after shutdown, so an error also means that the process has
-        // stopped.
-        let _ = stop.wait_for(|stopped| *stopped).await;
-    }
-}
-
 fn late() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
@@ -316,6 +321,7 @@ mod tests {
     use http::Request;
     use http::request::Parts;
     use http_body_util::BodyExt as _;
+    use tokio::sync::watch;
 
     use super::*;
     use crate::body::Channel;
@@ -402,6 +408,18 @@ mod tests {
             };
             let body = tokio::task::LocalSet::new().run_until(renew).await;
             assert_eq!(String::from_utf8_lossy(&body).lines().collect::<Vec<_>>(), lines);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_websocket_that_neither_sends_nor_reads_does_not_delay_a_stop() {
+        for path in ["/v3/kv/range", "/v3/watch"] {
+            let (json, stop) = gateway_with_grace(0, 2 * STREAM_DELAY);
+            stop.send_replace(true);
+            let (_client, io) = tokio::io::duplex(1);
+            let head = Request::post(path).body(()).expect("good").into_parts().0;
+            let talk = tokio::time::timeout(10 * STREAM_DELAY, json.talk(io, head));
+            assert!(tokio::task::LocalSet::new().run_until(talk).await.is_ok(), "{path}");
         }
     }
 

@@ -17,7 +17,7 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf,
@@ -107,17 +107,21 @@ impl<H: Handler> JsonHandler<H> {
         tokio::task::spawn_local(async move {
             // Ignore connection errors, which affect only this client.
             let Ok(upgraded) = upgrade.await else { return };
-            let _ = handler.talk(upgraded, inner).await;
+            let _ = handler.talk(TokioIo::new(upgraded), inner).await;
         });
         response
     }
 
     /// Relays messages between the WebSocket and the call, until either ends.
-    async fn talk(&self, upgraded: Upgraded, head: Parts) -> io::Result<()> {
+    pub(super) async fn talk(
+        &self,
+        io: impl AsyncRead + AsyncWrite,
+        head: Parts,
+    ) -> io::Result<()> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let serving = self.call(&head, RequestBody::from_channel(receiver));
         let mut serving = Box::pin(serving);
-        let mut talk = WebSocketSession::new(TokioIo::new(upgraded), sender);
+        let mut talk = WebSocketSession::new(io, sender);
         let mut answer: Option<PlainBody> = None;
         loop {
             tokio::select! {
@@ -128,7 +132,12 @@ impl<H: Handler> JsonHandler<H> {
                 },
                 heard = talk.listen() => heard?,
             }
-            talk.flush().await?;
+            tokio::select! {
+                biased;
+                flushed = talk.flush() => flushed?,
+                // A client that has stopped reading must not delay a stop.
+                _ = self.shutdown(self.common.idle_grace) => return Ok(()),
+            }
             if talk.ended {
                 return Ok(());
             }
