@@ -106,7 +106,7 @@ impl<H: Handler> JsonHandler<H> {
             let stream = self.open(number, info, self.feed(requests, endpoint.clone()));
             return self.lines(endpoint, stream).await;
         }
-        // A WebSocket can stay open for long before its request, which must not delay a stop.
+        // A WebSocket that has not sent its request yet must not delay a stop.
         let is_websocket = requests.body.is_websocket();
         let first = tokio::select! {
             biased;

@@ -33,7 +33,7 @@ pub struct TimedConnection<IO> {
     heard: Arc<AtomicBool>,
     /// The `LINGER` timer, which starts when the server closes its side of the connection.
     lingers: Option<Pin<Box<tokio::time::Sleep>>>,
-    /// Sends nothing. Its receivers notice when the connection is dropped.
+    /// A channel without messages, whose receivers notice when the connection is dropped.
     open: watch::Sender<()>,
 }
 

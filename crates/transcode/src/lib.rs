@@ -60,8 +60,8 @@ pub struct Common {
     pub max_message: usize,
     /// How long running calls may continue after shutdown begins.
     pub grace: Duration,
-    /// The same for streams that usually only wait ([`Handler::only_waits`]). A lease renewal in
-    /// progress needs this time for its answer.
+    /// The shorter grace period for streams that usually only wait ([`Handler::only_waits`]), and
+    /// for idle or stalled WebSockets. A lease renewal in progress needs this time for its answer.
     pub idle_grace: Duration,
 }
 
