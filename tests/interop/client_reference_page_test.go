@@ -75,7 +75,7 @@ func exported(t testing.TB, dir string) map[string]bool {
 
 func TestClientPage(t *testing.T) {
 	t.Parallel()
-	page := string(ok[[]byte](t)(os.ReadFile(filepath.Join("..", "..", "docs", "reference", "clientv3.md"))))
+	page := string(ok[[]byte](t)(os.ReadFile(filepath.Join("..", "..", "crates", "client", "clientv3.md"))))
 	said := map[string]bool{}
 	for _, word := range regexp.MustCompile(`\w+`).FindAllString(page, -1) {
 		said[word] = true
@@ -90,7 +90,7 @@ func TestClientPage(t *testing.T) {
 			}
 			count++
 			if !said[name] {
-				t.Errorf("docs/reference/clientv3.md does not name %s of clientv3/%s", name, dir)
+				t.Errorf("crates/client/clientv3.md does not name %s of clientv3/%s", name, dir)
 			}
 		}
 	}

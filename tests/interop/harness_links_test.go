@@ -16,7 +16,10 @@ import (
 	"testing"
 )
 
-const manualIndex = "docs/SUMMARY.md"
+const (
+	manualIndex    = "docs/SUMMARY.md"
+	internalsIndex = "CONTRIBUTING.md"
+)
 
 var (
 	codeBlock = regexp.MustCompile("(?ms)^ *```.*?^ *```$")
@@ -55,9 +58,13 @@ func (tree sourceTree) brokenReferences() (problems []string) {
 	report := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
 	for name, text := range tree {
 		if path.Ext(name) == ".md" {
+			index := manualIndex
 			page, isInManual := strings.CutPrefix(name, "docs/")
-			if isInManual && name != manualIndex && !strings.Contains(tree[manualIndex], "]("+page+")") {
-				report("%s has no line in %s", name, manualIndex)
+			if strings.HasPrefix(page, "internals/") {
+				index, page = internalsIndex, name
+			}
+			if isInManual && name != index && !strings.Contains(tree[index], "]("+page+")") {
+				report("%s has no line in %s", name, index)
 			}
 			for _, link := range pageLink.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
 				target := name

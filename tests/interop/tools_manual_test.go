@@ -21,7 +21,7 @@ func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: p
 // manual has each section with a console block but those of bootedManual, in the order in which one builds on the other.
 var manual = []walk{
 	{parts: []string{"README.md"}},
-	{parts: []string{"docs/operators/access-log.md"}},
+	{parts: []string{"docs/operators/logs.md"}},
 	{parts: []string{"docs/operators/client-limits.md"}},
 	{parts: []string{"docs/getting-started/demo.md"}},
 	{parts: []string{
@@ -30,13 +30,13 @@ var manual = []walk{
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
-		"docs/operators/archive.md#see-what-it-has", "docs/operators/put-back.md", "docs/operators/archive.md#a-snapshot-of-any-moment",
+		"docs/operators/archive.md#see-what-it-has", "docs/operators/archive.md#put-keys-back", "docs/operators/archive.md#a-snapshot-of-any-moment",
 		"docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive", "docs/operators/backup.md#practise-a-restore",
 	}},
 	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
-	{needs: "python-with-pyetcd", parts: []string{
+	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/getting-started/secure-cluster.md#open-the-console",
-		"docs/getting-started/first-application.md", "docs/operators/tls-and-auth.md",
+		"docs/operators/tls-and-auth.md",
 	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
 	{parts: []string{"docs/reference/doctor.md"}},

@@ -22,7 +22,8 @@
 //!
 //! As in `clientv3`, connections go through the proxy that `HTTPS_PROXY` names, except to loopback addresses and to the
 //! hosts in `NO_PROXY`.
-
+//!
+#![doc = include_str!("../clientv3.md")]
 #![forbid(unsafe_code)]
 #![warn(missing_debug_implementations)]
 

@@ -21,7 +21,7 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
                   its chart to DIR/benchmarks.svg. No row gets further rounds, and the long rows
                   (`idle` and those of etcd's `benchmark`) get only one round
   --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
-                  members); may be given again. Prints the table of docs/reference/large-databases.md.
+                  members); may be given again. Prints their table for docs/reference/benchmarks.md.
                   Each member needs its size and 5 GiB more on the disk
   --limit T       with --large: the seconds after which a start, a replacement of a member or a
                   compaction is ended (120). A snapshot is read for a quarter of that time

@@ -1,4 +1,4 @@
-//! The format of docs/reference/export-format.md: JSON lines, with a header, one line for each key, and a
+//! The format of docs/operators/export.md: JSON lines, with a header, one line for each key, and a
 //! trailer with the number of keys.
 
 mod read;

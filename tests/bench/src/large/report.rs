@@ -1,4 +1,4 @@
-//! The figures of the large stores, and their table for `docs/reference/large-databases.md`.
+//! The figures of the large stores, and their table for `docs/reference/benchmarks.md`.
 
 use std::fmt::Write as _;
 
