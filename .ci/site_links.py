@@ -21,8 +21,8 @@ def replace_links(page: str, content: str) -> str:
         if found["path"] is None:
             return found[0]
         target = posixpath.normpath(posixpath.join("docs", posixpath.dirname(page), found["path"]))
-        # mdBook makes the sidebar from SUMMARY.md, but no page.
-        if target.startswith("docs/") and target != "docs/SUMMARY.md":
+        # mdBook makes the sidebar from SUMMARY.md, but no page. That index does not list the internals.
+        if target.startswith("docs/") and not target.startswith(("docs/SUMMARY.md", "docs/internals/")):
             return found[0]
         if found["text"].strip("`") in (target, posixpath.basename(target)):
             return f"`{target}` (in the repository)"

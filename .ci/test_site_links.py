@@ -11,6 +11,7 @@ class SiteLinks(unittest.TestCase):
             "[the\nchart](../../packaging/chart#top)": "the\nchart (`packaging/chart` in the repository)",
             "[SECURITY.md](../../SECURITY.md)": "`SECURITY.md` (in the repository)",
             "[index](../SUMMARY.md)": "index (`docs/SUMMARY.md` in the repository)",
+            "[style](../internals/style.md#words)": "style (`docs/internals/style.md` in the repository)",
         }.items():
             self.assertEqual(replace_links("operators/helm.md", link), text)
 
