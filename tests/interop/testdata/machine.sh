@@ -31,6 +31,7 @@ systemctl() {
   esac
   case "$1 $2" in
     'start '* | 'enable --now') start_service "$unit" "$@" ;;
+    'enable -q') ;;
     'stop '* | 'disable --now') stop_service "$unit" ;;
     'restart '*) stop_service "$unit" && start_service "$unit" "$@" ;;
     *) echo "machine.sh has no stand-in for: systemctl $*" && return 1 ;;
