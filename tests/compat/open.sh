@@ -24,6 +24,15 @@ check e9c174e 1006 724395222 1531a09ea986943636ae73fe4f5e7d315584cd17e19fe64d62f
 # A follower of three that has received a snapshot.
 check cb7a86a 323 3226939562 a5eb5a001fa94cf8382868047849af372e50f687d21aa859daa8439bf9e0602b 260 value-253 \
   --force-new-cluster
+# A member with --auto-join that has repaired itself, after kill -9.
+check f3fb951c 64 1700095849 d6100d242037a5f7996d1a91c26938fc99468f3e4e53996b4b359f68c08bb65d 40 value-33 \
+  --force-new-cluster
+# The same, with row checksums.
+check 29a3b2b7 46 730340047 48a9179574f4025ee95105d451c12fd8229b299bbf8d1b7e7955c20fa0258d8b 30 value-23 \
+  --force-new-cluster
+# A member that was restored with a raised revision and has large values, after kill -9.
+check 0741c1f4 1800000000047 1866852559 1c4a5d3f7b9575ce207979626d0c167c9aa0cc47a9783252ef751af1ad49699f \
+  1800000000030 value-23
 check checksums-1 127 843841549 8928ea938a126fcbebc099f587dded1a9afdfa9478c810df93b9b3f723f3b047 122 value-3
 
 # A program that no longer knew these checksums would open the sample too, as pages without any.
