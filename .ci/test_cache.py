@@ -21,14 +21,17 @@ class Cache(unittest.TestCase):
     def call(self, action, **variables):
         variables |= {'ETCH_CI_CACHE': self.cache, 'CARGO_TARGET_DIR': self.debug.parent}
         command = [Path(__file__).with_name('cache'), action, 'debug']
-        subprocess.run(command, env=os.environ | variables, capture_output=True, check=True)
+        return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=True).stdout
 
-    def save(self):
-        for name in OUTSIDE + OWN:
+    def build(self, names, modified_ns=MODIFIED_NS):
+        for name in names:
             path = self.debug / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text('contents')
-            os.utime(path, ns=(MODIFIED_NS, MODIFIED_NS))
+            os.utime(path, ns=(modified_ns, modified_ns))
+
+    def save(self):
+        self.build(OUTSIDE + OWN)
         self.call('save')
         shutil.rmtree(self.debug)
 
@@ -44,6 +47,30 @@ class Cache(unittest.TestCase):
     def test_other_inputs_find_no_entry(self):
         self.save()
         self.assertEqual(self.restore(RUSTFLAGS='--cfg other'), [])
+
+    def test_a_build_of_the_workspace_alone_is_not_saved_again(self):
+        self.save()
+        self.restore()
+        self.build([*OWN, 'deps/it-1.d'], MODIFIED_NS + 1)
+        self.assertEqual(self.call('save'), 'cache: debug is up to date\n')
+
+    def test_a_new_or_rebuilt_outside_crate_replaces_the_entry(self):
+        for name in '.fingerprint/bytes-2/lib-bytes', OUTSIDE[0]:
+            self.save()
+            self.restore()
+            self.build([name], MODIFIED_NS + 1)
+            self.call('save')
+            shutil.rmtree(self.debug)
+            self.restore()
+            self.assertEqual((self.debug / name).stat().st_mtime_ns, MODIFIED_NS + 1)
+            self.assertEqual(len(list(self.cache.iterdir())), 1)
+
+    def test_an_empty_directory_does_not_replace_the_entry(self):
+        self.save()
+        self.debug.mkdir()
+        self.call('save')
+        self.debug.rmdir()
+        self.assertEqual(self.restore(), OUTSIDE)
 
     def test_a_damaged_entry_is_replaced(self):
         for damage in lambda data: data.replace(b'contents', b'contentz'), lambda data: data[:2048]:
