@@ -7,6 +7,7 @@ total  prints each skip and retry with its reason, then the counts; fails if a s
 
 A *function* is a test function in Rust or Go. A *case* is a subtest, an example in the documentation, a seed, or a test
 of another suite. A test says "NOT CHECKED: reason" for a part that it skips, and "RETRY: reason" if it repeats one.
+A step that chooses tests by name prints "MUST RUN: pattern" for each name, and fails if no such function has run.
 """
 
 import json
@@ -31,6 +32,7 @@ class Log:
         self.other_cases = {True: 0, False: 0}
         self.skips: list[tuple[str, str]] = []
         self.retries: list[tuple[str, str]] = []
+        self.patterns: list[str] = []
         self.seconds: dict[str, float] = {}
         self.lines: list[str] = []
         self.output: dict[str, list[str]] = {}
@@ -108,6 +110,8 @@ class Log:
         elif found := re.match(r'(\d+) histories checked .* (\d+) violations', line):
             self.other_cases[True] += int(found[1]) - int(found[2])
             self.other_cases[False] += int(found[2])
+        elif found := re.fullmatch(r'MUST RUN: (.+)', line):
+            self.patterns.append(found[1])
         elif found := re.fullmatch(r'exit status of the step: (\d+)', line):
             self.status = found[1]
 
@@ -120,9 +124,13 @@ class Log:
         """Cargo and Go succeed if a filter matches nothing, or if all tests are skipped."""
         return self.has_suite and not (self.functions or self.cases(True) or self.cases(False))
 
+    def unmatched(self) -> list[str]:
+        """The patterns of MUST RUN that match no function that has run."""
+        return [pattern for pattern in self.patterns if not any(re.search(pattern, name) for name in self.functions)]
+
     def failures(self) -> int:
         """The failed functions. A step that fails without one counts as one."""
-        has_failed = self.status != '0' or self.cases(False) > 0 or self.ran_no_test()
+        has_failed = self.status != '0' or self.cases(False) > 0 or self.ran_no_test() or bool(self.unmatched())
         return sum(not ok for ok in self.functions.values()) or int(has_failed)
 
 
@@ -132,6 +140,8 @@ def step(log: Log) -> None:
             print('   ' + line[:2000])
     if log.ran_no_test():
         print('   no test has run')
+    for pattern in log.unmatched():
+        print(f'   no test that matches {pattern} has run')
     for name, seconds in sorted(log.seconds.items(), key=lambda item: -item[1])[:SLOWEST]:
         if seconds >= SLOW_SECONDS:
             print(f'   {seconds:4.0f} s  {name}')

@@ -48,6 +48,12 @@ class Totals(unittest.TestCase):
             self.assertEqual(total([*log, PASSED])[0], 1, log)
         self.assertEqual(total(['a build has no tests', PASSED])[0], 0)
 
+    def test_each_pattern_must_match_a_function_that_has_run(self):
+        log = ['MUST RUN: ^TestA$', 'MUST RUN: ^TestB$', go('pass', 'TestA'), go('pass', 'TestBC'), PASSED]
+        self.assertEqual(total(log)[0], 1)
+        self.assertEqual(total([go('skip', 'TestB'), *log])[0], 1)
+        self.assertEqual(total([go('pass', 'TestB'), *log])[0], 0)
+
 
 if __name__ == '__main__':
     unittest.main()
