@@ -1,9 +1,11 @@
 # shellcheck shell=bash
 # Runs steps with a log for each, in the foreground or in the background, and counts their results. Sourced from the
-# root of the checkout. If ETCH_CI_STEPS holds names of steps, separated by spaces, only those steps run.
+# root of the checkout, after `log_directory` is set to a path below `target`. If ETCH_CI_STEPS holds names of steps,
+# separated by spaces, only those steps run.
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-logs=$target/ci${ETCH_CI_STEPS:+/selected}
+logs=$target/${log_directory:?}${ETCH_CI_STEPS:+/selected}
 rm -rf "$logs" && mkdir -p "$logs"
+commit=$(git describe --always --dirty --exclude '*' 2>/dev/null || echo unknown)
 
 is_selected() {
   [[ " ${ETCH_CI_STEPS:-$1} " == *" $1 "* ]]
@@ -28,9 +30,15 @@ has_passed() {
   grep -qsx 'exit status of the step: 0' "$logs/$1.log"
 }
 
-# required STEP: ends the run if the step has failed.
+# required NAME COMMAND...: a step that later steps need. It runs only once, and ends the run if it fails.
 required() {
-  ! is_selected "$1" || has_passed "$1" || { summary; exit 1; }
+  has_passed "$1" || step "$@"
+  ! is_selected "$1" || has_passed "$1" || { wait; summary; exit 1; }
+}
+
+# must_run PATTERN...: makes the current step fail unless each regular expression matches a test function that has run.
+must_run() {
+  printf 'MUST RUN: %s\n' "$@"
 }
 
 # background NICENESS FUNCTION: runs the function's steps on the processor time that others leave.
@@ -54,6 +62,6 @@ summary() {
   for name in ${ETCH_CI_STEPS:-}; do
     [ -e "$logs/$name.log" ] || echo "the step $name has not run" | tee "$logs/$name.log"
   done
-  echo "${ETCH_CI_STEPS:+only }${ETCH_CI_STEPS:-all}: $SECONDS s"
+  echo "${ETCH_CI_STEPS:+only }${ETCH_CI_STEPS:-all steps} at commit $commit: $SECONDS s, logs in $logs"
   python3 .ci/count.py total "$logs"/*.log
 }

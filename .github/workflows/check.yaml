@@ -13,12 +13,21 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  check:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/checks
+        with:
+          name: run
+          command: .ci/run
+
+  platforms:
     strategy:
       fail-fast: false
       matrix:
         include:
-          - {runner: ubuntu-24.04, chore: gate}
           - {runner: ubuntu-24.04, chore: platforms macos windows, targets: "aarch64-apple-darwin x86_64-pc-windows-msvc"}
           - {runner: ubuntu-24.04-arm, chore: gate}
           - {runner: macos-15, chore: smoke}

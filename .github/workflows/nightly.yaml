@@ -1,10 +1,11 @@
-# All checks, without a cache, and new seeds. After a failure, the logs are kept as an artifact.
+# The slow checks, and new seeds. After a failure, the logs are kept as an artifact.
 name: nightly
 
 on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -14,33 +15,31 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  checks:
+  part:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [comparisons, arrangements, clients, faults, packages, kubelet, embedding]
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    # Leaves room for a run without a cache.
+    timeout-minutes: 90
     env:
       DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
     steps:
-      - if: vars.DEBIAN_MIRROR == ''
+      - if: vars.DEBIAN_MIRROR == '' && (matrix.part == 'packages' || matrix.part == 'kubelet')
         run: echo "The booted test needs the repository's variable DEBIAN_MIRROR." && exit 1
-      # The upgrade tests build an earlier commit.
+      # The upgrade tests need earlier commits.
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN"
-      - uses: actions/setup-go@v5
+      - uses: ./.github/actions/checks
         with:
-          go-version-file: tests/interop/go.mod
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/nightly
-      - if: failure()
-        uses: actions/upload-artifact@v4
-        with:
-          name: checks
-          path: target/ci
+          name: ${{ matrix.part }}
+          command: .ci/nightly ${{ matrix.part }}
 
+  # A release calls this workflow too, and must not depend on random seeds.
   soak:
+    if: github.workflow == 'nightly'
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:

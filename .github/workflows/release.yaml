@@ -1,4 +1,4 @@
-# Builds and tests all files of a release, as the artifact `release`. It publishes nothing.
+# Builds and tests all files of a release, and attaches them to a draft release. A maintainer publishes the draft.
 name: release
 
 on:
@@ -12,6 +12,9 @@ env:
   RUSTUP_TOOLCHAIN: "1.95"
 
 jobs:
+  nightly:
+    uses: ./.github/workflows/nightly.yaml
+
   dist:
     strategy:
       matrix:
@@ -32,6 +35,18 @@ jobs:
           name: dist-${{ matrix.runner }}
           path: dist
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: .ci/macos dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-macos-15
+          path: dist
+
   # The booted machines are x86-64.
   test:
     needs: dist
@@ -40,25 +55,29 @@ jobs:
     env:
       DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
     steps:
+      # The chart's upgrade tests need earlier commits.
       - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN"
-      - uses: actions/setup-go@v5
         with:
-          go-version-file: tests/interop/go.mod
-      - uses: mamba-org/setup-micromamba@v2
+          fetch-depth: 0
       - uses: actions/download-artifact@v4
         with:
           name: dist-ubuntu-24.04
           path: dist
-      - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run dist
+      - uses: ./.github/actions/checks
+        with:
+          name: dist
+          command: .ci/run dist
 
   release:
-    needs: test
+    needs: [nightly, macos, test]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    permissions:
+      contents: write
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo xtask crates
       - uses: actions/download-artifact@v4
@@ -67,9 +86,10 @@ jobs:
           merge-multiple: true
           path: dist
       - run: cargo xtask release --dir dist --tag "$GITHUB_REF_NAME"
-      - uses: actions/upload-artifact@v4
-        with:
-          name: release
-          path: |
-            dist
-            !dist/*-image/**
+      # The directories in dist are the unpacked images, which are also there as tar files.
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          mapfile -t files < <(find dist -maxdepth 1 -type f)
+          gh release create "$GITHUB_REF_NAME" "${files[@]}" --draft --verify-tag --title "etch ${GITHUB_REF_NAME#v}" \
+            --notes "See [the changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)."

@@ -1,0 +1,39 @@
+name: checks
+description: Runs .ci/run or .ci/nightly as root, with the cache of .ci/cache. After a failure, keeps the logs.
+
+inputs:
+  name:
+    description: The name of the job's cache and of its logs.
+    required: true
+  command:
+    description: The script with its arguments.
+    required: true
+
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+    - uses: actions/setup-go@v5
+      with:
+        go-version-file: tests/interop/go.mod
+        cache: false
+    - uses: mamba-org/setup-micromamba@v2
+    - uses: actions/cache@v4
+      with:
+        path: ~/.cache/etch-ci
+        key: ci-${{ inputs.name }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'tests/interop/**/go.sum', 'tests/boot/*', '.ci/released') }}
+        restore-keys: |
+          ci-${{ inputs.name }}-
+          ci-run-
+    - shell: bash
+      run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
+    - shell: bash
+      run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ inputs.command }}
+    - if: failure()
+      uses: actions/upload-artifact@v4
+      with:
+        name: logs-${{ inputs.name }}
+        path: |
+          target/ci
+          target/nightly
