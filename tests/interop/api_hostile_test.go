@@ -2,7 +2,7 @@ package interop
 
 // Hostile clients: while they do their worst, the server goes on answering
 // others, its memory stays under a bound, and comes back down when they are
-// gone. The bounds, with what was measured, are in docs/internals/testing.md.
+// gone.
 
 import (
 	"bufio"

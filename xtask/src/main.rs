@@ -87,7 +87,7 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the workspace").into()
 }
 
-/// The checks before a merge, the cheap ones first. `.ci/run` has more seeds.
+/// The checks before a merge, the cheap ones first.
 fn gate(root: &Path) -> anyhow::Result<()> {
     lint(root)?;
     cargo(root, &["test", "--workspace"])?;
