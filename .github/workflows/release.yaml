@@ -90,6 +90,7 @@ jobs:
       - env:
           GH_TOKEN: ${{ github.token }}
         run: |
+          awk '/^## / { section++ } section == 1' CHANGELOG.md >notes
           mapfile -t files < <(find dist -maxdepth 1 -type f)
           gh release create "$GITHUB_REF_NAME" "${files[@]}" --draft --verify-tag --title "etch ${GITHUB_REF_NAME#v}" \
-            --notes "See [the changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+            --notes-file notes
