@@ -74,52 +74,52 @@ pub(super) static ARCHIVE: &[Flag] = &[
     own(
         "archive-url",
         Text(|c| &mut c.archive.store.url),
-        "Back up continuously to s3://BUCKET/PREFIX or file:///DIRECTORY. The endpoint, region and keys of S3 are in the usual AWS_* variables.",
+        "Keep a continuous backup, the archive, at s3://BUCKET/PREFIX or file:///DIRECTORY. For S3, set the endpoint, the region and the credentials in the usual AWS_* variables.",
     ),
     own(
         "archive-key-file",
         Text(|c| &mut c.archive.store.key_file),
-        "File with the keys of the archive, from age-keygen. The first encrypts, all decrypt. Keep a copy outside of the cluster.",
+        "A file from age-keygen with the encryption keys of the archive. The first key encrypts, and all keys can decrypt. Keep a copy of the file outside the cluster.",
     ),
     own(
         "archive-unencrypted",
         Switch(|c| &mut c.archive.store.is_unencrypted),
-        "Do without --archive-key-file.",
+        "Do not encrypt the archive. You then need no --archive-key-file.",
     ),
     own(
         "archive-interval",
         Time(|c| &mut c.archive.interval),
-        "Time between two uploads of new writes: about what the loss of all members costs.",
+        "Upload new writes this often. If all members are lost, you lose about this much time of writes.",
     ),
     own(
         "archive-base-interval",
         Time(|c| &mut c.archive.base_interval),
-        "Time between two whole copies of the database. One is also taken when the writes since the last are larger than it, and than 64 MiB.",
+        "Upload a full snapshot this often. A member uploads a snapshot earlier if the writes since the previous snapshot are larger than both the database and 64 MiB.",
     ),
     own(
         "archive-retention",
         Time(|c| &mut c.archive.retention),
-        "How far back a restore reaches, such as 90d (0: nothing is ever deleted).",
+        "How far back you can restore, such as 90d. 0 keeps everything forever.",
     ),
     own(
         "archive-verify-interval",
         Time(|c| &mut c.archive.verify_interval),
-        "Time between two trial restores (0: none; run `etch archive verify` elsewhere).",
+        "Test this often that the archive can be restored. 0 turns the test off, so that you can run `etch archive verify` on another machine instead.",
     ),
     own(
         "archive-instance-credentials",
         Switch(|c| &mut c.archive.store.allows_instance_credentials),
-        "Without keys in the variables, ask the cloud's metadata address for the credentials of the machine or container.",
+        "If the AWS_* variables contain no credentials, get those of the machine or container from the cloud's metadata service.",
     ),
     own(
         "archive-single-writer",
         Switch(|c| &mut c.archive.store.is_single_writer),
-        "Use a store that has no conditional puts. Give the archive to one member only.",
+        "Allow a store that does not support conditional puts. Only one member may then have the archive settings.",
     ),
     own(
         "archive-read-only",
         Switch(|c| &mut c.archive.store.is_read_only),
-        "Use the archive only for `etchctl cluster init --from-archive`, and never change it: for a practice restore. This cluster has no backup.",
+        "Never change the archive, and use it only for `etchctl cluster init --from-archive`. Give this flag when you practise a restore. The cluster then has no backup.",
     ),
 ];
 

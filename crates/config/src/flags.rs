@@ -25,9 +25,13 @@ static MEMBER: &[Flag] = &[
     flag(
         "name",
         Text(|c| &mut c.name),
-        "Name of this member, for people and for --initial-cluster.",
+        "The name of this member. It must match the member's entry in --initial-cluster.",
     ),
-    flag("data-dir", Text(|c| &mut c.data_dir), "The data directory."),
+    flag(
+        "data-dir",
+        Text(|c| &mut c.data_dir),
+        "The directory in which the member stores its data.",
+    ),
     flag(
         "wal-dir",
         Text(|c| &mut c.wal_dir),
@@ -36,110 +40,118 @@ static MEMBER: &[Flag] = &[
     flag(
         "snapshot-count",
         Unsigned(|c| &mut c.snapshot_count),
-        "Applied entries between two raft snapshots on disk (0: 10000).",
+        "Write a raft snapshot after this many log entries. 0 selects the default.",
     ),
     flag(
         "heartbeat-interval",
         Unsigned(|c| &mut c.heartbeat_interval),
-        "Milliseconds between two heartbeats of the leader.",
+        "The time between two heartbeats of the leader, in milliseconds.",
     ),
     flag(
         "election-timeout",
         Unsigned(|c| &mut c.election_timeout),
-        "Milliseconds without a leader until an election. At least 5 heartbeats.",
+        "Start an election after this many milliseconds without a leader. The value must be at least five times --heartbeat-interval.",
     ),
     flag(
         "initial-election-tick-advance",
         Switch(|c| &mut c.initial_election_tick_advance),
-        "Shorten the wait for the first election after a start.",
+        "Wait for less than the election timeout before the first election after a start.",
     ),
     flag(
         "listen-peer-urls",
         Urls(|c| &mut c.listen_peer_urls),
-        "Where to listen for other members.",
+        "The URLs on which this member listens for other members.",
     ),
     flag(
         "listen-client-urls",
         Urls(|c| &mut c.listen_client_urls),
-        "Where to listen for clients: gRPC and HTTP.",
+        "The URLs on which this member listens for gRPC and HTTP clients.",
     ),
     flag(
         "listen-client-http-urls",
         Urls(|c| &mut c.listen_client_http_urls),
-        "Where to listen for HTTP only. --listen-client-urls then serves gRPC only.",
+        "Separate URLs for HTTP clients. If you set them, --listen-client-urls serves only gRPC.",
     ),
     no_effect(
         "max-snapshots",
         Unsigned(|c| &mut c.max_snapshots),
-        "Snapshot files to keep (0: all). Deprecated.",
+        "The number of raft snapshot files to keep. This flag is deprecated.",
     ),
-    flag("max-wals", Unsigned(|c| &mut c.max_wals), "Log files to keep (0: all)."),
-    no_effect("memory-mlock", Switch(|c| &mut c.memory_mlock), "Lock the data in memory."),
+    flag(
+        "max-wals",
+        Unsigned(|c| &mut c.max_wals),
+        "The number of write-ahead log files to keep. 0 keeps all files.",
+    ),
+    no_effect("memory-mlock", Switch(|c| &mut c.memory_mlock), "Lock the database in memory."),
     flag(
         "quota-backend-bytes",
         SignedSize(|c| &mut c.quota_backend_bytes),
-        "Database size limit, in bytes or with a unit such as 8GiB. 0: 2 GiB; negative: unlimited.",
+        "Refuse puts when the database uses more space than this, such as 8GiB. 0 selects 2 GiB, and a negative value removes the limit.",
     ),
     no_effect(
         "backend-bbolt-freelist-type",
         Text(|c| &mut c.backend_bbolt_freelist_type),
-        "'map' or 'array'.",
+        "The type of bbolt's list of free pages: 'map' or 'array'.",
     ),
     flag(
         "backend-batch-interval",
         Time(|c| &mut c.backend_batch_interval),
-        "Longest time between two commits of the database (0: 100ms).",
+        "Write changes to the database file at least this often. 0 selects the default.",
     ),
     flag(
         "backend-batch-limit",
         Signed(|c| &mut c.backend_batch_limit),
-        "Most changes in one commit of the database (0: 10000).",
+        "Write changes to the database file when this many are waiting. 0 selects the default.",
     ),
-    flag("max-txn-ops", Unsigned(|c| &mut c.max_txn_ops), "Most operations in a transaction."),
+    flag(
+        "max-txn-ops",
+        Unsigned(|c| &mut c.max_txn_ops),
+        "The maximum number of operations in a transaction.",
+    ),
     flag(
         "max-request-bytes",
         Size(|c| &mut c.max_request_bytes),
-        "Largest request, in bytes or with a unit such as 4MiB.",
+        "The maximum size of a request, in bytes or with a unit, such as 4MiB.",
     ),
     own(
         "limits-file",
         Text(|c| &mut c.limits_file),
-        "YAML or JSON file with limits for users, certificates, addresses and key prefixes. Read again when it changes.",
+        "A YAML or JSON file with limits for clients and key prefixes. The member reloads the file when it changes.",
     ),
     own(
         "memory-limit",
         Size(|c| &mut c.memory_limit),
-        "Memory limit, in bytes or with a unit such as 512MiB. Near it, reads that need much memory are refused. 0: the limit of the cgroup, if there is one.",
+        "Refuse large requests when the process uses almost this much memory, such as 512MiB. 0 selects the limit of the cgroup, if there is one.",
     ),
     flag(
         "max-concurrent-streams",
         Unsigned32(|c| &mut c.max_concurrent_streams),
-        "Most concurrent calls on one connection (0: no limit).",
+        "The maximum number of concurrent calls on one connection. With 0, or with a value above 65536, the maximum is 65536.",
     ),
     flag(
         "grpc-keepalive-min-time",
         Time(|c| &mut c.grpc_keepalive_min_time),
-        "Shortest time allowed between two pings of a client.",
+        "Close the connection of a client that keeps sending pings at shorter intervals than this.",
     ),
     flag(
         "grpc-keepalive-interval",
         Time(|c| &mut c.grpc_keepalive_interval),
-        "Ping a client after this time without activity. If this or the timeout is 0, both have their defaults.",
+        "Ping a client whose connection has been idle for this long. If this flag or --grpc-keepalive-timeout is 0, both flags get their defaults.",
     ),
     flag(
         "grpc-keepalive-timeout",
         Time(|c| &mut c.grpc_keepalive_timeout),
-        "Close the connection if a ping is not answered in this time.",
+        "Close the connection if the client does not answer a ping within this time.",
     ),
     flag(
         "socket-reuse-port",
         Switch(|c| &mut c.socket_reuse_port),
-        "Listen with SO_REUSEPORT: several processes may have the same port.",
+        "Set SO_REUSEPORT, which lets several processes listen on the same port.",
     ),
     flag(
         "socket-reuse-address",
         Switch(|c| &mut c.socket_reuse_address),
-        "Listen with SO_REUSEADDR: a port can be used again at once. etch always does this.",
+        "Set SO_REUSEADDR, which lets a restarted server use its port at once. etch always sets this option.",
     ),
     flag(
         "enable-grpc-gateway",
@@ -149,17 +161,17 @@ static MEMBER: &[Flag] = &[
     flag(
         "raft-read-timeout",
         Time(|c| &mut c.raft_read_timeout),
-        "Read timeout of connections between members.",
+        "The timeout for reading from a connection to another member.",
     ),
     flag(
         "raft-write-timeout",
         Time(|c| &mut c.raft_write_timeout),
-        "Write timeout of connections between members.",
+        "The timeout for writing to a connection to another member.",
     ),
     flag(
         "feature-gates",
         Gates(|c| &mut c.feature_gates),
-        "Features to switch on or off, as 'A=true,B=false'.",
+        "Turn optional features on or off, as in 'A=true,B=false'.",
     ),
 ];
 
@@ -167,91 +179,103 @@ static CLUSTERING: &[Flag] = &[
     flag(
         "initial-advertise-peer-urls",
         Urls(|c| &mut c.initial_advertise_peer_urls),
-        "Where other members reach this one. Used at the first start.",
+        "The URLs at which other members reach this member. Only the first start uses this flag.",
     ),
     flag(
         "initial-cluster",
         Text(|c| &mut c.initial_cluster),
-        "Members of a new cluster, as 'name=url,name=url'. Used at the first start.",
+        "The members of the cluster, as 'name=url,name=url'. Without --auto-join, only the first start uses this flag.",
     ),
     flag(
         "initial-cluster-state",
         Choice(&["new", "existing"], |c| &mut c.initial_cluster_state),
-        "'new', or 'existing' for a member that joins a running cluster. Used at the first start.",
+        "Give 'new' to create a cluster, or 'existing' to join a running cluster. Only the first start uses this flag.",
     ),
     flag(
         "initial-cluster-token",
         Text(|c| &mut c.initial_cluster_token),
-        "Separates clusters: members with different tokens do not connect.",
+        "A name for the new cluster. Members that have first started with different tokens refuse each other.",
     ),
     flag(
         "advertise-client-urls",
         Urls(|c| &mut c.advertise_client_urls),
-        "Where clients reach this member. Required with --listen-client-urls.",
+        "The URLs at which clients reach this member. This flag is required if you set --listen-client-urls.",
     ),
     flag(
         "discovery-token",
         Text(|c| &mut c.discovery.token),
-        "Discovery: token of the new cluster.",
+        "The token under which the new members register with the discovery service.",
     ),
     flag(
         "discovery-endpoints",
         WordSet(|c| &mut c.discovery.endpoints),
-        "Discovery: endpoints of the discovery service.",
+        "The endpoints of the cluster that acts as the discovery service.",
     ),
     flag(
         "discovery-dial-timeout",
         Time(|c| &mut c.discovery.dial_timeout),
-        "Discovery: time limit for a connection.",
+        "The timeout for connecting to the discovery service.",
     ),
     flag(
         "discovery-request-timeout",
         Time(|c| &mut c.discovery.request_timeout),
-        "Discovery: time limit for a request.",
+        "The timeout for a request to the discovery service.",
     ),
     flag(
         "discovery-keepalive-time",
         Time(|c| &mut c.discovery.keepalive_time),
-        "Discovery: ping after this time without activity.",
+        "Ping the discovery service when the connection has been idle for this long.",
     ),
     flag(
         "discovery-keepalive-timeout",
         Time(|c| &mut c.discovery.keepalive_timeout),
-        "Discovery: time limit for the answer to a ping.",
+        "The time within which the discovery service must answer a ping.",
     ),
     flag(
         "discovery-insecure-transport",
         Switch(|c| &mut c.discovery.insecure_transport),
-        "Discovery: connect without TLS.",
+        "Connect to the discovery service without TLS.",
     ),
     flag(
         "discovery-insecure-skip-tls-verify",
         Switch(|c| &mut c.discovery.insecure_skip_tls_verify),
-        "Discovery: do not verify the service's certificate.",
+        "Do not verify the certificate of the discovery service.",
     ),
-    flag("discovery-cert", Text(|c| &mut c.discovery.cert), "Discovery: client certificate."),
-    flag("discovery-key", Text(|c| &mut c.discovery.key), "Discovery: its private key."),
-    flag("discovery-cacert", Text(|c| &mut c.discovery.cacert), "Discovery: trusted CAs."),
+    flag(
+        "discovery-cert",
+        Text(|c| &mut c.discovery.cert),
+        "The client certificate for the discovery service.",
+    ),
+    flag("discovery-key", Text(|c| &mut c.discovery.key), "The private key for --discovery-cert."),
+    flag(
+        "discovery-cacert",
+        Text(|c| &mut c.discovery.cacert),
+        "The CAs with which to verify the discovery service.",
+    ),
     flag(
         "discovery-user",
         Text(|c| &mut c.discovery.user),
-        "Discovery: 'name' or 'name:password'.",
+        "The user for the discovery service, as 'name' or 'name:password'.",
     ),
-    flag("discovery-password", Text(|c| &mut c.discovery.password), "Discovery: password."),
+    flag(
+        "discovery-password",
+        Text(|c| &mut c.discovery.password),
+        "The password for --discovery-user.",
+    ),
     no_effect(
         "discovery-fallback",
         Choice(&["exit", "proxy"], |c| &mut c.discovery.fallback),
-        "What to do when discovery fails: only 'exit'.",
+        "What to do if discovery fails. Only 'exit' is supported.",
     ),
     flag(
         "discovery-srv",
         Text(|c| &mut c.discovery.srv),
-        "Find the members in the SRV records of this domain.",
+        "Find the members in the DNS SRV records of this domain.",
     ),
     flag(
         "discovery-srv-name",
         Text(|c| &mut c.discovery.srv_name),
-        "Suffix of the service name in these records.",
+        "A suffix for the service name in the SRV records.",
     ),
     flag(
         "strict-reconfig-check",
@@ -261,22 +285,22 @@ static CLUSTERING: &[Flag] = &[
     flag(
         "pre-vote",
         Switch(|c| &mut c.pre_vote),
-        "Before an election, ask whether it can be won, so that a returning member does not disturb the leader.",
+        "Start an election only if a majority would vote for this member. A member that returns after an outage then does not disturb the leader.",
     ),
     flag(
         "auto-compaction-retention",
         Text(|c| &mut c.auto_compaction_retention),
-        "History to keep: a time (hours without a unit) or a number of revisions, by --auto-compaction-mode. 0: keep all.",
+        "How much history to keep. In the mode 'periodic', give a duration such as 1h, or a number of hours. In the mode 'revision', give a number of revisions. 0 keeps all history.",
     ),
     flag(
         "auto-compaction-mode",
         Text(|c| &mut c.auto_compaction_mode),
-        "'periodic' or 'revision': the unit of --auto-compaction-retention.",
+        "Whether --auto-compaction-retention is a duration ('periodic') or a number of revisions ('revision').",
     ),
     no_effect(
         "v2-deprecation",
         Phases(&["gone", "write-only", "write-only-drop-data", "write-only-skip-check"]),
-        "Deprecated; the value is not used.",
+        "The phase of the removal of etcd's v2 store. This flag is deprecated.",
     ),
 ];
 
@@ -284,48 +308,48 @@ static AUTO_JOIN: &[Flag] = &[
     own(
         "auto-join",
         Switch(|c| &mut c.auto_join.is_on),
-        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Create the cluster once with `etchctl cluster init`.",
+        "Join the cluster, repair this member and leave the cluster automatically. --initial-cluster lists the members that should exist, and this member takes its name and its advertised URLs from that list. Run `etchctl cluster init` once to create the cluster.",
     ),
     own(
         "auto-join-file",
         Text(|c| &mut c.auto_join.file),
-        "File with that list: name=url, separated by commas or lines. Read again when it changes. Implies --auto-join, unless --observer is given.",
+        "A file that lists the members as name=url, separated by commas or line breaks. The member reloads the file when it changes. This flag turns on --auto-join, unless you give --observer.",
     ),
     own(
         "auto-join-init",
         Switch(|c| &mut c.auto_join.founds),
-        "Create a cluster whenever all listed members are empty: from the archive if that has data, and with authentication if there is a password file. Only for members without lasting disks, since it hides the loss of all data.",
+        "Create a cluster whenever all listed members are empty. The cluster is restored from the archive if the archive has data, and has authentication if there is a password file. Use this flag only for members without persistent disks, because it hides a loss of all data.",
     ),
     own(
         "auto-join-password-file",
         Text(|c| &mut c.auto_join.password_file),
-        "File with the password of the user root, for member calls when authentication is on.",
+        "A file with the password of the user root. If authentication is on, a member needs this password to join the cluster.",
     ),
     own(
         "auto-join-cert",
         Text(|c| &mut c.auto_join.cert),
-        "Certificate for the client ports of the other members. Default: the peer certificate.",
+        "The certificate with which this member connects to the client ports of the other members. The default is the peer certificate.",
     ),
-    own("auto-join-key", Text(|c| &mut c.auto_join.key), "Key of --auto-join-cert."),
+    own("auto-join-key", Text(|c| &mut c.auto_join.key), "The private key for --auto-join-cert."),
     own(
         "auto-join-cacert",
         Text(|c| &mut c.auto_join.cacert),
-        "CAs of the client ports of the other members. Default: no verification with --auto-tls, else --peer-trusted-ca-file, else --trusted-ca-file.",
+        "The CAs with which to verify the client ports of the other members. The default is --peer-trusted-ca-file, or else --trusted-ca-file. With --auto-tls, the default is no verification.",
     ),
     own(
         "observer",
         Switch(|c| &mut c.auto_join.is_observer),
-        "Join the cluster of --initial-cluster as a learner that never votes, and serve reads, watches and snapshots. Needs --initial-advertise-peer-urls.",
+        "Join the cluster in --initial-cluster as a read-only member that never votes. This flag requires --initial-advertise-peer-urls.",
     ),
     own(
         "replica-of",
         Text(|c| &mut c.replica_of),
-        "Serve the whole API from a copy of the data, without being a member. Takes the peer URLs of members, observers or other replicas, and follows one of them.",
+        "Run as a read replica, which serves the whole API from a copy of the data and is not a member. Give the peer URLs of members, observers or other replicas.",
     ),
     own(
         "replica-feed",
         Choice(&["auto", "any-peer", "off"], |c| &mut c.replica_feed),
-        "Which read replicas may copy the data from the peer port. 'auto' (the default) refuses certificates that could be a user's, 'any-peer' accepts every certificate that the peer port accepts, and 'off' refuses all replicas.",
+        "Which read replicas may copy the data from this server. The default, 'auto', refuses a certificate that could belong to a user. 'any-peer' accepts every certificate that the peer port accepts. 'off' refuses all replicas.",
     ),
 ];
 
@@ -333,120 +357,132 @@ static SECURITY: &[Flag] = &[
     own(
         "certs-dir",
         Text(|c| &mut c.certs_dir),
-        "Directory with ca.crt, member.crt and member.key, from `etch certs`. Client and peer ports then use TLS and require a certificate; peer ports that of a member.",
+        "A directory from `etch certs`, with ca.crt, member.crt and member.key. The client and peer ports then use TLS and require a certificate. The peer ports accept only the certificates of members.",
     ),
     flag(
         "cert-file",
         Text(|c| &mut c.client_tls.options.cert_file),
-        "Server certificate for https:// and unixs:// URLs. Read again when it changes.",
+        "The server's certificate for client URLs with https:// or unixs://. The member reloads all TLS files when they change.",
     ),
-    flag("key-file", Text(|c| &mut c.client_tls.options.key_file), "Its private key."),
+    flag(
+        "key-file",
+        Text(|c| &mut c.client_tls.options.key_file),
+        "The private key for --cert-file.",
+    ),
     flag(
         "client-cert-auth",
         Switch(|c| &mut c.client_tls.options.client_cert_auth),
-        "Require a client certificate.",
+        "Require a certificate from each client.",
     ),
     flag(
         "client-cert-file",
         Text(|c| &mut c.client_tls.options.client_cert_file),
-        "Certificate for connections that this member opens as a client.",
+        "The certificate for connections that this member opens as a client.",
     ),
     flag(
         "client-key-file",
         Text(|c| &mut c.client_tls.options.client_key_file),
-        "Its private key.",
+        "The private key for --client-cert-file.",
     ),
     flag(
         "client-crl-file",
         Text(|c| &mut c.client_tls.options.crl_file),
-        "List of revoked client certificates.",
+        "A file that lists revoked client certificates.",
     ),
     flag(
         "client-cert-allowed-hostname",
         Words(|c| &mut c.client_tls.options.allowed_hostnames),
-        "Accept only client certificates for these host names.",
+        "Accept a client's certificate only if it is valid for one of these host names.",
     ),
     flag(
         "trusted-ca-file",
         Text(|c| &mut c.client_tls.options.trusted_ca_file),
-        "CAs whose client certificates are accepted. Read again when it changes.",
+        "The CAs with which to verify the certificates of clients.",
     ),
     flag(
         "auto-tls",
         Switch(|c| &mut c.client_tls.auto),
-        "Use a self-signed certificate for clients.",
+        "Generate a self-signed certificate for the client ports.",
     ),
     flag(
         "peer-cert-file",
         Text(|c| &mut c.peer_tls.options.cert_file),
-        "Certificate for connections between members.",
+        "The certificate for connections between members.",
     ),
-    flag("peer-key-file", Text(|c| &mut c.peer_tls.options.key_file), "Its private key."),
+    flag(
+        "peer-key-file",
+        Text(|c| &mut c.peer_tls.options.key_file),
+        "The private key for --peer-cert-file.",
+    ),
     flag(
         "peer-client-cert-auth",
         Switch(|c| &mut c.peer_tls.options.client_cert_auth),
-        "Require a certificate from other members.",
+        "Require a certificate from each member that connects.",
     ),
     flag(
         "peer-client-cert-file",
         Text(|c| &mut c.peer_tls.options.client_cert_file),
-        "Certificate for connections to other members, if not --peer-cert-file.",
+        "A separate certificate for outgoing connections to other members. The default is --peer-cert-file.",
     ),
     flag(
         "peer-client-key-file",
         Text(|c| &mut c.peer_tls.options.client_key_file),
-        "Its private key.",
+        "The private key for --peer-client-cert-file.",
     ),
     flag(
         "peer-trusted-ca-file",
         Text(|c| &mut c.peer_tls.options.trusted_ca_file),
-        "CAs whose certificates are accepted from other members. Read again when it changes.",
+        "The CAs with which to verify the certificates of other members.",
     ),
     flag(
         "peer-cert-allowed-cn",
         Words(|c| &mut c.peer_tls.options.allowed_cns),
-        "Accept only member certificates with these common names.",
+        "Accept a member's certificate only if it has one of these common names.",
     ),
     flag(
         "peer-cert-allowed-hostname",
         Words(|c| &mut c.peer_tls.options.allowed_hostnames),
-        "Accept only member certificates for these host names.",
+        "Accept a member's certificate only if it is valid for one of these host names.",
     ),
     flag(
         "peer-auto-tls",
         Switch(|c| &mut c.peer_tls.auto),
-        "Use self-signed certificates between members.",
+        "Generate a self-signed certificate for connections between members.",
     ),
     flag(
         "self-signed-cert-validity",
         Unsigned(|c| &mut c.self_signed_cert_validity),
-        "Years that self-signed certificates are valid.",
+        "The number of years for which a generated certificate is valid.",
     ),
     flag(
         "peer-crl-file",
         Text(|c| &mut c.peer_tls.options.crl_file),
-        "List of revoked member certificates.",
+        "A file that lists revoked certificates of members.",
     ),
     flag(
         "cipher-suites",
         Words(|c| &mut c.cipher_suites),
-        "Cipher suites for TLS 1.2, by Go's names. Default: all secure ones.",
+        "The cipher suites for TLS 1.2, with the names that Go uses. By default, all secure suites are allowed.",
     ),
-    flag("cors", Origins(|c| &mut c.cors), "Origins allowed in browsers ('*' or empty: all)."),
+    flag(
+        "cors",
+        Origins(|c| &mut c.cors),
+        "The web origins that may send requests from a browser. '*' or an empty list allows all origins.",
+    ),
     flag(
         "host-whitelist",
         WordSet(|c| &mut c.host_whitelist),
-        "Host names allowed in plain HTTP requests ('*' or empty: all).",
+        "The host names that HTTP requests without TLS may use. '*' or an empty list allows all names.",
     ),
     flag(
         "tls-min-version",
         Text(|c| &mut c.tls_min_version),
-        "Oldest TLS version: TLS1.2 or TLS1.3.",
+        "The oldest TLS version to accept: TLS1.2 or TLS1.3.",
     ),
     flag(
         "tls-max-version",
         Text(|c| &mut c.tls_max_version),
-        "Newest TLS version: TLS1.2 or TLS1.3.",
+        "The newest TLS version to accept: TLS1.2 or TLS1.3.",
     ),
 ];
 
@@ -454,13 +490,17 @@ static AUTH: &[Flag] = &[
     flag(
         "auth-token",
         Text(|c| &mut c.auth_token),
-        "Kind of token: 'simple', or 'jwt' with its options.",
+        "The kind of token that a login returns: 'simple', or 'jwt' followed by its options.",
     ),
-    flag("bcrypt-cost", Unsigned(|c| &mut c.bcrypt_cost), "Cost of password hashes, 4 to 31."),
+    flag(
+        "bcrypt-cost",
+        Unsigned(|c| &mut c.bcrypt_cost),
+        "The cost of hashing a password with bcrypt, from 4 to 31.",
+    ),
     flag(
         "auth-token-ttl",
         Unsigned(|c| &mut c.auth_token_ttl),
-        "Seconds that an unused simple token stays valid.",
+        "A simple token expires when it has not been used for this many seconds.",
     ),
 ];
 
@@ -468,68 +508,76 @@ static MONITORING: &[Flag] = &[
     flag(
         "enable-pprof",
         Switch(|c| &mut c.enable_pprof),
-        "Serve CPU profiles for `go tool pprof` under /debug/pprof/. The log level debug does so too.",
+        "Serve CPU profiles for `go tool pprof` under /debug/pprof/. The log level debug also turns the profiles on.",
     ),
     flag(
         "metrics",
         Text(|c| &mut c.metrics),
-        "'basic', or 'extensive' with latency histograms for gRPC calls.",
+        "Which metrics to serve: 'basic' or 'extensive'. 'extensive' adds latency histograms for gRPC calls.",
     ),
     flag(
         "listen-metrics-urls",
         Urls(|c| &mut c.listen_metrics_urls),
-        "Where to listen for /metrics and health pages only.",
+        "Additional URLs that serve only /metrics and the health pages.",
     ),
     own(
         "listen-console-urls",
         Urls(|c| &mut c.listen_console_urls),
-        "Where to serve the console, a web page. Not served by default.",
+        "The URLs on which to serve the web console. By default, the console is off.",
     ),
     own(
         "usage-depth",
         Unsigned32(|c| &mut c.usage_depth),
-        "Number of key parts by which 'etchctl top' counts requests: 2 for /registry/pods/. 0: do not count.",
+        "`etchctl top` groups keys by this many leading parts. For example, /registry/pods/ has two parts. 0 turns the counting of requests off.",
     ),
     own(
         "usage-separators",
         Text(|c| &mut c.usage_separators),
-        "Characters that end a part of a key.",
+        "The characters that end a part of a key, for `etchctl top` and `etchctl usage`.",
     ),
 ];
 
 static LOGGING: &[Flag] = &[
-    flag("logger", Text(|c| &mut c.logger), "Only 'zap': log lines in its format."),
+    flag("logger", Text(|c| &mut c.logger), "The style of the log. Only 'zap' is supported."),
     flag(
         "log-outputs",
         WordSet(|c| &mut c.log_outputs),
-        "'default', 'stderr', 'stdout', 'systemd/journal' or files.",
+        "Where to write the log: 'default', 'stderr', 'stdout', 'systemd/journal', or the paths of files.",
     ),
-    flag("log-level", Text(|c| &mut c.log_level), "debug, info, warn, error, panic or fatal."),
-    flag("log-format", Text(|c| &mut c.log_format), "'json' or 'console'."),
+    flag(
+        "log-level",
+        Text(|c| &mut c.log_level),
+        "The lowest level to log: debug, info, warn, error, panic or fatal.",
+    ),
+    flag(
+        "log-format",
+        Text(|c| &mut c.log_format),
+        "The format of the log: 'json', or 'console' for plain text.",
+    ),
     flag(
         "enable-log-rotation",
         Switch(|c| &mut c.enable_log_rotation),
-        "Start a new log file when the current one is full.",
+        "Start a new log file when the current file reaches its maximum size.",
     ),
     flag(
         "log-rotation-config-json",
         Text(|c| &mut c.log_rotation_config_json),
-        "Rotation limits: maxsize (MiB, or a text with a unit), maxage (days), maxbackups, compress (gzip). localtime is not used.",
+        "The settings for log rotation. maxsize is the size of a file, in MiB or with a unit. maxage (in days) and maxbackups limit the old files, and compress packs them with gzip. localtime is ignored.",
     ),
     own(
         "access-log",
         Text(|c| &mut c.access_log),
-        "Log each request to this file, or to standard output with '-'.",
+        "Log each request to this file. Give '-' for standard output.",
     ),
     own(
         "access-log-sample",
         Unsigned(|c| &mut c.access_log_sample),
-        "Write only one in this many requests to --access-log.",
+        "Write only one in this many requests to the access log.",
     ),
     flag(
         "warning-unary-request-duration",
         Time(|c| &mut c.warning_unary_request_duration),
-        "Log requests that take longer than this.",
+        "Log a warning for each request that takes longer than this.",
     ),
 ];
 
@@ -542,22 +590,22 @@ static TRACING: &[Flag] = &[
     no_effect(
         "distributed-tracing-address",
         Text(|c| &mut c.tracing.address),
-        "Address of the collector.",
+        "The address of the collector.",
     ),
     no_effect(
         "distributed-tracing-service-name",
         Text(|c| &mut c.tracing.service_name),
-        "Service name in traces, the same on all members.",
+        "The name of the cluster in traces.",
     ),
     no_effect(
         "distributed-tracing-instance-id",
         Text(|c| &mut c.tracing.instance_id),
-        "Instance name in traces, different on each member.",
+        "The name of this member in traces.",
     ),
     no_effect(
         "distributed-tracing-sampling-rate",
         Signed(|c| &mut c.tracing.sampling_rate),
-        "Traces sampled per million requests.",
+        "The number of requests to trace per million.",
     ),
 ];
 
@@ -565,57 +613,57 @@ static FEATURES: &[Flag] = &[
     flag(
         "corrupt-check-time",
         Time(|c| &mut c.corrupt_check_time),
-        "Time between two comparisons of the members' data (0: never).",
+        "Compare the hashes of all members' keys and history this often. 0 turns this check off.",
     ),
     flag(
         "compact-hash-check-time",
         Time(|c| &mut c.compact_hash_check_time),
-        "Time between two comparisons of the members' compaction hashes, if the feature gate CompactHashCheck is on.",
+        "Compare the hashes of the members' compactions this often, if the feature gate CompactHashCheck is on.",
     ),
     flag(
         "compaction-batch-limit",
         Signed(|c| &mut c.compaction_batch_limit),
-        "Revisions between two pauses of a compaction; more if writes require it (0: 1000).",
+        "A compaction pauses after this many revisions. It takes larger steps if it would otherwise fall behind the writes. 0 selects the default.",
     ),
     flag(
         "peer-skip-client-san-verification",
         Switch(|c| &mut c.peer_tls.skip_client_san_verification),
-        "Accept a member's certificate from any address.",
+        "Do not check that a member connects from an address in its certificate.",
     ),
     flag(
         "watch-progress-notify-interval",
         Time(|c| &mut c.watch_progress_notify_interval),
-        "Time between progress notifications on an idle watch (0: 10m).",
+        "Send a progress notification this often to an idle watch that has asked for notifications. 0 selects the default.",
     ),
     flag(
         "warning-apply-duration",
         Time(|c| &mut c.warning_apply_duration),
-        "Log reads and entries that take longer than this.",
+        "Log a warning if a read, or applying a write, takes longer than this.",
     ),
     flag(
         "bootstrap-defrag-threshold-megabytes",
         Mebibytes(|c| &mut c.bootstrap_defrag_threshold_megabytes),
-        "Defragment at the start if that frees at least this much, in MiB or with a unit (0: never).",
+        "Defragment the database at startup if that frees at least this much space, in MiB or with a unit. 0 turns this off.",
     ),
     flag(
         "max-learners",
         Signed(|c| &mut c.max_learners),
-        "Most learners in the cluster. Must be the same on all members.",
+        "The maximum number of learners in the cluster. Give all members the same value.",
     ),
     flag(
         "compaction-sleep-interval",
         Time(|c| &mut c.compaction_sleep_interval),
-        "Pause between two steps of a compaction (0: 10ms).",
+        "The pause between two steps of a compaction. 0 selects the default.",
     ),
     flag(
         "downgrade-check-time",
         Time(|c| &mut c.downgrade_check_time),
-        "Time between two checks whether a downgrade is complete.",
+        "During a downgrade, check this often whether the downgrade is complete.",
     ),
     flag(
         "snapshot-catchup-entries",
         Unsigned(|c| &mut c.snapshot_catchup_entries),
-        "Log entries to keep behind a snapshot for slow members (0: 5000).",
+        "The number of log entries to keep in memory, so that a slow member can catch up without a snapshot. 0 selects the default.",
     ),
 ];
 
@@ -623,12 +671,12 @@ static UNSAFE: &[Flag] = &[
     flag(
         "force-new-cluster",
         Switch(|c| &mut c.force_new_cluster),
-        "Make this member the only one of a new cluster, with its data. For a lost quorum.",
+        "Remove all other members from the cluster, and keep the data of this member. Use this flag for one start, to recover from a lost quorum.",
     ),
     flag(
         "unsafe-no-fsync",
         Switch(|c| &mut c.unsafe_no_fsync),
-        "Do not sync to disk: a crash can lose or corrupt data.",
+        "Do not sync writes to the disk. A crash can then lose or corrupt data.",
     ),
 ];
 

@@ -10,25 +10,28 @@ use crate::{Config, ETCD_VERSION, table};
 pub(super) const USAGE: &str = "Usage:
 
   etch [flags]            start a server; `etch --help` lists the flags
-  etch demo               try a cluster of three in a temporary directory
-  etch certs              make, renew and list certificates
-  etch ctl                read and write keys, manage members, users and backups
-  etch utl                work on the files of a stopped server: restore, verify
+  etch demo               run a cluster of three members in a temporary directory
+  etch certs              create, renew and list certificates
+  etch ctl                read and write keys, and manage members, users and backups (etchctl)
+  etch utl                restore and verify snapshots and the files of a stopped server (etchutl)
   etch archive            list, restore and verify the continuous backup
   etch gateway start      start the TCP gateway
   etch grpc-proxy start   start the gRPC proxy
 
   etch --version          show the version
-  etch --check-config     check the other flags, the environment, and the configuration, limits and TLS
-                          files, without starting a server
-  etch --config-file F    read the settings from a YAML or JSON file. Other flags and the environment
-                          are then ignored. Durations are like 10m, or whole numbers of nanoseconds
+  etch --check-config     check the given flags, the ETCD_* variables and the files that they name,
+                          without starting a server
+  etch --config-file F    read the settings from the YAML or JSON file F, and ignore all other flags
+                          and variables
+
+Each subcommand has its own --help. Each flag of the server also has a variable: for example, you can
+set ETCD_DATA_DIR instead of --data-dir.
 ";
 
-/// Returns the help text that lists every flag with its default, by group.
-pub(super) fn flags() -> String {
+/// Returns the output of `--help`: the subcommands, and then every flag with its default, by group.
+pub(super) fn text() -> String {
     let mut defaults = Config::default();
-    let mut out = String::new();
+    let mut out = USAGE.to_owned();
     for (group, flags) in table::GROUPS {
         let _ = writeln!(out, "\n{group}:");
         for flag in *flags {

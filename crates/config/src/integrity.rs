@@ -32,11 +32,11 @@ pub(super) static INTEGRITY: &[Flag] = &[
     own(
         "integrity-checks",
         Choice(&["on", "off"], |c| &mut c.integrity.checks),
-        "Check the database's checksums, and compare it with the other members ('on' or 'off'). With 'off', damaged data is served, as by etcd.",
+        "With 'on', the member verifies the checksums of its database, and compares its data with the other members. With 'off', the member serves damaged data, as etcd does.",
     ),
     own(
         "scrub-interval",
         Time(|c| &mut c.integrity.scrub_interval),
-        "Time between two checks of the whole database on the disk, at 8 MiB/s (0: none).",
+        "Read the whole database file from the disk and check it this often, at 8 MiB/s. 0 turns this check off.",
     ),
 ];

@@ -15,18 +15,28 @@ const END: &str = "<!-- end of the generated part -->\n";
 fn generated() -> String {
     let mut defaults = Config::default();
     let mut out = String::new();
+    let mut ignored = Vec::new();
     for (group, flags) in table::GROUPS {
-        let _ = write!(out, "\n## {group}\n\n| Flag | Default | |\n|---|---|---|\n");
+        if flags.iter().any(|flag| flag.has_effect) {
+            let _ = write!(out, "\n## {group}\n\n| Flag | Default | |\n|---|---|---|\n");
+        }
         for flag in *flags {
+            if !flag.has_effect {
+                ignored.push(format!("`--{}`", flag.name));
+                continue;
+            }
             let default = match flag.name {
                 "data-dir" => "NAME.etcd".to_owned(),
                 _ => flag.show(&mut defaults),
             };
             let default = if default.is_empty() { default } else { format!("`{default}`") };
-            let effect = if flag.has_effect { "" } else { " *No effect in etch.*" };
-            let _ = writeln!(out, "| `--{}` | {default} | {}{effect} |", flag.name, flag.help);
+            let _ = writeln!(out, "| `--{}` | {default} | {} |", flag.name, flag.help);
         }
     }
+    out.push_str(
+        "\n## Flags without effect\n\netch accepts these flags of etcd, and ignores them:\n\n",
+    );
+    let _ = writeln!(out, "{}", ignored.join(",\n"));
     out.push_str("\n## Feature gates\n\nSet with `--feature-gates=NAME=true,NAME=false`.\n\n");
     out.push_str("| Gate | Default | Stage |\n|---|---|---|\n");
     for gate in GATES {

@@ -98,10 +98,7 @@ pub(super) fn load(
     let mut config = Config::default();
     match parse::command_line(&mut config, args.get(1..).unwrap_or_default()) {
         Ok(()) => {}
-        Err(CommandLineError::Help) => {
-            eprintln!("{}", help::USAGE);
-            return Loaded::Print(help::flags());
-        }
+        Err(CommandLineError::Help) => return Loaded::Print(help::text()),
         Err(CommandLineError::Unknown(name)) => {
             let text = format!("flag provided but not defined: -{name}\n{}\n", help::USAGE);
             return Loaded::Complain(text, 2);

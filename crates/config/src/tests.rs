@@ -53,8 +53,9 @@ fn every_flag_of_etcds_help_is_known() {
 }
 
 #[test]
-fn help_names_every_flag_with_its_default() {
-    let text = help::flags();
+fn help_names_the_subcommands_and_then_every_flag_with_its_default() {
+    let Loaded::Print(text) = run(&["--help"], &[]).0 else { panic!("no help on standard output") };
+    assert!(text.starts_with("Usage:") && text.contains("\n  etch demo "), "{text}");
     for name in include_str!("testdata/flags.txt").lines().filter(|name| !GONE.contains(name)) {
         assert!(text.contains(&format!("\n  --{name} '")), "--{name}");
     }
