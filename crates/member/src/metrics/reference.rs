@@ -17,7 +17,8 @@ const INTRODUCTION: &str = "# Metrics
 
 All metrics of a member, on `/metrics`. [Monitoring](../operators/monitoring.md) says which ones to watch; the gRPC proxy has
 [its own](../operators/proxies.md#metrics). A metric with labels can be missing until it has a value.
-`grpc_server_handling_seconds` needs `--metrics extensive`.
+`grpc_server_handling_seconds` needs `--metrics extensive`. The last three sections list only names, and `/metrics` describes
+each of these metrics.
 ";
 
 /// The sections, each with the prefixes of its metrics. The first that matches counts.
@@ -34,6 +35,9 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Debugging", &["etcd_debugging_"]),
     ("Process", &[""]),
 ];
+
+/// The last sections list only the names of their metrics. This is the number of those sections.
+const SECTIONS_OF_NAMES: usize = 3;
 
 /// A family that is left out of the page until it has a series.
 pub(super) trait AddSeries {
@@ -116,17 +120,24 @@ fn row(family: &str) -> Option<(&str, String)> {
 }
 
 fn generated() -> String {
-    let mut tables = vec![String::new(); SECTIONS.len()];
-    for family in page_with_every_family().split("# HELP ").skip(1) {
+    let mut sections = vec![Vec::new(); SECTIONS.len()];
+    let page = page_with_every_family();
+    for family in page.split("# HELP ").skip(1) {
         let (name, row) = row(family).expect("a family with a series");
         let has = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let section = SECTIONS.iter().position(|(_, prefixes)| has(prefixes));
-        tables[section.expect("the last section takes all")].push_str(&row);
+        sections[section.expect("the last section takes all")].push((name, row));
     }
     let mut out = INTRODUCTION.to_owned();
-    for ((title, _), table) in SECTIONS.iter().zip(tables) {
-        let _ =
-            write!(out, "\n## {title}\n\n| Metric | Type | Labels | |\n|---|---|---|---|\n{table}");
+    for (at, ((title, _), families)) in SECTIONS.iter().zip(sections).enumerate() {
+        let _ = writeln!(out, "\n## {title}\n");
+        if at < SECTIONS.len() - SECTIONS_OF_NAMES {
+            out.push_str("| Metric | Type | Labels | |\n|---|---|---|---|\n");
+            out.extend(families.into_iter().map(|(_, row)| row));
+        } else {
+            let names: Vec<_> = families.iter().map(|(name, _)| format!("`{name}`")).collect();
+            let _ = writeln!(out, "{}", names.join(",\n"));
+        }
     }
     out
 }
