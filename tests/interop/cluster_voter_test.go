@@ -363,3 +363,21 @@ func TestLearner(t *testing.T) {
 		onVoter("Cluster/MemberRemove", func(id uint64) proto.Message { return &pb.MemberRemoveRequest{ID: id} }),
 	})
 }
+
+// TestPromotionLogsNoAdviceToForceACluster: the warning about a second voter that has not started is not for a
+// promoted learner, with which every cluster of --auto-join begins.
+func TestPromotionLogsNoAdviceToForceACluster(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"})
+	first := newClient(t, c.members[0])
+	id := c.enter(t, c.place(t, "etch"), "etch", true)
+	until(t, "the learner is promoted", func() error {
+		_, err := first.MemberPromote(timeout(), id)
+		return err
+	})
+	// The log is complete when the process has ended.
+	c.members[0].Stop(t, syscall.SIGTERM)
+	if log := c.members[0].Log; strings.Contains(log.String(), "has two voting members now") {
+		t.Errorf("a warning after a promotion\n%s", log.Tail())
+	}
+}

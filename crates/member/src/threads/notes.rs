@@ -205,7 +205,13 @@ fn conf_change(
         "raft-conf-change-node-id" => id.as_str(),
     );
     let voters = node.state().members().voters_and_learners().0;
-    if kind == ConfChangeType::ConfChangeAddNode && voters.len() == 2 && voters.contains(&member) {
+    // A promoted learner is already running, so the cluster does not wait for it.
+    let is_missing = node.state().members().get(member).is_some_and(|added| !added.has_run());
+    if kind == ConfChangeType::ConfChangeAddNode
+        && voters.len() == 2
+        && voters.contains(&member)
+        && is_missing
+    {
         log_warn!(
             log,
             "the cluster has two voting members now and needs both: writes and linearizable reads wait until the added \
