@@ -224,7 +224,7 @@ impl Error {
 }
 
 /// The error message for a request that a member has rejected because it is not serving clients.
-pub(crate) const NOT_SERVING: &str = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
+pub(crate) const NOT_SERVING: &str = "the member has had no quorum since its start, has not joined its cluster yet, was removed, or has damaged data";
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -37,7 +37,8 @@ impl Store {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("mkdir", dir))?;
         let _lock = lock(dir)?;
         if fs::read_dir(dir).map_err(failed("open", dir))?.next().is_some() {
-            let advice = "use `etch certs add` if it has your CA, or give another --dir";
+            let advice = "use `etch certs add` if it has your CA, or give another --dir. To start \
+                          again with a new CA, move the directory away";
             bail!("{} is not empty: {advice}", dir.display());
         }
         let key = KeyPair::generate()?;
