@@ -173,7 +173,7 @@ func TestGrpcProxyPagesForApplications(t *testing.T) {
 	large := ok[*http.Request](t)(http.NewRequest("POST", "http://"+p.addr+"/v3/kv/range", strings.NewReader("{}")))
 	large.Header.Set("Authorization", strings.Repeat("x", 300_000))
 	refused := ok[*http.Response](t)(http.DefaultClient.Do(large))
-	if refused.Body.Close(); refused.StatusCode != http.StatusTooManyRequests {
+	if refused.Body.Close(); refused.StatusCode != http.StatusRequestHeaderFieldsTooLarge {
 		t.Error("metadata that would close the member's connection: ", refused.Status)
 	}
 	s.Stop(t, syscall.SIGKILL)

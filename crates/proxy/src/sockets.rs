@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -51,6 +52,11 @@ pub(crate) async fn dial(
 /// Sets `TCP_NODELAY` and keepalive. Errors are ignored.
 pub(crate) fn tune(stream: &TcpStream) {
     tcp::tune(stream, PROBE_AFTER);
+}
+
+/// Closes an HTTP/2 connection whose client has vanished while data was on its way.
+pub(crate) fn limit_unacknowledged(socket: BorrowedFd<'_>) {
+    tcp::limit_unacknowledged(socket, PROBE_AFTER);
 }
 
 /// Raises the limit of open files to its maximum, and returns it.

@@ -58,7 +58,7 @@ pub mod internal {
 
     pub use crate::auth::jwt;
     pub use crate::features::check_features;
-    pub use crate::http::{Http1Limits, cleaned, host_name, pairs, serve_http1, whole};
+    pub use crate::http::{cleaned, host_name, pairs};
     pub use crate::run::{Deployment, Event};
     pub use crate::server::start;
 }

@@ -2,14 +2,16 @@
 //! handlers that serve gRPC, and translates the responses back.
 //!
 //! Each connection has one [`JsonHandler`], which wraps the [`etch_rpc::Handler`] of a member or a
-//! proxy. The module `http1` has the HTTP/1.1 timeouts that both need. JSON conversion and the
-//! routes are in `etch_json`. Accepting connections and access control are up to the caller.
+//! proxy. Both also use the HTTP/1.1 server [`serve_http1`] and the responses in [`page`]. JSON
+//! conversion and the routes are in `etch_json`. Accepting connections and access control are up to
+//! the caller.
 
 #![forbid(unsafe_code)]
 
 mod body;
 mod call;
 mod http1;
+pub mod page;
 mod socket;
 
 use std::borrow::Cow;
@@ -17,21 +19,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use etch_json::Gateway;
 use etch_rpc::{CallInfo, Code, Handler, Peer, PlainBody, Status};
-use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE,
-};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full};
 use tokio::sync::watch;
 
 use body::RequestBody;
+use page::whole;
 
-pub use http1::{HeadTimer, TimedConnection, timed};
+pub use http1::{Http1Limits, serve_http1};
 
 /// The path prefix of all gateway routes.
 pub const PREFIX: &str = "/v3/";
@@ -40,15 +38,6 @@ const DOCUMENT: &str = "/openapi.json";
 /// The metadata key that carries the `Accept` header, and marks a call as coming from the gateway.
 const GATEWAY_ACCEPT: HeaderName = HeaderName::from_static("grpcgateway-accept");
 const GRPC_CONTENT: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
-
-/// Adds the CORS headers that allow web pages from `origin` to read the response.
-pub fn allow_origin(origin: HeaderValue, headers: &mut HeaderMap) {
-    let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-    let allowed = HeaderValue::from_static("accept, content-type, authorization");
-    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
-}
 
 /// The routes and settings that all `JsonHandler`s of a process share.
 pub struct Common {
@@ -85,11 +74,6 @@ impl<H> Clone for JsonHandler<H> {
             stop: self.stop.clone(),
         }
     }
-}
-
-/// Creates a response body from a single buffer.
-fn whole(body: impl Into<Bytes>) -> PlainBody {
-    Box::pin(Full::new(body.into()).map_err(Into::into))
 }
 
 fn json(status: StatusCode, body: Vec<u8>) -> Response<PlainBody> {

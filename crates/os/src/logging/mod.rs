@@ -7,6 +7,7 @@
 mod encode;
 mod journal;
 mod output;
+mod refusals;
 mod rotate;
 mod timestamp;
 mod value;
@@ -18,6 +19,7 @@ use std::time::SystemTime;
 
 pub use encode::Fields;
 pub use output::{Callback, LineFile, Outputs};
+pub use refusals::{Refusal, Refusals};
 pub use rotate::Rotation;
 pub use timestamp::Timestamps;
 pub use value::{Value, push_json_string};

@@ -1,5 +1,6 @@
 //! Validates the flags of `grpc-proxy start`, with etcd's checks and texts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -81,7 +82,7 @@ pub(super) struct Config {
     /// itself and to sync its endpoints.
     pub(super) user: Option<(String, String)>,
     pub(super) serves_json: bool,
-    pub(super) cors: Vec<String>,
+    pub(super) cors: BTreeSet<String>,
     pub(super) threads: usize,
     pub(super) resolver_prefix: String,
     pub(super) resolver_ttl: i64,
@@ -127,7 +128,7 @@ impl Config {
                 .then(|| matches.text("advertise-client-url").to_owned()),
             user: user(matches)?,
             serves_json: matches.is_on("enable-grpc-gateway"),
-            cors: matches.list("cors").to_vec(),
+            cors: matches.list("cors").iter().cloned().collect(),
             threads: match matches.unsigned("threads") {
                 0 => std::thread::available_parallelism().map_or(1, usize::from),
                 threads => threads.min(THREADS_MAX) as usize,

@@ -118,7 +118,7 @@ impl Handler for Front {
     ) -> LocalFuture<http::Response<PlainBody>> {
         Box::pin(async move {
             let (head, body) = request.into_parts();
-            super::pages::answer(&self, &peer, head, super::pages::whole(body)).await
+            super::pages::answer(&self, &peer, head, etch_transcode::page::whole(body)).await
         })
     }
 

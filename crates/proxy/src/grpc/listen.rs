@@ -3,15 +3,18 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use etch_os::logging::Refusal;
 use etch_os::{UnixSocket, log_warn, tcp};
 use etch_rpc::{Peer, Protocol, serve_connection, sniff};
-use etch_tls::{Acceptor, SanCheck};
+use etch_tls::{Acceptor, Refused, SanCheck};
+use etch_transcode::{Http1Limits, serve_http1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::OwnedSemaphorePermit;
@@ -158,10 +161,10 @@ async fn connection<IO>(
     peer: Peer,
     permit: Option<OwnedSemaphorePermit>,
 ) where
-    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    IO: AsFd + AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Some(tls) = &port.tls else {
-        return serve_protocol(proxy, port, stream, peer, permit).await;
+        return serve_protocol(proxy, port, stream, IO::as_fd, peer, permit).await;
     };
     let letting_in = tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip);
     let accepted_socket = tokio::select! {
@@ -169,19 +172,32 @@ async fn connection<IO>(
         () = proxy.stopped() => return,
     };
     match accepted_socket {
-        Ok(secured) => Box::pin(serve_protocol(proxy, port, secured.io, peer, permit)).await,
-        Err(refused) if refused.hung_up => {}
-        Err(refused) => {
-            log_warn!(proxy.shared.log, "rejected connection on client endpoint", "remote-addr" => peer.remote.map(|remote| remote.to_string()).unwrap_or_default(), "server-name" => refused.server_name, "error" => refused.why);
+        Ok(secured) => {
+            let io = secured.io;
+            Box::pin(serve_protocol(
+                proxy,
+                port,
+                io,
+                |io| io.get_ref().get_ref().0.as_fd(),
+                peer,
+                permit,
+            ))
+            .await;
+        }
+        Err(Refused { ref why, hung_up, ref server_name, .. }) => {
+            let refusal =
+                Refusal { remote: peer.remote, why, hung_up, server_name, ..Refusal::default() };
+            proxy.refusals.log("rejected connection on client endpoint", &refusal);
         }
     }
 }
 
-/// Detects a connection's protocol, and serves it.
+/// Detects a connection's protocol, and serves it. `socket` returns the socket under `io`.
 async fn serve_protocol<IO>(
     proxy: Rc<Proxy>,
     port: &Port,
     io: IO,
+    socket: fn(&IO) -> BorrowedFd<'_>,
     peer: Peer,
     permit: Option<OwnedSemaphorePermit>,
 ) where
@@ -200,9 +216,15 @@ async fn serve_protocol<IO>(
     let front = Rc::new(Front { proxy, pages_only: port.pages_only });
     match protocol {
         Protocol::Http2 => {
+            sockets::limit_unacknowledged(socket(io.get_ref()));
             serve_connection(io, front, peer, limits, stopped).await;
         }
-        Protocol::Http1 => pages::serve(io, front, Rc::new(peer), stopped).await,
+        Protocol::Http1 => {
+            let peer = Rc::new(peer);
+            let answer = async |head, body| pages::answer(&front, &peer, head, body).await;
+            // Ignore errors: a failed connection affects only its client.
+            let _ = serve_http1(io, &Http1Limits::default(), stopped, answer).await;
+        }
         // TLS on a plain port: the connection is closed.
         Protocol::Tls => {}
     }

@@ -36,7 +36,7 @@ use etch_cli::{Failure, Matches};
 use etch_client::Client;
 use etch_json::Gateway;
 use etch_net::{Address, Target};
-use etch_os::logging::Logger;
+use etch_os::logging::{Logger, Refusals};
 use etch_os::metrics::Grpc;
 use etch_os::{log_info, log_warn, notify};
 use etch_rpc::{Code, Limits, Status};
@@ -98,6 +98,7 @@ struct Proxy {
     counters: Arc<Counters>,
     limits: Rc<Limits>,
     handshakes: Rc<HandshakeLimiter>,
+    refusals: Refusals,
 }
 
 impl Shared {

@@ -1,8 +1,6 @@
 //! Plain HTTP: health, metrics and JSON calls.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
-use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +10,13 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_os::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
-use etch_transcode::{JsonHandler, allow_origin, timed};
+use etch_transcode::JsonHandler;
+use etch_transcode::page::{
+    TEXT, allow_origin, error, not_found, packed, page, whole, wrong_method,
+};
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use http::{Method, Response, StatusCode, Uri, header};
 use prost::Message as _;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::forward::Front;
 use super::watch::Watches;
@@ -29,58 +24,10 @@ use super::{Proxy, metadata, relay, upstream};
 
 /// The content type of metrics in Prometheus' text format.
 const METRICS: &str = "text/plain; version=0.0.4";
-/// The content type of plain text pages.
-const PLAIN: &str = "text/plain; charset=utf-8";
 /// The timeout of the health check's read.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for creating the health check's watch.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the headers of a request, from their first byte on.
-const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Serves one connection until it ends, or the proxy stops.
-pub(super) async fn serve<IO>(
-    io: IO,
-    front: Rc<Front>,
-    peer: Rc<Peer>,
-    stopped: impl Future<Output = ()>,
-) where
-    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let service = service_fn(|request: Request<Incoming>| {
-        let front = Rc::clone(&front);
-        let peer = Rc::clone(&peer);
-        async move {
-            let (head, body) = request.into_parts();
-            let body = Box::pin(body.map_err(Into::into));
-            Ok::<_, Infallible>(answer(&front, &peer, head, body).await)
-        }
-    });
-    let (io, timer) = timed(io);
-    let closed = io.closed();
-    let connection = http1::Builder::new()
-        .timer(timer)
-        .header_read_timeout(HEADERS_TIMEOUT)
-        // Scripts match header names in title case, as etcd writes them.
-        .title_case_headers(true)
-        .serve_connection(TokioIo::new(io), service)
-        .with_upgrades();
-    let served = async move {
-        let mut connection = std::pin::pin!(connection);
-        // Ignore connection errors, because they affect only this client.
-        tokio::select! {
-            _ = connection.as_mut() => return,
-            () = stopped => connection.as_mut().graceful_shutdown(),
-        }
-        let _ = connection.await;
-    };
-    served.await;
-    closed.await;
-}
-
-pub(super) fn whole(body: Bytes) -> PlainBody {
-    Box::pin(Full::new(body).map_err(Into::into))
-}
 
 /// Routes a request to the JSON gateway or to a page.
 pub(super) async fn answer(
@@ -104,7 +51,6 @@ pub(super) async fn answer(
     if let Some(host) = head.headers.get(header::HOST).cloned() {
         head.headers.insert("grpc-metadata-host", host);
     }
-    let origin = allowed_origin(&config.cors, &head);
     let mut response = if head.method == Method::OPTIONS {
         Response::new(whole(Bytes::new()))
     } else if !is_json {
@@ -115,22 +61,8 @@ pub(super) async fn answer(
         let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer), stop);
         json.respond(&mut head, body).await
     };
-    if let Some(origin) = origin {
-        allow_origin(origin, response.headers_mut());
-    }
+    allow_origin(&config.cors, &head, response.headers_mut());
     response
-}
-
-/// Returns the value of `Access-Control-Allow-Origin` for a request, by the same rules as a member,
-/// or `None` if `--cors` does not allow the request's origin.
-fn allowed_origin(cors: &[String], head: &Parts) -> Option<HeaderValue> {
-    if cors.is_empty() || cors.iter().any(|allowed| allowed == "*") {
-        return Some(HeaderValue::from_static("*"));
-    }
-    head.headers
-        .get(header::ORIGIN)
-        .filter(|origin| cors.iter().any(|allowed| *origin == allowed))
-        .cloned()
 }
 
 /// Serves the metrics, health, version and profiling pages.
@@ -138,44 +70,33 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
     match uri.path() {
         "/metrics" => {
             match relay::get(&proxy.shared, &proxy.shared.shown_endpoint(), "/metrics").await {
-                Ok(text) => page(StatusCode::OK, METRICS, text),
+                Ok(text) => page(METRICS, text),
                 Err(_) => error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error"),
             }
         }
-        "/proxy/metrics" => {
-            let text = Bytes::from(super::metrics::text(proxy));
-            let Some(packed) = etch_rpc::packed_page(headers, &text) else {
-                return page(StatusCode::OK, METRICS, text);
-            };
-            let mut response = page(StatusCode::OK, METRICS, packed);
-            let gzip = HeaderValue::from_static("gzip");
-            response.headers_mut().insert(header::CONTENT_ENCODING, gzip);
-            response
-        }
+        "/proxy/metrics" => packed(METRICS, super::metrics::text(proxy).into(), headers),
         "/health" | "/proxy/health" | "/livez" | "/readyz" | "/version"
             if method != Method::GET =>
         {
-            let mut refused = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-            refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-            refused
+            wrong_method()
         }
         "/health" => health_page(proxy, check_health(proxy).await),
         "/proxy/health" => health_page(proxy, can_watch(proxy).await),
-        "/livez" => page(StatusCode::OK, PLAIN, "ok\n"),
+        "/livez" => page(TEXT, "ok\n"),
         "/readyz" => match can_watch(proxy).await {
-            Ok(()) => page(StatusCode::OK, PLAIN, "ok\n"),
+            Ok(()) => page(TEXT, "ok\n"),
             Err(why) => {
                 error(StatusCode::SERVICE_UNAVAILABLE, &format!("[-]cluster failed: {why}"))
             }
         },
         "/version" => match version(proxy).await {
-            Some(text) => page(StatusCode::OK, "application/json", text),
+            Some(text) => page("application/json", text),
             None => error(StatusCode::SERVICE_UNAVAILABLE, "no endpoint tells its version"),
         },
         path if path.starts_with("/debug/pprof/") && proxy.shared.config.pprof => {
             profile(uri.clone()).await
         }
-        _ => error(StatusCode::NOT_FOUND, "404 page not found"),
+        _ => not_found(),
     }
 }
 
@@ -200,7 +121,7 @@ async fn profile(uri: Uri) -> Response<Bytes> {
     let Ok(made) = made.await else {
         return error(StatusCode::INTERNAL_SERVER_ERROR, "the proxy has stopped");
     };
-    let mut response = page(StatusCode::OK, made.kind, made.body);
+    let mut response = page(made.kind, made.body);
     *response.status_mut() =
         StatusCode::from_u16(made.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
@@ -227,7 +148,7 @@ fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> 
         format!("{{\"health\":{health},\"reason\":{reason}}}")
     };
     match health {
-        Ok(()) => page(StatusCode::OK, PLAIN, value("true", "")),
+        Ok(()) => page(TEXT, value("true", "")),
         Err(why) => {
             let text = value("false", &why.to_string());
             log_warn!(proxy.shared.log, "/health error", "output" => text, "status-code" => 503);
@@ -268,19 +189,4 @@ async fn can_watch(proxy: &Proxy) -> Result<(), Unhealthy> {
 /// authentication on, this is how a healthy cluster answers a health check.
 fn is_denied(text: &str) -> bool {
     matches!(Error::from_message(text), Some(Error::PermissionDenied | Error::UserEmpty))
-}
-
-fn page(code: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> Response<Bytes> {
-    let mut response = Response::new(text.into());
-    *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
-}
-
-/// Builds an error response in the format of Go's `http.Error`.
-fn error(code: StatusCode, text: &str) -> Response<Bytes> {
-    let mut response = page(code, PLAIN, format!("{text}\n"));
-    let nosniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
-    response
 }

@@ -6,6 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use etch_os::logging::Refusals;
 use etch_rpc::Stats;
 use etch_tls::{Bounds, HandshakeLimiter};
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
@@ -85,6 +86,7 @@ fn begin(shared: Arc<Shared>, number: usize, mut inbox: Inbox) -> Rc<Proxy> {
         counters: Arc::clone(&shared.threads[number].counters),
         limits: Rc::new(shared.config.limits.clone()),
         handshakes: HandshakeLimiter::new(Bounds::default()),
+        refusals: Refusals::new(&shared.log),
         shared,
     });
     let serving = Rc::clone(&proxy);

@@ -1,10 +1,9 @@
 //! The static files of the page, embedded in the program.
 
 use bytes::Bytes;
-use http::header::CONTENT_ENCODING;
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, Response};
 
-use crate::http::page;
+use crate::http::packed;
 
 /// A file of the page.
 pub struct File {
@@ -64,13 +63,7 @@ pub fn find(path: &str) -> Option<&'static File> {
 impl File {
     /// The file as a response, compressed if the browser accepts gzip.
     pub fn response(&self, request: &HeaderMap) -> Response<Bytes> {
-        let text = Bytes::from_static(self.text);
-        let Some(packed) = etch_rpc::packed_page(request, &text) else {
-            return page(self.kind, text);
-        };
-        let mut response = page(self.kind, packed);
-        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        response
+        packed(self.kind, Bytes::from_static(self.text), request)
     }
 }
 

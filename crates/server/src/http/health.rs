@@ -7,8 +7,8 @@ use etch_os::{log_debug, log_error, log_warn};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
-use super::pages::{Alarm, CheckError, Member, Site, error, guessed_text, text, wrong_method};
-use super::query;
+use super::pages::{Alarm, CheckError, Member, Site, guessed_text};
+use super::{error, query, text, wrong_method};
 
 const GOOD: &str = r#"{"health":"true","reason":""}"#;
 

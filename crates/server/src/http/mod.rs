@@ -1,5 +1,5 @@
-//! HTTP: the pages of the client, metrics and peer ports (`pages`, `health`), and the HTTP/1.1
-//! server (`serve`). HTTP/2 requests that are not gRPC get the same pages.
+//! The HTTP pages of the client, metrics and peer ports (`pages`, `health`). HTTP/1.1 requests
+//! (`serve`) and HTTP/2 requests that are not gRPC get the same pages.
 
 mod health;
 mod pages;
@@ -7,13 +7,13 @@ mod query;
 mod serve;
 mod source;
 
+pub use etch_transcode::page::{error, not_found, packed, page, text, whole, wrong_method};
 pub use health::unhealthy;
 pub use pages::{
-    Pages, Settings, Site, TlsInfo, authority, error, finish, member_list, metrics_page, not_found,
-    page, redirect, text, wrong_method,
+    Pages, Settings, Site, TlsInfo, authority, finish, member_list, metrics_page, redirect,
 };
 pub use query::{cleaned, host_name, pairs};
-pub use serve::{Http1Limits, serve_http1, serve_port, serve_streaming, whole};
+pub use serve::serve_port;
 
 #[cfg(test)]
 mod tests;

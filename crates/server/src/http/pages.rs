@@ -14,9 +14,10 @@ use etch_os::log_warn;
 use etch_os::logging::Logger;
 use etch_os::metrics::process::open_files;
 use etch_raft_node::{Progress, RaftStatus};
-use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
+use etch_transcode::page::{TEXT, error, not_found, packed, page, wrong_method};
+use http::header::{CONTENT_LENGTH, HOST, LOCATION};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
@@ -222,10 +223,8 @@ pub struct Site<M> {
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long `/debug/vars` waits for raft's state.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
-const NO_SNIFF: (HeaderName, &str) = (HeaderName::from_static("x-content-type-options"), "nosniff");
 
 /// The members as JSON.
 pub fn member_list(member: &impl Member) -> String {
@@ -398,18 +397,7 @@ impl<M: Member> Site<M> {
 
     /// Adds the CORS headers, if the request's origin is allowed.
     pub fn allow_origin(&self, request: &Parts, headers: &mut HeaderMap) {
-        let cors = &self.settings.cors;
-        let origin = if cors.is_empty() || cors.contains("*") {
-            HeaderValue::from_static("*")
-        } else {
-            match request.headers.get(ORIGIN) {
-                Some(origin) if origin.to_str().is_ok_and(|text| cors.contains(text)) => {
-                    origin.clone()
-                }
-                _ => return,
-            }
-        };
-        etch_transcode::allow_origin(origin, headers);
+        etch_transcode::page::allow_origin(&self.settings.cors, request, headers);
     }
 }
 
@@ -421,13 +409,7 @@ pub fn metrics_page(metrics: &Metrics, request: &Parts) -> Response<Bytes> {
     metrics.render(&mut out);
     network.scrapes_under_way.add(-1);
     network.scrapes.add(["200"], 1);
-    let text = Bytes::from(out);
-    let Some(packed) = etch_rpc::packed_page(&request.headers, &text) else {
-        return page(METRICS, text);
-    };
-    let mut response = page(METRICS, packed);
-    response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    response
+    packed(METRICS, out.into(), &request.headers)
 }
 
 /// Raft's state as etcd shows it.
@@ -455,30 +437,9 @@ pub fn authority(request: &Parts) -> &str {
     }
 }
 
-/// A response with status 200 and this content type.
-pub fn page(kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
-}
-
-/// A plain text response that forbids content sniffing.
-pub fn text(body: String) -> Response<Bytes> {
-    let mut response = page(TEXT, body);
-    response.headers_mut().insert(NO_SNIFF.0, HeaderValue::from_static(NO_SNIFF.1));
-    response
-}
-
 /// A plain text response without further headers, as Go sends a body that it has sniffed as text.
 pub(super) fn guessed_text(body: &'static str) -> Response<Bytes> {
     page(TEXT, body)
-}
-
-/// An error response, like Go's `http.Error`.
-pub fn error(status: StatusCode, message: &str) -> Response<Bytes> {
-    let mut response = text(format!("{message}\n"));
-    *response.status_mut() = status;
-    response
 }
 
 /// A page below `/debug/pprof/`.
@@ -493,18 +454,6 @@ async fn profile(path: String, query: Option<String>) -> Response<Bytes> {
     *response.status_mut() =
         StatusCode::from_u16(made.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
-}
-
-/// The response to methods other than GET.
-pub fn wrong_method() -> Response<Bytes> {
-    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-    response
-}
-
-/// The response for an unknown path.
-pub fn not_found() -> Response<Bytes> {
-    error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
 /// A temporary redirect to `path` that keeps the query.

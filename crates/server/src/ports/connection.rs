@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_member::serving::Serving;
-use etch_os::logging::Logger;
+use etch_os::logging::{Logger, Refusal, Refusals};
 use etch_os::tcp;
 use etch_raft_transport::Deadline;
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
@@ -19,7 +19,6 @@ use tokio::sync::watch;
 use super::accept::{Accepted, Slot, stopped};
 use super::failover::{Dismissal, answers_probe};
 use super::port::{Port, PortKind, Socket};
-use super::refusals::Refusals;
 use super::router::{HttpApis, HttpRouter, NetHandler};
 use super::stream::Stream;
 use crate::calls::NetThreadState;
@@ -115,7 +114,11 @@ impl Opener {
                 () = Box::pin(protocol(established, port.kind, Arc::clone(&slot))) => {}
                 () = slot.evicted() => {}
             },
-            Err(refused) => self.refusals.log(port.kind.rejected(), remote, &refused),
+            Err(Refused { ref why, hung_up, ref server_name, ref ip_addresses, ref dns_names }) => {
+                let refusal =
+                    Refusal { remote, why, hung_up, server_name, ip_addresses, dns_names };
+                self.refusals.log(port.kind.rejected(), &refusal);
+            }
         }
     }
 }

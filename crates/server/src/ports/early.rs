@@ -18,6 +18,7 @@ use etch_member::start::StartError;
 use etch_os::tcp;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
+use etch_transcode::{Http1Limits, serve_http1};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{CONNECTION, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -27,7 +28,7 @@ use tokio::net::{TcpStream, UnixStream};
 use super::accept::Listener;
 use super::peer;
 use super::port::{Port, PortKind, Socket};
-use crate::http::{Http1Limits, error, serve_http1};
+use crate::http::error;
 
 /// How long an accepted connection may still take to finish its request after the startup check has
 /// ended.
@@ -150,13 +151,18 @@ impl<H: Fn(Request<Bytes>) -> F, F: Future<Output = Option<Response<Bytes>>>> Re
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let answer = |request| async move {
+        let respond = async |request| {
             let starting = || error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
             let mut response = (self.handler)(request).await.unwrap_or_else(starting);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
         };
         let limits = Http1Limits::default();
+        let answer = async |head, body| {
+            limits
+                .with_whole_body(body, async |body| respond(Request::from_parts(head, body)).await)
+                .await
+        };
         serve_http1(io, &limits, std::future::pending(), answer).await.map_err(io::Error::other)
     }
 }

@@ -13,7 +13,6 @@ mod operator;
 mod peer;
 mod peer_http;
 pub mod port;
-mod refusals;
 pub mod router;
 mod secure;
 mod stream;

@@ -15,10 +15,9 @@ use etch_rpc::{
     CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Protocol, Responder,
     Route, Stats, Status, StreamSender, serve_connection,
 };
+use etch_transcode::{Http1Limits, serve_http1};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -30,10 +29,7 @@ use super::peer;
 use super::peer_http::read_body;
 use super::port::PortKind;
 use crate::console;
-use crate::http::{
-    Http1Limits, Pages, Settings, error, finish, metrics_page, page, serve_streaming, text,
-    unhealthy, whole,
-};
+use crate::http::{Pages, Settings, error, finish, metrics_page, page, text, unhealthy, whole};
 use crate::process::join_state::{JoinState, MemberPorts};
 
 /// The state shared by the connections that are accepted while no member serves their port.
@@ -120,15 +116,14 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             serve_connection(io, Rc::new(handler), peer, Rc::clone(&waiting.limits), drain).await;
             return;
         }
-        let answer = async |request: Request<Incoming>| {
+        let answer = async |head, body| {
             let _busy = slot.busy();
-            let (head, body) = request.into_parts();
-            let response = handler.respond(&peer, head, Box::pin(body.map_err(Into::into))).await;
+            let response = handler.respond(&peer, head, body).await;
             dismissal.withhold_response().await;
             response
         };
         // Ignore errors: a failed connection affects only its client.
-        either(serve_streaming(io, &Http1Limits::default(), stopped, answer), dismissal.happened())
+        either(serve_http1(io, &Http1Limits::default(), stopped, answer), dismissal.happened())
             .await;
     };
     waiting.opener.serve(accepted, false, stop.clone(), protocol).await;

@@ -8,9 +8,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_server::internal::{Http1Limits, cleaned, host_name, pairs, serve_http1, whole};
-use etch_transcode::{Common, JsonHandler};
-use http::{Request, Response};
+use etch_server::internal::{cleaned, host_name, pairs};
+use etch_transcode::page::whole;
+use etch_transcode::{Common, Http1Limits, JsonHandler, serve_http1};
+use http::Response;
+use http::request::Parts;
 use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 
@@ -37,15 +39,17 @@ fn exchange(input: &[u8]) -> Vec<u8> {
             JsonHandler::new(Arc::clone(&COMMON), Rc::new(Echo::default()), Rc::default(), stopped);
         let limits = Http1Limits::default();
         let mut output = Vec::new();
-        let serve = serve_http1(server, &limits, pending(), |request| respond(&json, request));
+        let answer = async |head, body| {
+            limits.with_whole_body(body, async |body| respond(&json, head, body).await).await
+        };
+        let serve = serve_http1(server, &limits, pending(), answer);
         let all = async { tokio::join!(to.write_all(input), serve, from.read_to_end(&mut output)) };
         let _ = turns::within(32, all).await;
         output
     })
 }
 
-async fn respond(json: &JsonHandler<Echo>, request: Request<Bytes>) -> Response<Bytes> {
-    let (mut head, body) = request.into_parts();
+async fn respond(json: &JsonHandler<Echo>, mut head: Parts, body: Bytes) -> Response<Bytes> {
     let _ = (pairs(head.uri.query()), etch_rpc::packed_page(&head.headers, &body));
     let _ = head.headers.get("host").map(|host| host.to_str().map(host_name));
     if let Some(path) = cleaned(head.uri.path()) {

@@ -10,7 +10,7 @@ use etch_rpc::{
     Stats, Status, StreamSender, serve_connection, sniff,
 };
 #[cfg(feature = "server")]
-use etch_server::internal::{Http1Limits, serve_http1};
+use etch_transcode::{Http1Limits, serve_http1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::task::LocalSet;
 
@@ -114,10 +114,10 @@ async fn serve(io: DuplexStream) {
         _ => drop(io),
         #[cfg(feature = "server")]
         _ => {
-            let answer = |request: http::Request<Bytes>| async move {
-                http::Response::new(request.into_body())
-            };
-            let _ = serve_http1(io, &Http1Limits::default(), std::future::pending(), answer).await;
+            let limits = Http1Limits::default();
+            let echo = async |body| http::Response::new(body);
+            let answer = async |_, body| limits.with_whole_body(body, echo).await;
+            let _ = serve_http1(io, &limits, std::future::pending(), answer).await;
         }
     }
 }

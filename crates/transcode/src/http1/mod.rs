@@ -1,0 +1,137 @@
+//! The HTTP/1.1 server of members and proxies. It serves one connection, with limits on the time and
+//! size of headers and the size of bodies.
+
+#[cfg(test)]
+mod tests;
+mod timeouts;
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_rpc::PlainBody;
+use http::request::Parts;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use self::timeouts::timed;
+use crate::page::whole;
+
+/// The limits of a connection.
+#[derive(Clone, Debug)]
+pub struct Http1Limits {
+    /// The timeout for the headers of a request, from their first byte on.
+    pub header_time: Duration,
+    /// The maximum total size of a request's headers in bytes.
+    pub header_bytes: usize,
+    /// The maximum number of headers in a request.
+    pub headers: usize,
+    /// The timeout for the body of a request.
+    pub body_time: Duration,
+    /// The maximum size of a request body in bytes.
+    pub body_bytes: usize,
+    /// Bytes that are read or written at a time (at least 8 KiB, and `header_bytes`).
+    pub buffer_bytes: usize,
+}
+
+impl Default for Http1Limits {
+    fn default() -> Http1Limits {
+        Http1Limits {
+            header_time: Duration::from_secs(60),
+            header_bytes: 64 * 1024,
+            headers: 100,
+            body_time: Duration::from_secs(60),
+            body_bytes: 2 << 20,
+            buffer_bytes: 64 * 1024,
+        }
+    }
+}
+
+impl Http1Limits {
+    /// Reads the whole body of a request, and responds with the result of `respond`. Refuses a body
+    /// that exceeds the limits.
+    pub async fn with_whole_body(
+        &self,
+        body: PlainBody,
+        respond: impl AsyncFnOnce(Bytes) -> Response<Bytes>,
+    ) -> Response<PlainBody> {
+        let response = match self.read_whole(body).await {
+            Ok(body) => respond(body).await,
+            Err(status) => refused(status),
+        };
+        response.map(whole)
+    }
+
+    async fn read_whole(&self, body: PlainBody) -> Result<Bytes, StatusCode> {
+        if body.is_end_stream() {
+            return Ok(Bytes::new());
+        }
+        if body.size_hint().lower() > self.body_bytes as u64 {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE);
+        }
+        let read = Limited::new(body, self.body_bytes).collect();
+        match tokio::time::timeout(self.body_time, read).await {
+            Err(_) => Err(StatusCode::REQUEST_TIMEOUT),
+            Ok(Err(error)) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),
+            Ok(Err(_)) => Err(StatusCode::BAD_REQUEST),
+            Ok(Ok(body)) => Ok(body.to_bytes()),
+        }
+    }
+}
+
+/// Serves a connection until the client closes it or exceeds a limit. When `shutdown` completes, the
+/// request in progress is answered, and then the connection is closed.
+pub async fn serve_http1<IO>(
+    io: IO,
+    limits: &Http1Limits,
+    shutdown: impl Future<Output = ()>,
+    answer: impl AsyncFn(Parts, PlainBody) -> Response<PlainBody>,
+) -> Result<(), hyper::Error>
+where
+    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    const MIN_BUFFER_BYTES: usize = 8 * 1024;
+    let answer = &answer;
+    let service = service_fn(|request: Request<Incoming>| async move {
+        let (head, body) = request.into_parts();
+        Ok::<_, Infallible>(answer(head, Box::pin(body.map_err(Into::into))).await)
+    });
+    let (io, timer) = timed(io);
+    let closed = io.closed();
+    let connection = http1::Builder::new()
+        .timer(timer)
+        .header_read_timeout(limits.header_time)
+        .max_buf_size(limits.buffer_bytes.max(limits.header_bytes).max(MIN_BUFFER_BYTES))
+        .max_header_size(limits.header_bytes)
+        .max_headers(limits.headers)
+        // Scripts match header names in the case that etcd sends.
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(io), service)
+        .with_upgrades();
+    let result = {
+        let mut connection = pin!(connection);
+        tokio::select! {
+            result = connection.as_mut() => result,
+            () = shutdown => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
+    closed.await;
+    result
+}
+
+fn refused(status: StatusCode) -> Response<Bytes> {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    let close = http::HeaderValue::from_static("close");
+    response.headers_mut().insert(http::header::CONNECTION, close);
+    response
+}
