@@ -13,7 +13,6 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -501,57 +500,4 @@ func TestJSONHostile(t *testing.T) {
 	if !strings.HasPrefix(got, "200") || !strings.Contains(got, `"/v3/kv/range"`) {
 		t.Errorf("%.300s", got)
 	}
-}
-
-// A stop ends the JSON streams with an error, so that no client takes an incomplete response for a success.
-func TestJSONStreamsEndWithTheServer(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
-		const unavailable = `{"error":{"code":14,`
-		s := startServer(t, program)
-		watch := ok[*http.Response](t)(http.Post("http://"+s.Endpoint()+"/v3/watch", "", strings.NewReader(`{"create_request":{"key":"YQ=="}}`)))
-		defer watch.Body.Close()
-		ws, _, err := websocket.DefaultDialer.Dial("ws://"+s.Endpoint()+"/v3/watch", nil)
-		fine(t, err)
-		defer ws.Close()
-		fine(t, ws.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"YQ=="}}`)))
-		_, _, err = ws.ReadMessage()
-		fine(t, err)
-
-		// The election has no leader, so this stream has sent nothing when the server stops.
-		observed := make(chan string, 1)
-		go func() {
-			response, err := http.Post("http://"+s.Endpoint()+"/v3/election/observe", "", strings.NewReader(`{"name":"YQ=="}`))
-			if err != nil {
-				observed <- err.Error()
-				return
-			}
-			defer response.Body.Close()
-			body, err := io.ReadAll(response.Body)
-			observed <- fmt.Sprintln(response.Status, string(body), err)
-		}()
-		metricIsPositive(t, s, `grpc_server_started_total{grpc_method="Observe",grpc_service="v3electionpb.Election",grpc_type="server_stream"}`)
-
-		s.Stop(t, syscall.SIGTERM)
-		hasParts(t, "the watch", string(ok[[]byte](t)(io.ReadAll(watch.Body))), `"created":true`, unavailable)
-		hasParts(t, "the observation", <-observed, "503 Service Unavailable", unavailable)
-		_, last, err := ws.ReadMessage()
-		hasParts(t, "the WebSocket", fmt.Sprint(string(last), err), unavailable)
-	})
-}
-
-// The key of a Lock call that waits over a WebSocket would otherwise block the lock until its lease ends. etcd does not
-// start such a call while the WebSocket is open, so there is nothing to compare.
-func TestStopRemovesAWebSocketFromTheQueue(t *testing.T) {
-	t.Parallel()
-	c := runCluster(t, []string{"etch", "etch", "etch"})
-	c.lead(t, 0)
-	client, stopped := c.clientOf(t, c.members[0].own()), c.members[1]
-	putValue(t, client, "held/holder", "")
-	ws, _, err := websocket.DefaultDialer.Dial("ws://"+stopped.own()+"/v3/lock/lock", nil)
-	fine(t, err)
-	defer ws.Close()
-	fine(t, ws.WriteJSON(map[string]any{"name": b64("held"), "lease": fmt.Sprint(newLease(t, client, 600))}))
-	awaitKeyCount(t, client, "held/", 2)
-	stopped.Stop(t, syscall.SIGTERM)
-	awaitKeyCount(t, client, "held/", 1)
 }

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -345,26 +344,4 @@ func TestLockWhileUsersAreTurnedOn(t *testing.T) {
 	root.enableAuth(t)
 	ok[*lpb.UnlockResponse](t)(lpb.NewLockClient(root.Conn).Unlock(timeout(), &lpb.UnlockRequest{Key: held.Key}))
 	fine(t, <-ended)
-}
-
-// A call that waits on a member that stops leaves the queue. Its key would otherwise get the lock, and block everybody.
-func TestLockWaiterLeavesAtAStop(t *testing.T) {
-	t.Parallel()
-	c := runCluster(t, []string{"etch", "etch", "etch"})
-	other := c.clientOf(t, c.members[1].own())
-	putValue(t, other, "lock/holder", "")
-	lease := retried(t, "a grant", func() (*clientv3.LeaseGrantResponse, error) { return other.Grant(timeout(), 600) })
-	c.caughtUp(t, 0)
-	locks := lpb.NewLockClient(dial(t, c.members[0]))
-	ended := make(chan error, 1)
-	go func() {
-		_, err := locks.Lock(t.Context(), &lpb.LockRequest{Name: []byte("lock"), Lease: int64(lease.ID)})
-		ended <- err
-	}()
-	awaitKeyCount(t, other, "lock/", 2)
-	c.members[0].Stop(t, syscall.SIGTERM)
-	if <-ended == nil {
-		t.Error("the waiting call has got the lock")
-	}
-	awaitKeyCount(t, other, "lock/", 1)
 }

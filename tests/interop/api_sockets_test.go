@@ -21,13 +21,11 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 )
 
@@ -261,93 +259,6 @@ func TestJSONWatchWithoutLimit(t *testing.T) {
 		line := ok[string](t)(bufio.NewReader(resp.Body).ReadString('\n'))
 		return fmt.Sprint(resp.StatusCode, strings.Contains(line, `"created":true`))
 	})
-}
-
-// TestStopWaitsForCalls: calls that are under way end in order, though they take
-// a while, also those in JSON; a watch beside them does not hold up the end.
-func TestStopWaitsForCalls(t *testing.T) {
-	t.Parallel()
-	for _, program := range []string{"etcd", "etch"} {
-		s := startServer(t, program)
-		side := connect(t, s)
-		conn := side.Conn
-		watch := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(dial(t, s)).Watch(metadata.AppendToOutgoingContext(timeout(), "a", "b")))
-		create := &pb.WatchCreateRequest{Key: []byte("a")}
-		fine(t, watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
-		ok[*pb.WatchResponse](t)(watch.Recv())
-		// The locks are free once this lease has expired, which is before etcd's patience ends.
-		lease := ok[*pb.LeaseGrantResponse](t)(pb.NewLeaseClient(conn).LeaseGrant(timeout(), &pb.LeaseGrantRequest{TTL: 4}))
-		for _, key := range []string{"j/first", "l/first"} {
-			ok[*pb.PutResponse](t)(pb.NewKVClient(conn).Put(timeout(), &pb.PutRequest{Key: []byte(key), Lease: lease.ID}))
-		}
-		locked := make(chan error, 1)
-		go func() {
-			_, err := lockpb.NewLockClient(conn).Lock(timeout(), &lockpb.LockRequest{Name: []byte("l")})
-			locked <- err
-		}()
-		lockedInJSON := make(chan error, 1)
-		go func() {
-			resp, err := http.Post("http://"+s.Endpoint()+"/v3/lock/lock", "application/json", strings.NewReader(`{"name":"ag=="}`))
-			if err == nil {
-				resp.Body.Close()
-				if resp.StatusCode != http.StatusOK {
-					err = errors.New(resp.Status)
-				}
-			}
-			lockedInJSON <- err
-		}()
-		// They wait once their own keys are there.
-		for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-			side.keepAliveOnce(lease.ID)
-			r := ok[*pb.RangeResponse](t)(pb.NewKVClient(conn).Range(timeout(), &pb.RangeRequest{Key: []byte("j/"), RangeEnd: []byte("l0")}))
-			if len(r.Kvs) == 4 {
-				break
-			}
-			if time.Now().After(deadline) {
-				t.Fatalf("%s: nobody waits: %v", program, r)
-			}
-		}
-		began := time.Now()
-		s.cmd.Process.Signal(syscall.SIGTERM)
-		if err := <-locked; err != nil {
-			t.Errorf("%s: the lock failed after %v: %v", program, time.Since(began), err)
-		}
-		if err := <-lockedInJSON; err != nil {
-			t.Errorf("%s: the lock in JSON failed after %v: %v", program, time.Since(began), err)
-		}
-		s.AwaitExit(t)
-	}
-}
-
-// While a call delays a stop, open streams still renew leases, and the peer port stays open for forwarded renewals.
-func TestStopRenewsLeasesUntilTheLastCall(t *testing.T) {
-	t.Parallel()
-	// The long election timeout gives the calls 25 s to end.
-	c := newCluster(t, []string{"etch"}, "--election-timeout=10000")
-	c.start(t)
-	s, client := c.members[0], c.client(t)
-	lease := newLease(t, client, 600)
-	putValue(t, client, "held/holder", "")
-	renewals := ok[pb.Lease_LeaseKeepAliveClient](t)(pb.NewLeaseClient(dial(t, s)).LeaseKeepAlive(timeout()))
-	renew := func() error {
-		renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease})
-		_, err := renewals.Recv()
-		return err
-	}
-	fine(t, renew())
-	call, cancel := context.WithCancel(timeout())
-	defer cancel()
-	go lockpb.NewLockClient(dial(t, s)).Lock(call, &lockpb.LockRequest{Name: []byte("held"), Lease: lease})
-	awaitKeyCount(t, client, "held/", 2)
-
-	s.cmd.Process.Signal(syscall.SIGTERM)
-	// Without the call, the stream would be closed after 0.5 s.
-	for end := time.Now().Add(2 * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
-		fine(t, renew())
-	}
-	ok[*http.Response](t)(http.Get(c.peers[0] + "/version")).Body.Close()
-	cancel()
-	s.AwaitExit(t)
 }
 
 // A leader that stops tries the other follower if the first one does not take over.

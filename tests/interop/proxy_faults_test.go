@@ -68,7 +68,7 @@ func TestPeerPortChoosesHTTP1WithTLS(t *testing.T) {
 // delay that until the leases have expired.
 func TestProxyRestartKeepsLeasesLocksAndWatches(t *testing.T) {
 	t.Parallel()
-	for kind, ready := range map[string]string{"gateway": "ready to proxy client requests", "grpc-proxy": proxyReady} {
+	for kind, ready := range map[string]string{"gateway": gatewayReady, "grpc-proxy": proxyReady} {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()
 			s, direct := serverAndClient(t, "etch")

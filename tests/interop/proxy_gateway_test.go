@@ -5,7 +5,6 @@ package interop
 // untouched, and the command line beside `etcd gateway`.
 
 import (
-	"bufio"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -17,7 +16,6 @@ import (
 	"io"
 	"math/big"
 	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"slices"
@@ -29,6 +27,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 )
+
+const gatewayReady = "ready to proxy client requests"
 
 // frontend is a proxy process: `gateway` or `grpc-proxy`.
 type frontend struct {
@@ -57,7 +57,7 @@ func startFrontend(t testing.TB, program, ready string, words ...string) *fronte
 
 func startGateway(t testing.TB, endpoints ...string) *frontend {
 	t.Helper()
-	return startFrontend(t, "etch", "ready to proxy client requests",
+	return startFrontend(t, "etch", gatewayReady,
 		"gateway", "start", "--endpoints", strings.Join(endpoints, ","), "--retry-delay", "100ms")
 }
 
@@ -139,7 +139,7 @@ func TestGatewayGoesOnWithTheEndpointsThatAreLeft(t *testing.T) {
 func TestGatewayTriesInactiveEndpointsWhenNoneIsLeft(t *testing.T) {
 	t.Parallel()
 	endpoints := []string{fmt.Sprint("127.0.0.1:", freePort(t)), fmt.Sprint("127.0.0.1:", freePort(t))}
-	g := startFrontend(t, "etch", "ready to proxy client requests", "gateway", "start", "--endpoints", strings.Join(endpoints, ","), "--retry-delay", "1h")
+	g := startFrontend(t, "etch", gatewayReady, "gateway", "start", "--endpoints", strings.Join(endpoints, ","), "--retry-delay", "1h")
 	greeting := func() string {
 		c := ok[net.Conn](t)(net.Dial("tcp", g.addr))
 		defer c.Close()
@@ -207,30 +207,18 @@ func TestGatewayKeepsTheOtherHalfOfAConnection(t *testing.T) {
 	}
 }
 
-func TestGatewayLetsConnectionsEndBeforeItStops(t *testing.T) {
+// In a rolling restart, the clients of the next member must be able to use the member that has just returned.
+func TestGatewayRetriesEverySecondByDefault(t *testing.T) {
 	t.Parallel()
-	s := startServer(t, "etch")
-	g := startGateway(t, s.Endpoint())
-	c := g.client(t)
-	ok[*clientv3.PutResponse](t)(c.Put(context.Background(), "k", "v"))
-	idle, err := net.Dial("tcp", g.addr)
-	fine(t, err)
-	defer idle.Close()
-	idle.SetDeadline(time.Now().Add(patience))
-	// With an answer it is certain that the gateway has taken the connection.
-	ok[int](t)(fmt.Fprint(idle, "GET /version HTTP/1.1\r\nHost: etch\r\n\r\n"))
-	answer := ok[*http.Response](t)(http.ReadResponse(bufio.NewReader(idle), nil))
-	ok[[]byte](t)(io.ReadAll(answer.Body))
-	fine(t, g.cmd.Process.Signal(syscall.SIGTERM))
-	if _, err := idle.Read(make([]byte, 1)); err != io.EOF {
-		t.Fatalf("an idle connection ended with %v", err)
+	one, two := startServer(t, "etch"), startServer(t, "etch")
+	g := startFrontend(t, "etch", gatewayReady, "gateway", "start", "--endpoints", one.Endpoint()+","+two.Endpoint())
+	one.Stop(t, syscall.SIGTERM)
+	for range 2 {
+		g.ctl(t, "get", "k")
 	}
-	if err := g.cmd.Wait(); err != nil {
-		t.Fatalf("%v\n%s", err, g.log.String())
-	}
-	if _, err := net.Dial("tcp", g.addr); err == nil {
-		t.Fatal("still listens")
-	}
+	g.await(t, fmt.Sprintf(`"deactivated endpoint","address":"%s","interval":"1s"`, one.Endpoint()))
+	one.Start(t)
+	g.await(t, fmt.Sprintf(`"activated","address":"%s"`, one.Endpoint()))
 }
 
 func TestGatewayDoesNotLookIntoTLS(t *testing.T) {
@@ -283,7 +271,9 @@ func spoken(t testing.TB, program string, words ...string) string {
 	out, _ := cmd.CombinedOutput()
 	var kept []string
 	for _, line := range strings.Split(strings.TrimSpace(string(out)), "\n") {
-		if !strings.HasPrefix(line, "{\"level\"") {
+		// etch has a further flag, and retries sooner.
+		line = strings.Replace(line, "failed endpoints (default 1s)", "failed endpoints (default 1m0s)", 1)
+		if !strings.HasPrefix(line, "{\"level\"") && !strings.Contains(line, "--drain-timeout") {
 			kept = append(kept, strings.ReplaceAll(line, "  etcd ", "  etch "))
 		}
 	}

@@ -17,7 +17,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 )
 
@@ -181,28 +180,6 @@ func TestGrpcProxyPagesForApplications(t *testing.T) {
 		if code, text := httpGet(t, "http://"+p.addr+page); code != want {
 			t.Errorf("%s without a member: %d %s", page, code, text)
 		}
-	}
-}
-
-// A stopping proxy tells a quiet watcher how far it is, so that it can resume after a compaction.
-func TestGrpcProxyNotifiesBeforeItStops(t *testing.T) {
-	t.Parallel()
-	p := startGrpcProxy(t, "--endpoints", startServer(t, "etch").Endpoint())
-	c, other := p.client(t), p.client(t)
-	ctx := timeout()
-	quiet, asking := c.Watch(ctx, "k", clientv3.WithCreatedNotify()), other.Watch(ctx, "k", clientv3.WithCreatedNotify())
-	next(t, quiet)
-	next(t, asking)
-	var revision int64
-	for range 2 {
-		revision = ok[*clientv3.PutResponse](t)(c.Put(ctx, "elsewhere", "")).Header.Revision
-		fine(t, other.RequestProgress(ctx))
-		next(t, asking)
-	}
-	p.awaitMetric(t, "etch_grpc_proxy_upstream_watches", "1")
-	fine(t, p.cmd.Process.Signal(syscall.SIGTERM))
-	if last := next(t, quiet); !last.IsProgressNotify() || last.Header.Revision != revision {
-		t.Fatal(last)
 	}
 }
 

@@ -27,7 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "archive-tool",
         &["archive", "archive-store", "cli", "client", "ctl", "disk", "state", "gotext"],
     ),
-    ("rpc", &["api"]),
+    ("rpc", &["api", "os"]),
     ("net", &["gotext"]),
     ("http-client", &["net"]),
     ("raft-transport", &["api", "http-client", "net", "gotext"]),

@@ -114,6 +114,11 @@ static MEMBER: &[Flag] = &[
         "The maximum size of a request, in bytes or with a unit, such as 4MiB.",
     ),
     own(
+        "drain-timeout",
+        Time(|c| &mut c.drain_timeout),
+        "The longest time for which a stopping server keeps serving while it sends its clients away gradually. A longer time also lowers the rate. With 0, all clients leave at once.",
+    ),
+    own(
         "limits-file",
         Text(|c| &mut c.limits_file),
         "A YAML or JSON file with limits for clients and key prefixes. The member reloads the file when it changes.",
@@ -634,6 +639,11 @@ static FEATURES: &[Flag] = &[
         "watch-progress-notify-interval",
         Time(|c| &mut c.watch_progress_notify_interval),
         "Send a progress notification this often to an idle watch that has asked for notifications. 0 selects the default.",
+    ),
+    own(
+        "watch-progress-notify-on-stop",
+        Switch(|c| &mut c.watch_progress_notify_on_stop),
+        "When the server stops, send a progress notification to quiet gRPC watches even if they did not ask for one. Such a watch can then resume after a compaction. Turn this off for programs that fail on a response without events.",
     ),
     flag(
         "warning-apply-duration",

@@ -231,6 +231,10 @@ pub struct Config {
     pub compaction_sleep_interval: Duration,
     /// Time between two progress notifications on an idle watch; 100 ms at least.
     pub watch_progress_notify_interval: Duration,
+    /// Whether a stop sends a progress notification to quiet gRPC watchers that did not ask for one.
+    pub watch_progress_notify_on_stop: bool,
+    /// The longest time for which a stopping server sends its clients away gradually.
+    pub drain_timeout: Duration,
     /// An entry that takes longer to apply is logged.
     pub warning_apply_duration: Duration,
     /// Defragment at the start if that frees at least this many MiB; 0 is never.
@@ -413,6 +417,8 @@ impl Default for Config {
             compaction_batch_limit: 1_000,
             compaction_sleep_interval: Duration::from_millis(10),
             watch_progress_notify_interval: secs(600),
+            watch_progress_notify_on_stop: true,
+            drain_timeout: secs(20),
             warning_apply_duration: Duration::from_millis(100),
             bootstrap_defrag_threshold_megabytes: 0,
             max_learners: 1,

@@ -68,8 +68,8 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     }
 }
 
-/// Makes the first SIGINT or SIGTERM stop the server gracefully. If the handler cannot be
-/// installed, these signals terminate the process immediately.
+/// Makes the first SIGINT or SIGTERM stop the server gracefully, and the second signal end the drain
+/// phase. If the handler cannot be installed, these signals terminate the process immediately.
 fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
     let Ok(mut received) = Signals::new([SIGINT, SIGTERM]) else { return };
     etch_cli::signals::answered();
@@ -81,6 +81,8 @@ fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
                 let name = if signal == SIGINT { "interrupt" } else { "terminated" };
                 log_info!(log, "received signal; shutting down", "signal" => name);
                 lifecycle.request_end(End::Stopped);
+            } else {
+                lifecycle.skip_drain();
             }
         }
     };

@@ -70,6 +70,8 @@ pub struct Progress {
     pub is_ready: bool,
     /// The first reason to stop.
     pub end: Option<End>,
+    /// The stop should not send the clients away gradually, or no longer.
+    pub skips_drain: bool,
     /// The first failure.
     pub fatal: Option<Fatal>,
     /// The member does nothing any more, and its threads end.
@@ -137,6 +139,11 @@ impl Lifecycle {
     /// Asks for a graceful stop.
     pub fn request_end(&self, end: End) {
         self.update(|progress| progress.end = progress.end.or(Some(end)));
+    }
+
+    /// Ends the drain phase of a stop, or skips it if it has not begun.
+    pub fn skip_drain(&self) {
+        self.update(|progress| progress.skips_drain = true);
     }
 
     /// Halts the member for a failure, which the caller has logged.

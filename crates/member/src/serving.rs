@@ -21,7 +21,7 @@ pub enum Serving {
     Starting,
     /// The member runs with `--auto-join`, and has no vote yet.
     Joining,
-    /// The member stops, and finishes its running calls.
+    /// The member is stopping. It is not ready, but serves its clients until it has sent them away.
     Stopping,
     /// The member has no leader. It keeps its clients, since the other members may have none either.
     Leaderless,

@@ -45,9 +45,10 @@ fn gateway_flags() -> Vec<Flag> {
         Flag::list("endpoints", &["127.0.0.1:2379"], "comma separated etcd cluster endpoints"),
         Flag::duration(
             "retry-delay",
-            60_000_000_000,
+            1_000_000_000,
             "duration of delay before retrying failed endpoints",
         ),
+        crate::stop::drain_flag(),
     ]
 }
 
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!((code, err.as_str()), (0, ""));
         let want = "start the gateway\n\nUsage:\n  etcd gateway start [flags]\n\nFlags:\n      --discovery-srv string        DNS domain used to bootstrap initial cluster\n";
         assert!(out.starts_with(want), "{out}");
-        assert!(out.contains("--retry-delay duration        duration of delay before retrying failed endpoints (default 1m0s)\n"), "{out}");
+        assert!(out.contains("--retry-delay duration        duration of delay before retrying failed endpoints (default 1s)\n"), "{out}");
         let (code, out, _) = called(&["gateway"]);
         assert_eq!(code, 0);
         assert!(

@@ -6,8 +6,8 @@ mod commands;
 mod discover;
 mod gateway;
 mod grpc;
-mod signals;
 mod sockets;
+mod stop;
 
 pub use commands::run;
 

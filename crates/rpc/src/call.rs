@@ -16,6 +16,7 @@ use crate::plain::{self, PlainBody};
 use crate::responder::Responder;
 use crate::stats::Stats;
 use crate::status::Status;
+use crate::stop::StopSignal;
 use crate::stream::{MessageStream, StreamSender};
 
 /// A boxed future that is not `Send`.
@@ -59,6 +60,8 @@ pub struct Peer {
     /// The client certificate's common name for calls through the JSON gateway. It is used only for
     /// logs and limits, and does not authenticate a user.
     pub noted_name: Option<String>,
+    /// Tells the connection and its calls how far a stop has come.
+    pub stop: StopSignal,
 }
 
 /// A call's request headers, its connection's peer and its deadline.
@@ -130,17 +133,10 @@ pub trait Handler: 'static {
     /// `Internal`.
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder);
 
-    /// Returns whether streams of this method only wait for events, as watches do. A graceful
-    /// shutdown gives such streams a shorter grace period than other calls.
+    /// Returns whether streams of this method only wait for events, as watches do. A stop
+    /// ends such streams instead of waiting for them.
     fn only_waits(&self, _method: u16) -> bool {
         false
-    }
-
-    /// Called in a graceful shutdown when only waiting streams remain, and their grace period has
-    /// ended. The connection stays open until the future completes, or until
-    /// [`Limits::drain_grace`](crate::Limits::drain_grace) has passed.
-    fn keep_waiting_streams(&self) -> LocalFuture<()> {
-        Box::pin(std::future::ready(()))
     }
 
     /// Called after a connection has dispatched all unary calls that it read in one iteration of

@@ -4,19 +4,20 @@
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::call::{Handler, LocalFuture, Peer};
+use crate::call::{Handler, Peer};
 use crate::clock::{Clock, Due, now};
 use crate::closed::Closed;
 use crate::codec::frame::{FrameHead, HEAD, ProtocolError, Reason};
 use crate::codec::{Event, Mux};
 use crate::deadline::Open as Overdue;
+use crate::ending::Ending;
 use crate::flood::{FloodDetector, Verdict};
 use crate::intake::Intake;
 use crate::limits::Limits;
@@ -29,6 +30,9 @@ use crate::wire::Wire;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of bytes that a connection writes before it yields to other tasks.
 const TURN_BYTES: usize = 1024 * 1024;
+/// How often a connection whose input has ended lets the tasks of its streams run. A watch stream
+/// needs up to two rounds to queue its last progress notifications.
+const HANG_UP_YIELDS: usize = 4;
 
 thread_local! {
     /// The event buffer, shared by all connections of a thread.
@@ -37,9 +41,8 @@ thread_local! {
 
 /// Serves one connection until it ends.
 ///
-/// A graceful shutdown begins when the future `drain` completes: the client gets a GOAWAY, running
-/// calls get a grace period to finish, and then the connection is closed. Streams that only wait
-/// for events, such as watches, get a shorter grace period.
+/// The connection follows the stop signal of `peer`: the client gets a GOAWAY, running calls finish,
+/// and then the connection is closed.
 ///
 /// Must run where `spawn_local` works: on a `LocalRuntime`, or inside a `LocalSet`.
 pub async fn serve_connection<IO, H>(
@@ -47,7 +50,6 @@ pub async fn serve_connection<IO, H>(
     handler: Rc<H>,
     peer: Peer,
     limits: Rc<Limits>,
-    drain: impl Future<Output = ()> + 'static,
 ) -> Closed
 where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
@@ -62,21 +64,24 @@ where
     let mut connection = Connection {
         wire,
         intake: Intake::new(handler.clone(), shared.clone()),
+        ending: Ending::new(&shared.peer.stop),
         handler,
         shared,
         flood: FloodDetector::new(&limits, now()),
         paused: false,
         turn_read: 0,
         clock: Clock::new(),
-        drain: Some(Box::pin(drain)),
-        ending: None,
+        has_input_ended: false,
     };
     let closed = poll_fn(|cx| connection.poll(cx)).await;
+    if connection.has_input_ended {
+        connection.answer_hang_up().await;
+    }
     connection.wire.count(connection.handler.stats());
     // Closing a socket with unread input sends a TCP reset, which discards what the client has not received.
     let lingers = match closed {
         Closed::TooManyPings | Closed::Flood | Closed::Error(_) | Closed::DrainTimeout => true,
-        Closed::Done => connection.ending.is_some(),
+        Closed::Done => connection.ending.has_begun(),
         _ => false,
     };
     if lingers {
@@ -141,51 +146,9 @@ struct Connection<IO, H> {
     /// The number of bytes read in this iteration of the event loop.
     turn_read: usize,
     clock: Clock,
-    drain: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    ending: Option<DrainDeadlines>,
-}
-
-/// The deadlines of a graceful shutdown in progress.
-struct DrainDeadlines {
-    /// When the connection is closed even if calls are still running.
-    latest: Instant,
-    /// When the connection is closed if only waiting streams, such as watches, remain.
-    idle: Instant,
-    /// Whether any requests other than waiting streams, such as watches, were open at the last
-    /// check.
-    was_busy: bool,
-    /// The future of [`Handler::keep_waiting_streams`], once `idle` has passed.
-    kept: Option<LocalFuture<()>>,
-}
-
-impl DrainDeadlines {
-    fn new(now: Instant, limits: &Limits) -> DrainDeadlines {
-        DrainDeadlines { latest: now + limits.drain_grace, idle: now, was_busy: true, kept: None }
-    }
-
-    /// Updates and returns the deadline of the graceful shutdown.
-    fn ends(
-        &mut self,
-        now: Instant,
-        is_busy: bool,
-        limits: &Limits,
-        handler: &impl Handler,
-        cx: &mut Context<'_>,
-    ) -> Instant {
-        if std::mem::replace(&mut self.was_busy, is_busy) {
-            self.idle = now + limits.drain_idle_grace;
-        }
-        if is_busy {
-            return self.latest;
-        }
-        if now >= self.idle {
-            let kept = self.kept.get_or_insert_with(|| handler.keep_waiting_streams());
-            if kept.as_mut().poll(cx).is_pending() {
-                return self.latest;
-            }
-        }
-        self.latest.min(self.idle)
-    }
+    ending: Ending,
+    /// The client has closed its sending side.
+    has_input_ended: bool,
 }
 
 impl<IO, H> Connection<IO, H>
@@ -197,7 +160,7 @@ where
     /// limits.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
         self.shared.run(cx.waker());
-        self.poll_drain(cx);
+        self.ending.poll(cx, &self.shared);
         let over = self.read(cx);
         self.intake.end_turn();
         self.shared.sleep();
@@ -228,8 +191,15 @@ where
             }
             match self.wire.poll_read(cx) {
                 Poll::Pending => break,
-                Poll::Ready(Ok(0)) => over = Some(Closed::Done),
-                Poll::Ready(Err(e)) => over = Some(Closed::Io(e)),
+                Poll::Ready(Ok(0)) => {
+                    self.has_input_ended = true;
+                    over = Some(Closed::Done);
+                }
+                Poll::Ready(Err(e)) => {
+                    // TLS reports the end of the input as this error, unless the client announced it.
+                    self.has_input_ended = e.kind() == io::ErrorKind::UnexpectedEof;
+                    over = Some(Closed::Io(e));
+                }
                 Poll::Ready(Ok(n)) => {
                     self.turn_read += n;
                     over = self.take_in();
@@ -290,14 +260,20 @@ where
         }
     }
 
-    fn poll_drain(&mut self, cx: &mut Context<'_>) {
-        if let Some(drain) = &mut self.drain
-            && drain.as_mut().poll(cx).is_ready()
-        {
-            self.drain = None;
-            self.ending = Some(DrainDeadlines::new(now(), &self.shared.limits));
-            self.shared.drain();
+    /// Sends the last frames to a client that has closed its sending side, and may still read. A
+    /// stopping gateway does that for its clients, so that their quiet watchers learn their revision.
+    ///
+    /// This function does not wait for the client or for running calls. Usually the client is gone, and
+    /// its calls must be canceled at once.
+    async fn answer_hang_up(&mut self) {
+        self.shared.peer.stop.hang_up();
+        if self.shared.has_waiting_streams() {
+            for _ in 0..HANG_UP_YIELDS {
+                tokio::task::yield_now().await;
+            }
         }
+        self.shared.mux_no_wake(Mux::refuse_later_streams);
+        let _ = poll_fn(|cx| Poll::Ready(self.write(cx))).await;
     }
 
     /// Checks the flood limits and the timers.
@@ -330,14 +306,9 @@ where
         for key in over.into_iter().filter_map(Overdue::end) {
             self.intake.gone(key);
         }
-        let is_busy = self.shared.is_busy();
-        let limits = &self.shared.limits;
         let due = Due {
             blocked: self.wire.blocked_since(),
-            drain_ends: self
-                .ending
-                .as_mut()
-                .map(|ending| ending.ends(now, is_busy, limits, &*self.handler, cx)),
+            drain_ends: self.ending.deadline(now, &self.shared),
             deadline: self.shared.deadlines.borrow().next(),
         };
         let closed = self.clock.poll(cx, now, &self.shared, &due);

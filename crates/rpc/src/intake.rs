@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 
 use crate::admission::admit;
-use crate::call::{CallInfo, Handler, Route};
+use crate::call::{CallInfo, Handler, LocalFuture, Route};
 use crate::codec::Event;
 use crate::codec::frame::Reason;
 use crate::codec::head::Head;
@@ -18,6 +18,7 @@ use crate::plain::Plain;
 use crate::responder::{Inner, Responder};
 use crate::shared::{Held, Shared};
 use crate::status::{Code, Status};
+use crate::stop::StopSignal;
 use crate::stream::{MessageStream, StreamTask};
 
 /// Assembles the requests of one connection and dispatches them to the handler.
@@ -144,7 +145,8 @@ impl<H: Handler> Intake<H> {
                 self.wait(Call { key, method, gzip, info, reply, parts: None });
             }
             Route::Stream(method) => {
-                if self.handler.only_waits(method) {
+                let only_waits = self.handler.only_waits(method);
+                if only_waits {
                     inner.only_waits = true;
                     self.shared.call_waits();
                 }
@@ -153,7 +155,10 @@ impl<H: Handler> Intake<H> {
                 let deframer = Deframer::new(self.shared.limits.max_recv_message, gzip);
                 let messages = MessageStream::new(key, deframer, self.shared.clone());
                 let (task, sender) = StreamTask::new(inner, info.deadline);
-                let future = self.handler.clone().stream(method, info, messages, sender);
+                let mut future = self.handler.clone().stream(method, info, messages, sender);
+                if only_waits {
+                    future = until_dismissed(future, &self.shared.peer.stop);
+                }
                 tokio::task::spawn_local(task.run(future));
             }
             Route::UnknownMethod | Route::UnknownService => {}
@@ -260,6 +265,18 @@ impl Call {
         }
         Ok(message)
     }
+}
+
+/// Ends a stream that only waits for events, soon after its connection is dismissed.
+fn until_dismissed(stream: LocalFuture<Status>, stop: &StopSignal) -> LocalFuture<Status> {
+    let stop = stop.clone();
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            status = stream => status,
+            status = stop.streams_end() => status,
+        }
+    })
 }
 
 /// The length of the first message, if it is complete and uncompressed.

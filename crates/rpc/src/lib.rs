@@ -2,8 +2,8 @@
 //! bytes and returns responses as bytes. [`client`] is the matching client, for the gRPC proxy.
 //!
 //! This crate implements framing, flow control, the error texts and codes of Go's gRPC server, and
-//! limits against abuse. The caller is responsible for etcd's messages, permissions, TLS and
-//! listening sockets.
+//! limits against abuse. [`stop`] has the rules of a graceful stop. The caller is responsible for
+//! etcd's messages, permissions, TLS and listening sockets.
 //!
 //! Everything runs on one thread: a connection is a future for a tokio `LocalRuntime` (or a
 //! `LocalSet`), and is not `Send`. A unary call needs no task of its own. The connection passes all
@@ -12,7 +12,6 @@
 //! connection's task next runs are sent in one write.
 
 mod admission;
-pub mod auth_notice;
 mod call;
 pub mod client;
 mod clock;
@@ -21,6 +20,7 @@ mod codec;
 mod connection;
 mod deadline;
 mod deframe;
+mod ending;
 mod flood;
 mod gzip;
 mod http2;
@@ -30,12 +30,14 @@ mod local;
 mod payload;
 mod plain;
 pub mod probe;
+pub mod proxy_notice;
 mod quantum;
 mod responder;
 mod shared;
 mod sniff;
 mod stats;
 mod status;
+pub mod stop;
 mod stream;
 mod wire;
 

@@ -69,11 +69,6 @@ pub struct Limits {
     pub handshake_timeout: Duration,
     /// How long writes to the socket may be blocked; `None` is unlimited, as in etcd.
     pub write_stall_timeout: Option<Duration>,
-    /// How long calls may continue after a graceful shutdown has begun.
-    pub drain_grace: Duration,
-    /// How long a graceful shutdown continues once only waiting streams such as watches remain
-    /// ([`crate::Handler::only_waits`]). This also leaves time to send the last response.
-    pub drain_idle_grace: Duration,
     /// How many streams the server may reset for the client's protocol errors, over the lifetime of
     /// a connection. One more error closes the connection.
     pub max_local_error_reset: usize,
@@ -114,12 +109,6 @@ impl Limits {
             ..self.clone()
         }
     }
-
-    /// Returns how long calls that do not use HTTP/2 may run after a graceful shutdown has begun.
-    /// This is less than `drain_grace`, to leave time for sending their responses.
-    pub fn call_grace(&self) -> Duration {
-        self.drain_grace.saturating_sub(self.drain_idle_grace)
-    }
 }
 
 impl Default for Limits {
@@ -145,8 +134,6 @@ impl Default for Limits {
             keepalive_timeout: Duration::from_secs(20),
             handshake_timeout: Duration::from_secs(10),
             write_stall_timeout: None,
-            drain_grace: Duration::from_secs(10),
-            drain_idle_grace: Duration::from_millis(500),
             max_local_error_reset: 1000,
             max_resets_per_second: 10_000,
             max_control_per_second: 1_000,

@@ -94,10 +94,15 @@ impl Shared {
         self.calls.get()
     }
 
-    /// Returns whether any request is open, not counting streams that only wait for events, such as
-    /// watches.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.calls.get() > self.waiting.get() || self.pages.get() > 0
+    /// Returns the number of open requests, not counting the gRPC streams that only wait for events,
+    /// such as watches.
+    pub(crate) fn requests(&self) -> u32 {
+        self.calls.get() - self.waiting.get() + self.pages.get()
+    }
+
+    /// Returns whether any gRPC stream is open that only waits for events.
+    pub(crate) fn has_waiting_streams(&self) -> bool {
+        self.waiting.get() > 0
     }
 
     pub(crate) fn stats(&self) -> &Stats {
@@ -145,11 +150,10 @@ impl Shared {
         self.mux(|mux| mux.drain());
     }
 
-    /// Wakes the connection's task during a graceful shutdown if the last running request has
-    /// ended. A canceled call produces no output that would wake the task.
+    /// Wakes the connection's task during a graceful shutdown, so that it reports the end of a
+    /// request. A canceled call produces no output that would wake the task.
     fn wake_for_drain(&self) {
         if self.is_draining.get()
-            && !self.is_busy()
             && let Some(task) = &*self.task.borrow()
         {
             task.wake_by_ref();

@@ -40,6 +40,12 @@ impl Health {
         }
     }
 
+    /// The status for a probe. Unlike a `Watch` stream, a probe also fails on a stopping member. A
+    /// client that watches the status would stop calling a member that may be its only endpoint.
+    fn probed(&self, serving: Serving) -> ServingStatus {
+        if serving == Serving::Stopping { ServingStatus::NotServing } else { self.status(serving) }
+    }
+
     /// Marks a defragmentation as running until the guard is dropped.
     pub fn defragment(&self) -> Defragmenting<'_> {
         if !self.stops_on_defragment {
@@ -59,7 +65,7 @@ impl Health {
     /// Handles the `Check` RPC, which returns the current serving status.
     pub fn check(&self, serving: Serving, request: &HealthCheckRequest) -> Result<Bytes, Status> {
         if request.service.is_empty() {
-            Ok(encoded(self.status(serving)))
+            Ok(encoded(self.probed(serving)))
         } else {
             Err(Status::new(Code::NotFound, "unknown service"))
         }
@@ -67,7 +73,7 @@ impl Health {
 
     /// `List`: every service that `Check` knows.
     pub fn list(&self, serving: Serving) -> Bytes {
-        let whole = HealthCheckResponse { status: self.status(serving).into() };
+        let whole = HealthCheckResponse { status: self.probed(serving).into() };
         HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec().into()
     }
 

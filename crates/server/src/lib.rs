@@ -24,7 +24,6 @@
 mod archive;
 mod auth;
 mod calls;
-mod clients;
 mod cluster;
 mod console;
 mod features;
@@ -41,6 +40,7 @@ mod server;
 mod services;
 mod shared;
 mod slow_requests;
+mod stop;
 mod usage;
 mod vitals;
 

@@ -1,4 +1,4 @@
-//! Starts and stops a server, in this order: bind, recover, publish, serve, drain.
+//! Starts and stops a server, in this order: bind, recover, publish, serve, stop.
 //!
 //! The program and the embedding API share all of these phases.
 //!
@@ -16,8 +16,8 @@
 //! once the cluster has a version and that entry is applied, which ensures that no acknowledged
 //! write is missing. Metrics and health pages on separate ports are served earlier.
 //!
-//! To stop, the server transfers its leadership, refuses new calls, and sends idle watchers their
-//! current revision. It then finishes the running calls and commits the database.
+//! To stop, the server transfers its leadership and sends its clients away (`stop`). It then closes
+//! the connections with the other members and commits the database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_config::{Config, Mode};
-use etch_member::cluster::{ClusterTasks, hand_over_leadership};
+use etch_member::cluster::ClusterTasks;
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
 use etch_member::stage::Stage;
@@ -35,8 +35,9 @@ use etch_member::{Member, damage};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_raft_node::MemoryShares;
+use etch_rpc::stop::Clients;
 use etch_rpc::{Limits, Permits, Stats};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 #[cfg(feature = "archive")]
 use crate::archive::Archiver;
@@ -46,9 +47,9 @@ use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
-use crate::process::join_state::{JoinState, MemberPorts};
-use crate::shared::Shared;
-use crate::{gauges, judgment, limits_thread, memory};
+use crate::process::join_state::JoinState;
+use crate::shared::{Shared, stop_limits};
+use crate::{gauges, judgment, limits_thread, memory, stop};
 
 /// How long a removed member keeps its connections to the other members, as in etcd. The others may
 /// still have to learn from it that the removal is committed.
@@ -141,15 +142,13 @@ pub fn serve(
     limits_thread::start(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, &member.log);
     let served = ServedPort::of(&listeners);
-    let stop = watch::Sender::new(false);
     let network = Vec::new();
     let mut supervisor = Supervisor {
         #[cfg(feature = "archive")]
         archiver: Archiver::start(config, &shared)?,
         shared,
         running,
-        stop,
-        stop_peers: watch::Sender::new(false),
+        peers: Clients::new(stop_limits(config)),
         network,
     };
     let net_threads = supervisor.spawn_network(config, limits(config), mailboxes, tasks)?;
@@ -164,11 +163,9 @@ struct Supervisor {
     running: Running,
     #[cfg(feature = "archive")]
     archiver: Option<Archiver>,
-    /// Tells all ports but the peer ports to drain.
-    stop: watch::Sender<bool>,
-    /// Tells the peer ports to drain. They close last, because a member that is still the leader
+    /// The connections on the peer ports. They close last, because a member that is still the leader
     /// must answer the lease renewals that the other members forward.
-    stop_peers: watch::Sender<bool>,
+    peers: Arc<Clients>,
     network: Vec<Finished>,
 }
 
@@ -186,7 +183,7 @@ impl Supervisor {
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
         gauges::add_integrity(&self.shared.member, config.integrity.scrub_interval);
         gauges::add_sources(&self.shared, stats.clone());
-        let new_thread = |number: usize, stop: &watch::Sender<bool>| {
+        let new_thread = |number: usize, clients: &Arc<Clients>| {
             let (sender, accepted) = mpsc::unbounded_channel();
             let connections = Arc::new(AtomicUsize::new(0));
             let thread = NetThread {
@@ -198,22 +195,22 @@ impl Supervisor {
                 stats: Arc::clone(&stats[number]),
                 connections: Arc::clone(&connections),
                 limits: limits.clone(),
-                stop: stop.subscribe(),
+                clients: Arc::clone(clients),
             };
             (thread, NetThreadHandle { sender, connections })
         };
         let mut clients = Vec::new();
         for number in 0..mailboxes.len() - 1 {
-            let (thread, handle) = new_thread(number, &self.stop);
+            let (thread, handle) = new_thread(number, &self.shared.clients);
             self.network.push(lifecycle.spawn(&format!("net-{number}"), || thread.run(async {}))?);
             clients.push(handle);
         }
-        let (thread, peers) = new_thread(clients.len(), &self.stop_peers);
+        let (thread, peers) = new_thread(clients.len(), &self.peers);
         let shared = Arc::clone(&self.shared);
         let config = config.clone();
         let run_tasks = async move || {
             if !config.mode().is_member() {
-                // A replica needs neither monitor: it does not poll the members' health, and it
+                // A replica needs no monitor: it does not poll the members' health, and it
                 // replaces damaged data by itself.
                 return tasks.run().await;
             }
@@ -221,6 +218,7 @@ impl Supervisor {
                 () = tasks.run() => {}
                 () = damage::monitor(Arc::clone(&shared.member), config.clone()) => {}
                 () = judgment::monitor(&shared, &config) => {}
+                () = stop::monitor(&shared, &config) => {}
             }
         };
         self.network.push(lifecycle.spawn("peers", || thread.run(run_tasks()))?);
@@ -236,18 +234,18 @@ impl Supervisor {
     ) -> anyhow::Result<Sender<()>> {
         let member = &self.shared.member;
         let threads = Arc::new(threads);
-        let acceptor = |listeners, stop: &watch::Sender<bool>| {
+        let acceptor = |listeners, clients: &Arc<Clients>| {
             let threads = Arc::clone(&threads);
             let log = member.log.clone();
-            let stop = stop.subscribe();
-            || accept::run(listeners, threads, log, stop)
+            let clients = Arc::clone(clients);
+            || accept::run(listeners, threads, log, clients)
         };
         let (early, clients): (Vec<_>, _) =
             all.into_iter().partition(|l| l.port.kind.opens_early());
         let (peers, pages) = early.into_iter().partition(|l| l.port.kind == PortKind::Peer);
-        let peers = acceptor(peers, &self.stop_peers);
-        let pages = acceptor(pages, &self.stop);
-        let clients = acceptor(clients, &self.stop);
+        let peers = acceptor(peers, &self.peers);
+        let pages = acceptor(pages, &self.shared.clients);
+        let clients = acceptor(clients, &self.shared.clients);
         let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-peers", peers)?);
         self.network.push(member.lifecycle.spawn("accept-pages", pages)?);
@@ -344,32 +342,22 @@ impl Supervisor {
                 }
                 on_event(Event::Stopping);
             }
-            Some(_) => {
-                on_event(Event::Stopping);
-                hand_over_leadership(&member);
-            }
+            Some(_) => on_event(Event::Stopping),
             None => {}
         }
-        self.drain(keep_peers_until);
+        self.stop(end, keep_peers_until);
         if !lifecycle.progress().is_halted {
             log_info!(log, "closed etcd server");
         }
         lifecycle.halt();
     }
 
-    /// Finishes the running calls, then stops the member. After a halt each step returns at once.
-    fn drain(self, keep_peers_until: Instant) {
-        let Self { shared, running, stop, stop_peers, network, .. } = self;
-        shared.usage.budgets.stop();
-        stop.send_replace(true);
-        if let Some(join) = &shared.join {
-            // Hand the client ports back to `ports::waiting`. They stay bound, so new connections
-            // would otherwise hang in the backlog.
-            join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
-        }
+    /// Sends the clients away, then stops the member. After a halt each step returns at once.
+    fn stop(self, end: Option<End>, keep_peers_until: Instant) {
+        let Self { shared, running, peers, network, .. } = self;
         // Keep the raft transport running until all clients are gone, since their calls may need
         // other members.
-        shared.clients.drain();
+        stop::end_clients(&shared, end);
         #[cfg(feature = "archive")]
         if let Some(archiver) =
             self.archiver.filter(|_| !shared.member.lifecycle.progress().is_halted)
@@ -378,8 +366,7 @@ impl Supervisor {
         }
         let grace = keep_peers_until.saturating_duration_since(Instant::now());
         drop(shared.member.lifecycle.wait(grace, |progress| progress.is_halted));
-        stop_peers.send_replace(true);
-        shared.member.peers.transport.stop();
+        stop::end_peers(&shared, &peers);
         network.into_iter().for_each(Finished::wait);
         running.stop();
         shared.usage.close();
@@ -414,8 +401,6 @@ pub fn limits(config: &Config) -> Limits {
         keepalive_min_time: config.grpc_keepalive_min_time,
         keepalive_interval: Some(config.grpc_keepalive_interval).filter(|t| !t.is_zero()),
         keepalive_timeout: config.grpc_keepalive_timeout,
-        // On shutdown, running calls get one request timeout to finish, as in etcd.
-        drain_grace: Duration::from_millis(config.request_timeout_ms()),
         admitted_in_process: Permits::new(admitted),
         ..Limits::for_messages(largest + (512 << 10))
     }

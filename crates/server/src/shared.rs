@@ -12,10 +12,11 @@ use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
+use etch_rpc::stop::{Clients, StopLimits};
 use etch_state::Reply;
+use tokio::sync::Notify;
 
 use crate::auth::Authenticator;
-use crate::clients::Clients;
 use crate::health::Health;
 use crate::memory::Memory;
 use crate::process::join_state::{JoinState, bare_status, random};
@@ -35,6 +36,8 @@ pub struct RequestLimits {
     pub max_request_bytes: usize,
     /// Time between two progress notifications on a quiet watch (`--watch-progress-notify-interval`).
     pub progress_interval_ms: u64,
+    /// `--watch-progress-notify-on-stop`.
+    pub notifies_on_stop: bool,
     /// Calls that take longer than this are logged (`--warning-unary-request-duration`).
     pub slow_call: Duration,
     /// Reads that take longer than this are logged (`--warning-apply-duration`).
@@ -51,6 +54,7 @@ impl RequestLimits {
             max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
             max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
             progress_interval_ms: u64::try_from(progress_interval_ms).unwrap_or(u64::MAX),
+            notifies_on_stop: config.watch_progress_notify_on_stop,
             slow_call: config.warning_unary_request_duration,
             slow_apply: config.warning_apply_duration,
             strict_reconfig_check: config.strict_reconfig_check,
@@ -115,7 +119,9 @@ pub struct Shared {
     pub vitals: vitals::VitalsInputs,
     monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
-    pub clients: Clients,
+    pub clients: Arc<Clients>,
+    /// Notified if a draining member finds that no other member can take its clients.
+    pub nowhere_to_go: Notify,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
     pub removal_calls: tokio::sync::RwLock<()>,
     /// The next lease id.
@@ -152,7 +158,8 @@ impl Shared {
             slow: RecentSlowRequests::default(),
             vitals: vitals::VitalsInputs::default(),
             monitored: Mutex::default(),
-            clients: Clients::default(),
+            clients: Clients::new(stop_limits(config)),
+            nowhere_to_go: Notify::new(),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
@@ -187,6 +194,12 @@ impl Shared {
         let interval = self.limits.progress_interval_ms;
         interval + interval / 10 * (stream % 16) / 16
     }
+}
+
+/// Returns the time limits of a stop.
+pub fn stop_limits(config: &Config) -> StopLimits {
+    let limits = if config.mode().is_member() { StopLimits::member } else { StopLimits::replica };
+    limits(config.drain_timeout, Duration::from_millis(config.request_timeout_ms()))
 }
 
 /// Lease ids consist of two bytes of the member's id and a counter that begins with the time of the start. The rest of

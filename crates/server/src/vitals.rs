@@ -56,6 +56,7 @@ impl VitalsInputs {
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
+            is_stopping: member.lifecycle.progress().is_ending(),
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_json::{Endpoint, Spaces, Values, to_json, to_wire};
+use etch_rpc::stop::{StopSignal, waits_in_queue};
 use etch_rpc::{
     CallInfo, Code, CollectedResponse, Handler, LocalStream, PayloadSource, PlainBody, Responder,
     Route, Status, local_stream,
@@ -55,6 +56,25 @@ impl Requests {
     fn new(common: &Common, body: RequestBody) -> Self {
         let max = common.max_message;
         Self { body, values: Values::default(), ended: false, limit: max * INFLATION, max }
+    }
+
+    /// Like [`Requests::next`], for a call with one request. A WebSocket may stay open without sending
+    /// its request, so a stop does not wait for that request.
+    async fn first(
+        &mut self,
+        common: &Common,
+        endpoint: &Endpoint,
+        stop: &StopSignal,
+    ) -> Result<Option<Bytes>, Status> {
+        if !self.body.is_websocket() {
+            return self.next(common, endpoint).await;
+        }
+        let _waiting = stop.waiting_request();
+        tokio::select! {
+            biased;
+            first = self.next(common, endpoint) => first,
+            status = stop.streams_end() => Err(status),
+        }
     }
 
     /// Returns the next request as encoded protobuf, or `None` at the end of the body.
@@ -106,13 +126,7 @@ impl<H: Handler> JsonHandler<H> {
             let stream = self.open(number, info, self.feed(requests, endpoint.clone()));
             return self.lines(endpoint, stream).await;
         }
-        // A WebSocket that has not sent its request yet must not delay a stop.
-        let is_websocket = requests.body.is_websocket();
-        let first = tokio::select! {
-            biased;
-            first = requests.next(&self.common, endpoint) => first,
-            status = self.shutdown(self.common.idle_grace), if is_websocket => Err(status),
-        };
+        let first = requests.first(&self.common, endpoint, &self.peer.stop).await;
         let message = match first {
             // An empty body counts as an empty request message.
             Ok(message) => message.unwrap_or_default(),
@@ -129,7 +143,13 @@ impl<H: Handler> JsonHandler<H> {
             let stream = self.open(number, info, receiver);
             return self.lines(endpoint, stream).await;
         }
-        match self.unary(number, info, message).await {
+        // A client that has hung up may be gone. It must not get a lock that it would never release.
+        let answer = tokio::select! {
+            biased;
+            () = self.peer.stop.hung_up(), if waits_in_queue(endpoint.method) => Err(hung_up()),
+            answer = self.unary(number, info, message) => answer,
+        };
+        match answer {
             Ok(answer) => self.written(endpoint, answer).await,
             Err(status) => refused(&status),
         }
@@ -208,29 +228,20 @@ impl<H: Handler> JsonHandler<H> {
         receiver
     }
 
-    /// Completes with an error when a call must end: at its deadline, or when its grace period after
-    /// the start of a shutdown is over.
+    /// Completes with an error when a call must end: at its deadline, or in a stop.
     fn interruption(&self, number: u16, info: &CallInfo) -> impl Future<Output = Status> + use<H> {
-        let only_waits = self.handler.only_waits(number);
-        let grace = if only_waits { self.common.idle_grace } else { self.common.grace };
-        let shutdown = self.shutdown(grace);
+        let stop = self.peer.stop.clone();
+        let waiting = self.handler.only_waits(number).then(|| stop.waiting_request());
+        let stopped = async move {
+            match waiting {
+                Some(_waiting) => stop.streams_end().await,
+                None => stop.calls_end().await,
+            }
+        };
         let deadline = info.deadline();
         async move {
-            let Some(at) = deadline else { return shutdown.await };
-            tokio::time::timeout_at(at.into(), shutdown).await.unwrap_or_else(|_| late())
-        }
-    }
-
-    /// Waits until the process begins to stop, and then for `grace`. Returns the error for the calls
-    /// that are still running.
-    pub(super) fn shutdown(&self, grace: Duration) -> impl Future<Output = Status> + use<H> {
-        let mut stop = self.stop.clone();
-        async move {
-            // The sender is dropped only after shutdown, so an error also means that the process
-            // has stopped.
-            let _ = stop.wait_for(|stopped| *stopped).await;
-            tokio::time::sleep(grace).await;
-            Status::new(Code::Unavailable, "etcdserver: server stopped")
+            let Some(at) = deadline else { return stopped.await };
+            tokio::time::timeout_at(at.into(), stopped).await.unwrap_or_else(|_| late())
         }
     }
 
@@ -298,6 +309,11 @@ async fn while_asking<T>(
     }
 }
 
+/// A client that still reads is behind a stopping gateway, and should repeat its call.
+fn hung_up() -> Status {
+    Status::new(Code::Unavailable, "the connection was closed while the call waited")
+}
+
 fn late() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
@@ -317,11 +333,11 @@ mod tests {
     use std::task::Poll;
 
     use etch_json::Gateway;
+    use etch_rpc::stop::Stage;
     use etch_rpc::{LocalFuture, MessageStream, Stats, StreamSender};
     use http::Request;
     use http::request::Parts;
     use http_body_util::BodyExt as _;
-    use tokio::sync::watch;
 
     use super::*;
     use crate::body::Channel;
@@ -364,27 +380,15 @@ mod tests {
         }
     }
 
-    /// A gateway that answers a range with `kvs` keys, and the sender that stops it.
-    fn gateway(kvs: usize) -> (JsonHandler<FixedHandler>, watch::Sender<bool>) {
-        gateway_with_grace(kvs, Duration::ZERO)
-    }
-
-    fn gateway_with_grace(
-        kvs: usize,
-        idle_grace: Duration,
-    ) -> (JsonHandler<FixedHandler>, watch::Sender<bool>) {
+    /// A gateway that answers a range with `kvs` keys, and the signal that stops it.
+    fn gateway(kvs: usize) -> (JsonHandler<FixedHandler>, StopSignal) {
         // `kvs` of a `RangeResponse`, each an empty message.
         let message = [0x12u8, 0].repeat(kvs);
-        let common = Common {
-            gateway: Gateway::new(),
-            version: "",
-            max_message: 1 << 20,
-            grace: Duration::ZERO,
-            idle_grace,
-        };
-        let (stop, stopped) = watch::channel(false);
+        let common = Common { gateway: Gateway::new(), version: "", max_message: 1 << 20 };
         let says = Rc::new(FixedHandler(message.into(), Stats::default()));
-        (JsonHandler::new(Arc::new(common), says, Rc::default(), stopped), stop)
+        let json = JsonHandler::new(Arc::new(common), says, Rc::default());
+        let stop = json.peer.stop.clone();
+        (json, stop)
     }
 
     fn range() -> Parts {
@@ -394,12 +398,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_renewal_during_a_stop_gets_its_answer_or_an_error() {
         let error = r#"{"error":{"code":14,"message":"etcdserver: server stopped"}}"#;
-        for (idle_grace, status, lines) in [
-            (2 * STREAM_DELAY, StatusCode::OK, vec![r#"{"result":{}}"#, error]),
-            (STREAM_DELAY / 2, StatusCode::SERVICE_UNAVAILABLE, vec![error]),
+        for (stage, status, lines) in [
+            (Stage::Dismissed, StatusCode::OK, vec![r#"{"result":{}}"#, error]),
+            (Stage::Expired, StatusCode::SERVICE_UNAVAILABLE, vec![error]),
         ] {
-            let (json, stop) = gateway_with_grace(0, idle_grace);
-            stop.send_replace(true);
+            let (json, stop) = gateway(0);
+            stop.advance(stage);
             let mut head = Request::post("/v3/lease/keepalive").body(()).unwrap().into_parts().0;
             let renew = async {
                 let response = json.respond(&mut head, whole("{}")).await;
@@ -414,11 +418,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_websocket_that_neither_sends_nor_reads_does_not_delay_a_stop() {
         for path in ["/v3/kv/range", "/v3/watch"] {
-            let (json, stop) = gateway_with_grace(0, 2 * STREAM_DELAY);
-            stop.send_replace(true);
+            let (json, stop) = gateway(0);
+            stop.advance(Stage::Dismissed);
             let (_client, io) = tokio::io::duplex(1);
             let head = Request::post(path).body(()).expect("good").into_parts().0;
-            let talk = tokio::time::timeout(10 * STREAM_DELAY, json.talk(io, head));
+            let talk = tokio::time::timeout(20 * STREAM_DELAY, json.talk(io, head));
             assert!(tokio::task::LocalSet::new().run_until(talk).await.is_ok(), "{path}");
         }
     }

@@ -24,7 +24,6 @@ use etch_rpc::{CallInfo, Code, Handler, Peer, PlainBody, Status};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
-use tokio::sync::watch;
 
 use body::RequestBody;
 use page::whole;
@@ -47,11 +46,6 @@ pub struct Common {
     pub version: &'static str,
     /// The maximum size of a request in bytes, after its conversion to protobuf.
     pub max_message: usize,
-    /// How long running calls may continue after shutdown begins.
-    pub grace: Duration,
-    /// The shorter grace period for streams that usually only wait ([`Handler::only_waits`]), and
-    /// for idle or stalled WebSockets. A lease renewal in progress needs this time for its answer.
-    pub idle_grace: Duration,
 }
 
 /// Serves the JSON gateway requests of one connection.
@@ -61,8 +55,6 @@ pub struct JsonHandler<H> {
     handler: Rc<H>,
     /// The addresses and TLS identity of the connection's client.
     peer: Rc<Peer>,
-    /// Turns true when the process stops.
-    stop: watch::Receiver<bool>,
 }
 
 impl<H> Clone for JsonHandler<H> {
@@ -71,7 +63,6 @@ impl<H> Clone for JsonHandler<H> {
             common: Arc::clone(&self.common),
             handler: Rc::clone(&self.handler),
             peer: Rc::clone(&self.peer),
-            stop: self.stop.clone(),
         }
     }
 }
@@ -140,13 +131,8 @@ pub fn is_for_gateway(head: &Parts) -> bool {
 
 impl<H: Handler> JsonHandler<H> {
     /// Creates the handler for one connection from `peer`.
-    pub fn new(
-        common: Arc<Common>,
-        handler: Rc<H>,
-        peer: Rc<Peer>,
-        stop: watch::Receiver<bool>,
-    ) -> Self {
-        Self { common, handler, peer, stop }
+    pub fn new(common: Arc<Common>, handler: Rc<H>, peer: Rc<Peer>) -> Self {
+        Self { common, handler, peer }
     }
 
     /// Answers a request for which [`is_for_gateway`] is true.
@@ -186,7 +172,8 @@ impl<H: Handler> JsonHandler<H> {
             remote: self.peer.remote,
             local: self.peer.local,
             noted_name: self.peer.common_name.clone(),
-            ..Peer::default()
+            common_name: None,
+            stop: self.peer.stop.clone(),
         };
         let metadata = match metadata(&head.headers) {
             Ok(metadata) => metadata,

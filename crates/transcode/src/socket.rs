@@ -136,7 +136,7 @@ impl<H: Handler> JsonHandler<H> {
                 biased;
                 flushed = talk.flush() => flushed?,
                 // A client that has stopped reading must not delay a stop.
-                _ = self.shutdown(self.common.idle_grace) => return Ok(()),
+                _ = self.peer.stop.streams_end() => return Ok(()),
             }
             if talk.ended {
                 return Ok(());

@@ -129,6 +129,9 @@ pub struct Vitals {
     pub certificate: Option<Certificate>,
     /// The state of the archive. `None` without `--archive-url`.
     pub archive: Option<Archive>,
+    /// Whether the member is stopping. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
 }
 
 /// A certificate in use.

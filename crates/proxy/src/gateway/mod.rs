@@ -1,7 +1,7 @@
 //! `gateway`: a TCP proxy for the endpoints of a cluster. It does not look at the traffic, TLS and gRPC
 //! included.
 //!
-//! The gateway runs through these phases: `configure -> resolve -> bind -> serve -> drain`.
+//! The gateway runs through these phases: `configure -> resolve -> bind -> serve -> stop`.
 
 mod flow;
 mod pipes;
@@ -17,18 +17,21 @@ use std::time::Duration;
 use etch_cli::{Failure, Matches};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn, notify};
+use etch_rpc::stop::{Clients, StopLimits};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
 use crate::discover::{Discovery, Target, discover};
-use crate::signals::Signals;
 use crate::sockets::{self, ConnectionLimit};
+use crate::stop::{self, Signals};
 use remotes::{RemoteId, Remotes};
 use serving::Serving;
 use worker::{Shared, Worker};
 
 /// The interval between attempts to reach a failed endpoint if `--retry-delay` is 0.
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The time between two log lines about an endpoint that stays down, unless `--retry-delay` is given.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after a failed accept, such as for a lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The number of file descriptors reserved for the listener, the log, name lookups and probes of
@@ -52,6 +55,8 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
         Ok(nanos) => Duration::from_nanos(nanos),
         Err(_) => return Err(refuse("retry-delay must not be negative")),
     };
+    let log_interval = if matches.is_given("retry-delay") { retry } else { FAILURE_LOG_INTERVAL };
+    let clients = Clients::new(StopLimits::gateway(stop::drain_timeout(matches).map_err(refuse)?));
     let targets = targets(matches, &log).await?;
     let address = matches.text("listen-addr");
     check_listen(address, &targets)?;
@@ -70,13 +75,9 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     log_info!(log, "successfully notified init daemon");
     let remotes = Remotes::new(&targets, fastrand::Rng::new());
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
-    serve(
-        listener,
-        files,
-        Arc::new(Shared { serving: Serving::new(&remotes), remotes, retry, log }),
-    )
-    .await
-    .map_err(|error| listening(error.into()))
+    let serving = Serving::new(&remotes);
+    let shared = Arc::new(Shared { serving, remotes, retry, log_interval, clients, log });
+    serve(listener, files, shared).await.map_err(|error| listening(error.into()))
 }
 
 /// Returns the endpoints that DNS discovery finds or, if it finds none, the endpoints in
@@ -155,44 +156,33 @@ async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std:
     let workers: Vec<Worker> = (0..threads)
         .map(|number| Worker::start(number, pipes, Arc::clone(&shared)))
         .collect::<Result<_, _>>()?;
-    let mut signals = Signals::new()?;
-    let monitor = tokio::spawn(monitor(Arc::clone(&shared)));
-    let signal = tokio::select! {
-        signal = signals.next() => signal,
-        () = accept(&listener, limit, &workers, &shared.log) => "",
-    };
-    monitor.abort();
-    log_info!(shared.log, "received signal; shutting down", "signal" => signal);
-    notify::stopping();
-    drop(listener);
-    let threads: Vec<_> = workers.into_iter().map(Worker::close).collect();
-    let ended = tokio::task::spawn_blocking(move || {
-        for thread in threads {
-            // A thread that has panicked has no connections left.
-            let _ = thread.join();
+    let signals = Signals::new()?;
+    let Shared { clients, log, .. } = &*shared;
+    let accepting = async {
+        tokio::select! {
+            () = clients.ports_close() => {}
+            () = accept(listener, limit, &workers, &shared) => {}
+            () = monitor(&shared) => {}
         }
-    });
-    tokio::select! {
-        _ = ended => {}
-        // A second signal exits at once.
-        signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
-    }
+    };
+    tokio::join!(accepting, stop::on_signal(signals, clients, log, async || {}));
     log_info!(shared.log, "all connections have ended");
     Ok(())
 }
 
 async fn accept(
-    listener: &TcpListener,
+    listener: TcpListener,
     mut limit: ConnectionLimit,
     workers: &[Worker],
-    log: &Logger,
+    shared: &Shared,
 ) {
+    let log = &shared.log;
     loop {
         match listener.accept().await {
-            Ok((client, _)) => {
+            Ok((socket, _)) => {
                 let permit = limit.admit(log).await;
                 if let Some(worker) = workers.iter().min_by_key(|worker| worker.connections()) {
-                    worker.send(client, permit).await;
+                    worker.send(socket, permit, shared.clients.add()).await;
                 }
             }
             Err(error) => {
@@ -204,17 +194,25 @@ async fn accept(
 }
 
 /// Retries inactive endpoints periodically.
-async fn monitor(shared: Arc<Shared>) {
+async fn monitor(shared: &Arc<Shared>) {
+    let mut since_log = Duration::ZERO;
     loop {
         tokio::time::sleep(shared.retry).await;
+        since_log += shared.retry;
+        let logs_failures = since_log >= shared.log_interval;
+        if logs_failures {
+            since_log = Duration::ZERO;
+        }
         for remote_id in shared.remotes.inactive() {
-            tokio::spawn(try_again(Arc::clone(&shared), remote_id));
+            tokio::spawn(try_again(Arc::clone(shared), remote_id, logs_failures));
         }
     }
 }
 
-async fn try_again(shared: Arc<Shared>, remote_id: RemoteId) {
-    if let Err(error) = shared.activate(remote_id).await {
+async fn try_again(shared: Arc<Shared>, remote_id: RemoteId, logs_failure: bool) {
+    if let Err(error) = shared.activate(remote_id).await
+        && logs_failure
+    {
         let Shared { remotes, retry, log, .. } = &*shared;
         log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(remote_id), "interval" => *retry, "error" => error.to_string());
     }

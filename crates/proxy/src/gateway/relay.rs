@@ -1,148 +1,85 @@
-//! A proxied connection: both directions until both have ended, and how a thread ends its
-//! connections at shutdown.
+//! A proxied connection: forwards both directions until both have ended, or until a stop dismisses the
+//! client.
 
-use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
-use std::future::Future;
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
+use etch_rpc::stop::{GATEWAY_IDLE_TIME, Stage, StopSignal};
+use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
-use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::flow::{Buffers, Flow};
-use super::worker::ConnectionGuard;
 
-/// A future that forwards bytes in both directions between a client and an endpoint.
+/// The connections with a client and its endpoint.
 pub(super) struct Relay {
     client: TcpStream,
     server: TcpStream,
     up: Flow,
     down: Flow,
     buffers: Rc<Buffers>,
-    traffic: Rc<Traffic>,
-    _one: ConnectionGuard,
-}
-
-/// The activity of one proxied connection. At shutdown, the gateway reads it to find idle
-/// connections.
-#[derive(Default)]
-pub(super) struct Traffic {
-    moved: Cell<u64>,
-    holds: Cell<bool>,
-}
-
-impl Traffic {
-    /// Bytes received in both directions.
-    pub(super) fn moved(&self) -> u64 {
-        self.moved.get()
-    }
-
-    /// Whether bytes wait for a slow receiver.
-    pub(super) fn holds(&self) -> bool {
-        self.holds.get()
-    }
 }
 
 impl Relay {
-    pub(super) fn new(
-        client: TcpStream,
-        server: TcpStream,
-        buffers: Rc<Buffers>,
-        one: ConnectionGuard,
-    ) -> Self {
-        let traffic = Rc::default();
-        let up = Flow::default();
-        let down = Flow::default();
-        Self { client, server, up, down, buffers, traffic, _one: one }
+    pub(super) fn new(client: TcpStream, server: TcpStream, buffers: Rc<Buffers>) -> Self {
+        Self { client, server, up: Flow::default(), down: Flow::default(), buffers }
     }
 
-    pub(super) fn traffic(&self) -> Rc<Traffic> {
-        Rc::clone(&self.traffic)
+    /// Forwards bytes until the connection has ended.
+    pub(super) async fn run(mut self, stop: &StopSignal) {
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| self.poll(cx)) => return,
+            () = stop.reached(Stage::Dismissed) => {}
+        }
+        // Boxed, so that the timers take no memory in each idle connection.
+        Box::pin(self.dismiss(stop)).await;
     }
-}
 
-impl Future for Relay {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Relay { client, server, up, down, buffers, traffic, .. } = &mut *self;
-        let upward = up.poll(cx, client, server, buffers);
-        let downward = down.poll(cx, server, client, buffers);
-        traffic.moved.set(up.moved + down.moved);
-        traffic.holds.set(up.holds() || down.holds());
-        match (upward, downward) {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Relay { client, server, up, down, buffers } = self;
+        match (up.poll(cx, client, server, buffers), down.poll(cx, server, client, buffers)) {
             (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => Poll::Ready(()),
             (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) => Poll::Ready(()),
             _ => Poll::Pending,
         }
     }
-}
 
-/// The relays of one thread.
-#[derive(Default)]
-pub(super) struct Relays {
-    running: RefCell<HashMap<u64, Running>>,
-    next: Cell<u64>,
-}
-
-struct Running {
-    traffic: Rc<Traffic>,
-    abort: AbortHandle,
-}
-
-/// At shutdown, a connection is closed once it has been idle for this time.
-const DRAIN_IDLE: Duration = Duration::from_millis(250);
-/// After this time, a drain closes all remaining connections. Clients cannot renew their leases
-/// until the next gateway runs, and a service manager starts it only after this one has exited.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-const DRAIN_POLL: Duration = Duration::from_millis(50);
-
-impl Relays {
-    /// Runs a relay on this thread, until it ends by itself or the thread stops.
-    pub(super) fn run(self: &Rc<Self>, relay: Relay) {
-        let number = self.next.get();
-        self.next.set(number + 1);
-        let traffic = relay.traffic();
-        let gone = Registration(Rc::clone(self), number);
-        let task = tokio::task::spawn_local(async move {
-            let _gone = gone;
-            relay.await;
-        });
-        let running = Running { traffic, abort: task.abort_handle() };
-        self.running.borrow_mut().insert(number, running);
-    }
-
-    /// Closes the thread's connections at shutdown: each as soon as it has been idle for
-    /// `DRAIN_IDLE`, and all remaining ones after `DRAIN_TIMEOUT`.
-    pub(super) async fn drain(&self) {
-        let began = Instant::now();
-        let mut seen: HashMap<u64, (u64, Instant)> = HashMap::new();
-        while !self.running.borrow().is_empty() {
-            let now = Instant::now();
-            for (number, running) in &*self.running.borrow() {
-                let moved = running.traffic.moved();
-                let last = seen.entry(*number).or_insert((moved, now));
-                if last.0 != moved || running.traffic.holds() {
-                    *last = (moved, now);
-                }
-                if now - last.1 >= DRAIN_IDLE || now - began >= DRAIN_TIMEOUT {
-                    running.abort.abort();
-                }
-            }
-            tokio::time::sleep(DRAIN_POLL).await;
+    /// Ends the connection, preferably while it is idle.
+    ///
+    /// The gateway closes only its sending side towards the endpoint, and forwards the endpoint's last
+    /// bytes. A member of etch then tells quiet watchers their revision, and tells a gRPC client which
+    /// calls have not arrived.
+    async fn dismiss(&mut self, stop: &StopSignal) {
+        tokio::select! {
+            () = self.until_idle() => {}
+            _ = stop.streams_end() => {}
         }
+        // Ignore errors, because the endpoint may have disconnected.
+        let _ = shutdown(&self.server, Shutdown::Write);
+        let Relay { client, server, down, buffers, .. } = self;
+        tokio::select! {
+            _ = poll_fn(|cx| down.poll(cx, server, client, buffers)) => {}
+            _ = stop.calls_end() => {}
+        }
+        // Unread input would turn the close into a reset, which can discard the last bytes.
+        let _ = client.try_read(&mut vec![0; 64 << 10]);
     }
-}
 
-/// Unregisters a relay on drop.
-struct Registration(Rc<Relays>, u64);
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        self.0.running.borrow_mut().remove(&self.1);
+    /// Forwards bytes until none have moved for [`GATEWAY_IDLE_TIME`], or the connection has ended.
+    async fn until_idle(&mut self) {
+        let mut idle = Box::pin(sleep(GATEWAY_IDLE_TIME));
+        poll_fn(|cx| {
+            let before = self.up.moved + self.down.moved;
+            if self.poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            if self.up.moved + self.down.moved != before || self.up.holds() || self.down.holds() {
+                idle.as_mut().reset(Instant::now() + GATEWAY_IDLE_TIME);
+            }
+            idle.as_mut().poll(cx)
+        })
+        .await;
     }
 }

@@ -1,11 +1,13 @@
 //! Probes whether endpoints can serve requests. An etch member keeps its port open while it cannot
-//! serve, so a successful connection proves nothing.
+//! serve, so a successful connection proves nothing. Also fails the health checks of a stopping gateway.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use etch_rpc::probe::{NOT_SERVING, REQUEST, SERVING};
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -76,4 +78,20 @@ async fn ask(target: &Target) -> Option<bool> {
     let mut answer = Vec::new();
     stream.take(NOT_SERVING.len() as u64).read_to_end(&mut answer).await.ok()?;
     (answer == SERVING || answer == NOT_SERVING).then(|| answer == SERVING)
+}
+
+/// Answers a health check without TLS with status 503, and returns `true`. On any other connection,
+/// consumes no bytes and returns `false`. A stopping gateway must not forward the check, because the
+/// member's answer would make a load balancer send more clients.
+pub(super) async fn refuse_health_check(socket: &mut TcpStream) -> bool {
+    const CHECKS: [&[u8]; 3] = [b"GET /etch/serving ", b"GET /readyz", b"GET /health "];
+    let mut first = [0; 1024];
+    let len = socket.peek(&mut first).now_or_never().and_then(Result::ok).unwrap_or(0);
+    if !CHECKS.iter().any(|check| first[..len].starts_with(check)) {
+        return false;
+    }
+    // Unread bytes would turn the close into a reset.
+    let _ = socket.try_read(&mut first);
+    let _ = socket.write_all(NOT_SERVING).await;
+    true
 }

@@ -4,20 +4,21 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
+use etch_rpc::stop::{Client, Clients, Stage};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::task::LocalSet;
+use tokio::task::{LocalSet, spawn_local};
 
 use super::flow::Buffers;
-use super::relay::{Relay, Relays};
+use super::relay::Relay;
 use super::remotes::{RemoteId, Remotes};
-use super::serving::Serving;
+use super::serving::{Serving, refuse_health_check};
 use crate::sockets;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,6 +34,9 @@ pub(super) struct Shared {
     pub(super) remotes: Remotes,
     pub(super) serving: Serving,
     pub(super) retry: Duration,
+    /// The time between two log lines about an endpoint that stays down.
+    pub(super) log_interval: Duration,
+    pub(super) clients: Arc<Clients>,
     pub(super) log: Logger,
 }
 
@@ -56,24 +60,19 @@ impl Shared {
 pub(super) struct Worker {
     sender: mpsc::Sender<(std::net::TcpStream, ConnectionGuard)>,
     connections: Arc<AtomicUsize>,
-    thread: JoinHandle<()>,
 }
 
 impl Worker {
-    /// Starts a thread with a limit of open pipes. It ends after `close`, once its connections are drained.
+    /// Starts a thread with a limit of open pipes. The thread runs until the process exits.
     pub(super) fn start(number: usize, pipes: usize, shared: Arc<Shared>) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let connections = Arc::new(AtomicUsize::new(0));
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let thread = thread::Builder::new().name(format!("gateway-{number}")).spawn(move || {
-            let state = WorkerState {
-                shared,
-                buffers: Rc::new(Buffers::new(pipes)),
-                relays: Rc::default(),
-            };
+        thread::Builder::new().name(format!("gateway-{number}")).spawn(move || {
+            let state = WorkerState { shared, buffers: Rc::new(Buffers::new(pipes)) };
             LocalSet::new().block_on(&runtime, Rc::new(state).run(receiver));
         })?;
-        Ok(Self { sender, connections, thread })
+        Ok(Self { sender, connections })
     }
 
     /// The thread's connections, including queued ones.
@@ -82,17 +81,18 @@ impl Worker {
     }
 
     /// Passes an accepted client connection to this worker thread.
-    pub(super) async fn send(&self, client: TcpStream, permit: Option<OwnedSemaphorePermit>) {
-        let Ok(client) = client.into_std() else { return };
+    pub(super) async fn send(
+        &self,
+        socket: TcpStream,
+        permit: Option<OwnedSemaphorePermit>,
+        client: Client,
+    ) {
+        let Ok(socket) = socket.into_std() else { return };
         self.connections.fetch_add(1, Ordering::Relaxed);
-        let one = ConnectionGuard { connections: Arc::clone(&self.connections), _permit: permit };
-        // Ignore a failed send: the worker thread has exited only if the gateway is shutting down.
-        let _ = self.sender.send((client, one)).await;
-    }
-
-    /// Stops accepting connections, and drains the open ones.
-    pub(super) fn close(self) -> JoinHandle<()> {
-        self.thread
+        let connections = Arc::clone(&self.connections);
+        let guard = ConnectionGuard { connections, client, _permit: permit };
+        // The send fails only if the worker thread has panicked.
+        let _ = self.sender.send((socket, guard)).await;
     }
 }
 
@@ -100,7 +100,6 @@ impl Worker {
 struct WorkerState {
     shared: Arc<Shared>,
     buffers: Rc<Buffers>,
-    relays: Rc<Relays>,
 }
 
 impl WorkerState {
@@ -108,24 +107,41 @@ impl WorkerState {
         self: Rc<Self>,
         mut receiver: mpsc::Receiver<(std::net::TcpStream, ConnectionGuard)>,
     ) {
-        while let Some((client, one)) = receiver.recv().await {
+        while let Some((socket, guard)) = receiver.recv().await {
             let state = Rc::clone(&self);
             // A separate task, so that the memory for dialing is freed afterwards.
-            tokio::task::spawn_local(async move {
-                let Ok(client) = TcpStream::from_std(client) else { return };
-                sockets::tune(&client);
-                if let Some(server) = state.reach().await {
-                    state.relays.run(Relay::new(client, server, Rc::clone(&state.buffers), one));
+            spawn_local(async move {
+                let relay = tokio::select! {
+                    biased;
+                    relay = state.connect(socket, &guard.client) => relay,
+                    () = guard.client.signal.reached(Stage::Finishing) => None,
+                };
+                if let Some(relay) = relay {
+                    spawn_local(async move {
+                        relay.run(&guard.client.signal).await;
+                        drop(guard);
+                    });
                 }
             });
         }
-        self.relays.drain().await;
+    }
+
+    /// Connects a new client with an endpoint.
+    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<Relay> {
+        let mut socket = TcpStream::from_std(socket).ok()?;
+        sockets::tune(&socket);
+        if self.shared.clients.is_stopping()
+            && (!client.admit(&socket).await || refuse_health_check(&mut socket).await)
+        {
+            return None;
+        }
+        Some(Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)))
     }
 
     /// Connects to an endpoint for a new client. Tries the endpoints in turn, and marks each
     /// unreachable endpoint as inactive.
     async fn reach(&self) -> Option<TcpStream> {
-        let Shared { remotes, serving, retry, log } = &*self.shared;
+        let Shared { remotes, serving, retry, log, .. } = &*self.shared;
         let mut failed = Vec::new();
         let mut unavailable = serving.unavailable();
         while let Some(remote_id) = remotes.pick(&unavailable) {
@@ -174,7 +190,7 @@ impl WorkerState {
         for remote_id in self.shared.remotes.ids().filter(|remote_id| !failed.contains(remote_id)) {
             let shared = Arc::clone(&self.shared);
             let sender = sender.clone();
-            tokio::task::spawn_local(async move {
+            spawn_local(async move {
                 if let Ok(stream) = shared.activate(remote_id).await {
                     let _ = sender.try_send(stream);
                 }
@@ -187,9 +203,9 @@ impl WorkerState {
 
 /// A guard that counts a client connection towards its worker's load and the gateway's connection
 /// limit, until the guard is dropped.
-#[derive(Default)]
-pub(super) struct ConnectionGuard {
+struct ConnectionGuard {
     connections: Arc<AtomicUsize>,
+    client: Client,
     _permit: Option<OwnedSemaphorePermit>,
 }
 

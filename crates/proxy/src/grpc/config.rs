@@ -27,11 +27,6 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 const EXTRA_CONNECTIONS: usize = 256;
 const THREADS_MAX: u64 = 1024;
-/// The time that running calls get at shutdown. Clients cannot renew their leases until the next
-/// proxy runs, and a service manager starts it only after this one has exited.
-pub(super) const GRACE: Duration = Duration::from_millis(600);
-/// The part of `GRACE` that is left for sending the last responses.
-const FLUSH_TIME: Duration = Duration::from_millis(100);
 
 /// The settings of connections to the cluster.
 #[derive(Default)]
@@ -92,6 +87,9 @@ pub(super) struct Config {
     pub(super) log_calls: bool,
     pub(super) pprof: bool,
     pub(super) limits: Limits,
+    pub(super) drain_timeout: Duration,
+    /// `--watch-progress-notify-on-stop`.
+    pub(super) notifies_on_stop: bool,
 }
 
 /// Prints a startup error on standard error, as etcd does. Returns a failure that makes the process
@@ -140,6 +138,8 @@ impl Config {
             ordering: matches.is_on("experimental-serializable-ordering"),
             log_calls: matches.is_on("experimental-enable-grpc-logging"),
             pprof: matches.is_on("enable-pprof"),
+            drain_timeout: crate::stop::drain_timeout(matches).map_err(refused)?,
+            notifies_on_stop: matches.is_on("watch-progress-notify-on-stop"),
         })
     }
 
@@ -370,8 +370,6 @@ fn limits(matches: &Matches, max_send: usize) -> Limits {
         keepalive_min_time: span("grpc-keepalive-min-time").unwrap_or(PING_INTERVAL_MIN),
         keepalive_interval: span("grpc-keepalive-interval").or(defaults.keepalive_interval),
         keepalive_timeout: span("grpc-keepalive-timeout").unwrap_or(defaults.keepalive_timeout),
-        drain_grace: GRACE - FLUSH_TIME,
-        drain_idle_grace: FLUSH_TIME,
         ..defaults
     }
 }

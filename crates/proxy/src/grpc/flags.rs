@@ -26,6 +26,12 @@ fn own() -> Vec<Flag> {
         ),
         Flag::text("password-file", "", "file whose first line is the password of --user"),
         Flag::uint("threads", 0, "threads that serve clients (default one for each core)"),
+        crate::stop::drain_flag(),
+        Flag::switch_with(
+            "watch-progress-notify-on-stop",
+            true,
+            "send quiet gRPC watches a progress notification before their stream ends, even if they did not ask for one",
+        ),
     ]
 }
 

@@ -78,6 +78,10 @@ impl Handler for Front {
         });
     }
 
+    fn only_waits(&self, method: u16) -> bool {
+        etch_rpc::stop::only_waits(Method::from_number(method))
+    }
+
     fn stream(
         self: Rc<Self>,
         method: u16,
@@ -100,12 +104,8 @@ impl Handler for Front {
                     _ => pass(&proxy, method, call, messages, sender).await,
                 }
             };
-            let status = tokio::select! {
-                ended = serving => ended.map_or_else(|status| failure(status, deadline), |()| Status::OK),
-                // At shutdown, end every stream except watches. A watch stream ends by itself,
-                // after it has sent its last progress notifications.
-                () = proxy.stopped(), if method != Method::Watch => super::stopped(),
-            };
+            let status =
+                serving.await.map_or_else(|status| failure(status, deadline), |()| Status::OK);
             counted.ended(&status);
             status
         })

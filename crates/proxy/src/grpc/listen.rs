@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use etch_os::logging::Refusal;
 use etch_os::{UnixSocket, log_warn, tcp};
+use etch_rpc::stop::{Client, Stage};
 use etch_rpc::{Peer, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, Refused, SanCheck};
 use etch_transcode::{Http1Limits, serve_http1};
@@ -75,6 +76,7 @@ pub(super) struct Accepted {
     port: Port,
     permit: Option<OwnedSemaphorePermit>,
     load: Arc<()>,
+    client: Client,
 }
 
 impl Listener {
@@ -116,9 +118,16 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
                     {
                         let port = port.clone();
                         let load = Arc::clone(&thread.load);
+                        let client = shared.clients.add();
                         // The send cannot fail, because the receiving thread runs until the process
                         // exits.
-                        let _ = thread.inbox.send(Accepted { accepted_socket, port, permit, load });
+                        let _ = thread.inbox.send(Accepted {
+                            accepted_socket,
+                            port,
+                            permit,
+                            load,
+                            client,
+                        });
                     }
                 }
                 Err(error) => {
@@ -128,27 +137,31 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
             }
         }
     };
-    let mut stop = shared.stop.subscribe();
     tokio::select! {
         () = accepting => {}
-        _ = stop.wait_for(|stopped| *stopped) => {}
+        () = shared.clients.ports_close() => {}
     }
 }
 
 /// Serves one connection on this thread.
 pub(super) async fn serve(proxy: Rc<Proxy>, accepted: Accepted) -> io::Result<()> {
-    let Accepted { accepted_socket, port, permit, load: _load } = accepted;
+    let Accepted { accepted_socket, port, permit, load: _load, client } = accepted;
+    let peer = Peer { stop: client.signal.clone(), ..Peer::default() };
     match accepted_socket {
         Socket::Tcp(socket, remote) => {
             let stream = TcpStream::from_std(socket)?;
             sockets::tune(&stream);
+            tokio::select! {
+                biased;
+                is_admitted = client.admit(&stream) => if !is_admitted { return Ok(()) },
+                () = peer.stop.reached(Stage::Finishing) => return Ok(()),
+            }
             let remote = Some(tcp::plain(remote));
             let local = stream.local_addr().ok().map(tcp::plain);
-            connection(proxy, &port, stream, Peer { remote, local, ..Peer::default() }, permit)
-                .await;
+            connection(proxy, &port, stream, Peer { remote, local, ..peer }, permit).await;
         }
         Socket::Unix(socket) => {
-            connection(proxy, &port, UnixStream::from_std(socket)?, Peer::default(), permit).await
+            connection(proxy, &port, UnixStream::from_std(socket)?, peer, permit).await
         }
     }
     Ok(())
@@ -169,7 +182,7 @@ async fn connection<IO>(
     let letting_in = tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip);
     let accepted_socket = tokio::select! {
         accepted_socket = letting_in => accepted_socket,
-        () = proxy.stopped() => return,
+        () = peer.stop.reached(Stage::Finishing) => return,
     };
     match accepted_socket {
         Ok(secured) => {
@@ -207,23 +220,22 @@ async fn serve_protocol<IO>(
     // is affected.
     let sniffed = tokio::select! {
         sniffed = sniff(io, SNIFF_TIMEOUT) => sniffed,
-        () = proxy.stopped() => return,
+        () = peer.stop.reached(Stage::Finishing) => return,
     };
     let Ok((protocol, mut io)) = sniffed else { return };
     io.keep(permit);
-    let stopped = proxy.stopped();
     let limits = Rc::clone(&proxy.limits);
     let front = Rc::new(Front { proxy, pages_only: port.pages_only });
     match protocol {
         Protocol::Http2 => {
             sockets::limit_unacknowledged(socket(io.get_ref()));
-            serve_connection(io, front, peer, limits, stopped).await;
+            serve_connection(io, front, peer, limits).await;
         }
         Protocol::Http1 => {
             let peer = Rc::new(peer);
             let answer = async |head, body| pages::answer(&front, &peer, head, body).await;
             // Ignore errors: a failed connection affects only its client.
-            let _ = serve_http1(io, &Http1Limits::default(), stopped, answer).await;
+            let _ = serve_http1(io, &Http1Limits::default(), &peer.stop, answer).await;
         }
         // TLS on a plain port: the connection is closed.
         Protocol::Tls => {}

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use etch_rpc::client::Metadata;
-use etch_rpc::{CallInfo, Code, Status, auth_notice};
+use etch_rpc::{CallInfo, Code, Status, proxy_notice};
 use http::{HeaderMap, HeaderValue};
 
 use super::watch::Caller;
@@ -69,7 +69,7 @@ impl Forwarded {
 pub(super) fn shared(caller: &Caller) -> Metadata {
     let token = caller.token.iter().map(|token| ("token", &token[..]));
     let leader = caller.requires_leader.then_some(("hasleader", &b"true"[..]));
-    Metadata::new(token.chain(leader).chain([(auth_notice::METADATA, &b"true"[..]), USER_AGENT]))
+    Metadata::new(token.chain(leader).chain([(proxy_notice::METADATA, &b"true"[..]), USER_AGENT]))
 }
 
 /// Returns the metadata for the proxy's health checks, which has no token. With authentication

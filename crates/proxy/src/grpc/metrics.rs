@@ -52,7 +52,7 @@ pub(super) fn text(proxy: &Proxy) -> String {
     let help = "Renewals that were sent to the cluster";
     one("etch_grpc_proxy_upstream_keepalives_total", "counter", help, sum(|of| &of.keepalives));
     let help = "Connections of clients";
-    one("etch_grpc_proxy_connections", "gauge", help, shared.connections() as f64);
+    one("etch_grpc_proxy_connections", "gauge", help, shared.clients.connections() as f64);
     let help = "Messages of clients";
     one(
         "etch_grpc_proxy_messages_received_total",

@@ -1,6 +1,6 @@
 //! `grpc-proxy`: a gRPC proxy that coalesces what many clients ask for, above all watches and lease renewals.
 //!
-//! The proxy runs through these phases: `configure -> resolve -> bind -> serve -> drain`. Threads
+//! The proxy runs through these phases: `configure -> resolve -> bind -> serve -> stop`. Threads
 //! share the watches and the cache, and nothing else on the path of a call. Each call reaches the
 //! cluster with its client's own token.
 //!
@@ -29,7 +29,6 @@ mod watch;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use etch_api::Method;
 use etch_cli::{Failure, Matches};
@@ -39,18 +38,19 @@ use etch_net::{Address, Target};
 use etch_os::logging::{Logger, Refusals};
 use etch_os::metrics::Grpc;
 use etch_os::{log_info, log_warn, notify};
-use etch_rpc::{Code, Limits, Status};
+use etch_rpc::stop::{Clients, StopLimits};
+use etch_rpc::{Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
 use etch_transcode::Common;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch as channel};
 use tokio::task::spawn_local;
 
-use crate::signals::Signals;
 use crate::sockets;
+use crate::stop::{self, Signals};
 use cache::Cache;
 use cluster::Members;
-use config::{Config, GRACE, refused};
+use config::{Config, refused};
 pub(crate) use flags::flags;
 use keepalive::SharedStreams;
 use leasing::Leasing;
@@ -60,9 +60,6 @@ use ordering::Order;
 use threads::{Counters, Thread};
 use upstream::Upstream;
 use watch::Hub;
-
-/// How often a stopping proxy counts its connections.
-const DRAIN_POLL: Duration = Duration::from_millis(10);
 
 /// The state that all threads share.
 struct Shared {
@@ -87,7 +84,7 @@ struct Shared {
     json: Arc<Common>,
     threads: Vec<Thread>,
     log: Logger,
-    stop: channel::Sender<bool>,
+    clients: Arc<Clients>,
 }
 
 /// The proxy's per-thread state.
@@ -102,10 +99,6 @@ struct Proxy {
 }
 
 impl Shared {
-    fn connections(&self) -> usize {
-        self.threads.iter().map(Thread::connections).sum()
-    }
-
     /// Returns the endpoint whose metrics `/metrics` relays. It is always the same endpoint, so
     /// that counters stay monotonic.
     fn shown_endpoint(&self) -> Address {
@@ -115,15 +108,6 @@ impl Shared {
 }
 
 impl Proxy {
-    /// Completes when the proxy stops.
-    fn stopped(&self) -> impl Future<Output = ()> + use<> {
-        let mut stop = self.shared.stop.subscribe();
-        async move {
-            // The sender is dropped only after the proxy has stopped.
-            let _ = stop.wait_for(|stopped| *stopped).await;
-        }
-    }
-
     /// Keeps the endpoints of `client`, an `etch_client` that the proxy itself uses, equal to the
     /// healthy endpoints, or to all endpoints if none is healthy. The client moves its watches and
     /// lease renewals off an endpoint that is removed.
@@ -151,12 +135,6 @@ impl Proxy {
 fn url(address: &Address) -> String {
     let scheme = if matches!(address.target, Target::Unix(_)) { "unix" } else { "http" };
     format!("{scheme}{}://{}", if address.tls { "s" } else { "" }, address.target)
-}
-
-/// Returns the status with which client streams end when the proxy stops. The code `Unavailable`
-/// makes clients resume on another endpoint.
-fn stopped() -> Status {
-    Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
 /// Converts an `etch_client` error to a gRPC status.
@@ -207,7 +185,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
         keys: Keys::new(&config.namespace),
         json: json(&config.limits),
         order: config.ordering.then(Order::default),
-        stop: channel::Sender::new(false),
+        clients: Clients::new(StopLimits::proxy(config.drain_timeout)),
         config,
         tls,
         leasing,
@@ -231,28 +209,13 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
 }
 
 /// Waits for a signal, and then for the connections to end.
-async fn serve(shared: &Shared, mut signals: Signals) {
+async fn serve(shared: &Shared, signals: Signals) {
     let Shared { config, log, .. } = shared;
     log_info!(log, "started gRPC proxy", "address" => config.listen);
     log_info!(log, "notifying init daemon");
     notify::ready();
     log_info!(log, "successfully notified init daemon");
-    let signal = signals.next().await;
-    log_info!(log, "received signal; shutting down", "signal" => signal);
-    notify::stopping();
-    shared.hub.prepare_stop().await;
-    shared.stop.send_replace(true);
-    let drained = async {
-        while shared.connections() > 0 {
-            tokio::time::sleep(DRAIN_POLL).await;
-        }
-    };
-    tokio::select! {
-        () = drained => {}
-        () = tokio::time::sleep(GRACE) => log_warn!(log, "connections did not end in time", "connections" => shared.connections()),
-        // A second signal exits at once.
-        signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
-    }
+    stop::on_signal(signals, &shared.clients, log, async || shared.hub.prepare_stop().await).await;
     log_info!(log, "stop listening gRPC proxy client requests", "address" => config.listen);
 }
 
@@ -262,8 +225,6 @@ fn json(limits: &Limits) -> Arc<Common> {
         gateway: Gateway::new(),
         version: etch_api::ETCD_VERSION,
         max_message: limits.max_recv_message,
-        grace: limits.call_grace(),
-        idle_grace: limits.drain_idle_grace,
     })
 }
 

@@ -57,8 +57,7 @@ pub(super) async fn answer(
         respond(proxy, &head).await.map(whole)
     } else {
         let common = Arc::clone(&proxy.shared.json);
-        let stop = proxy.shared.stop.subscribe();
-        let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer), stop);
+        let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer));
         json.respond(&mut head, body).await
     };
     allow_origin(&config.cors, &head, response.headers_mut());
@@ -85,6 +84,9 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
         "/livez" => page(TEXT, "ok\n"),
         "/readyz" => match can_watch(proxy).await {
             Ok(()) => page(TEXT, "ok\n"),
+            Err(Unhealthy::Stopping) => {
+                error(StatusCode::SERVICE_UNAVAILABLE, "[-]stopping failed: the proxy is stopping")
+            }
             Err(why) => {
                 error(StatusCode::SERVICE_UNAVAILABLE, &format!("[-]cluster failed: {why}"))
             }
@@ -138,6 +140,8 @@ enum Unhealthy {
     WatchLags,
     #[error("WATCH TIMEOUT")]
     WatchTimeout,
+    #[error("STOPPING")]
+    Stopping,
 }
 
 /// The health page, in etcd's format.
@@ -160,6 +164,9 @@ fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> 
 /// Checks the proxy's health by reading a key from the cluster. A read that is denied for lack of a
 /// token or permission counts as healthy.
 async fn check_health(proxy: &Proxy) -> Result<(), Unhealthy> {
+    if proxy.shared.clients.is_stopping() {
+        return Err(Unhealthy::Stopping);
+    }
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     let metadata = metadata::for_checks();
     let message = range.encode_to_vec().into();

@@ -105,6 +105,14 @@ pub(super) fn stream_status(failed: Failed) -> Status {
     }
 }
 
+/// Encodes a transaction that succeeds only if the caller may read the range. The range is in the
+/// branch that is not taken, so no key is read.
+fn permission_check((key, range_end): (Bytes, Bytes), serializable: bool) -> Bytes {
+    let range = RangeRequest { key, range_end, limit: 1, serializable, ..<_>::default() };
+    let failure = vec![RequestOp { request: Some(Operation::RequestRange(range)) }];
+    TxnRequest { failure, ..<_>::default() }.encode_to_vec().into()
+}
+
 /// Starts a call with one request message.
 fn start(channel: &Channel, request: &Request<'_>) -> Call {
     let call = channel.call(request.method.path(), request.metadata, request.deadline);
@@ -198,17 +206,14 @@ impl Upstream {
         if is_safe && tried <= tries_max { Ok(()) } else { Err(status) }
     }
 
-    /// Checks that the caller may read a range, and returns the current revision. The range is sent
-    /// in the branch of a transaction that is not taken, so no key is read.
+    /// Checks that the caller may read a range, and returns the current revision.
     pub(super) async fn check_read(
         &self,
         metadata: &Metadata,
-        (key, range_end): (Bytes, Bytes),
+        range: (Bytes, Bytes),
         serializable: bool,
     ) -> Result<i64, Status> {
-        let range = RangeRequest { key, range_end, limit: 1, serializable, ..<_>::default() };
-        let failure = vec![RequestOp { request: Some(Operation::RequestRange(range)) }];
-        let message = TxnRequest { failure, ..<_>::default() }.encode_to_vec().into();
+        let message = permission_check(range, serializable);
         Ok(cache::revision(front(
             &self.unary(Request::own(Method::Txn, metadata, &message)).await?,
         )))
@@ -245,16 +250,21 @@ impl Upstream {
         self.connected(turn).ok_or_else(unreachable)
     }
 
-    /// Chooses among the serving links, or else among the busy ones. An unhealthy link is chosen
+    /// Chooses among the serving links, preferably those whose member is not stopping, or else among
+    /// the busy links. An unhealthy link is chosen
     /// only if no link is healthy, not while a healthy link replaces its connection.
     fn connected(&self, turn: usize) -> Option<Rc<Link>> {
         let links = self.links.borrow();
-        let choose = |worst: Health| {
-            let mut fitting = links.iter().filter(|link| link.health() <= worst && link.is_open());
+        let choose = |fits: &dyn Fn(&Link) -> bool| {
+            let mut fitting = links.iter().filter(|link| fits(link) && link.is_open());
             fitting.nth(turn.checked_rem(fitting.clone().count())?).cloned()
         };
-        choose(Health::Serving)
-            .or_else(|| choose(if self.healthy() > 0 { Health::Busy } else { Health::Leaderless }))
+        choose(&|link| link.health() == Health::Serving && !link.is_stopping())
+            .or_else(|| choose(&|link| link.health() == Health::Serving))
+            .or_else(|| {
+                let worst = if self.healthy() > 0 { Health::Busy } else { Health::Leaderless };
+                choose(&|link| link.health() <= worst)
+            })
     }
 
     pub(super) fn is_connected(&self) -> bool {

@@ -207,6 +207,15 @@ impl Mux {
         }
     }
 
+    /// Sends the last GOAWAY of a graceful shutdown. The client then knows which of its requests were
+    /// not processed, and can safely send them elsewhere.
+    pub(crate) fn refuse_later_streams(&mut self) {
+        if self.drain != Drain::Last {
+            self.drain = Drain::Last;
+            self.goaway(self.last, Reason::NO_ERROR, b"");
+        }
+    }
+
     /// Whether the graceful shutdown is complete.
     pub(crate) fn is_drained(&self) -> bool {
         self.drain == Drain::Last && self.streams.len() == 0

@@ -369,8 +369,7 @@ impl Mux {
         if !head.has(flag::ACK) {
             self.put_ping(flag::ACK, payload);
         } else if payload == DRAIN_PING && self.drain == Drain::Announced {
-            self.drain = Drain::Last;
-            self.goaway(self.last, Reason::NO_ERROR, b"");
+            self.refuse_later_streams();
         }
         Ok(())
     }

@@ -475,13 +475,13 @@ fn a_streams_window_holds_it_alone() {
         test.out().iter().filter(|f| f.kind == kind::DATA).map(|f| f.payload.len()).collect()
     };
     assert_eq!(lens(&mut test), [3]);
-    assert_eq!(lens(&mut test), []);
+    assert!(lens(&mut test).is_empty());
     test.feed(&window(1, 4)).expect("room");
     assert_eq!(lens(&mut test), [4]);
     // The window becomes negative, then positive again.
     test.feed(&setting(4, 0)).expect("less");
     test.feed(&window(1, 3)).expect("room");
-    assert_eq!(lens(&mut test), []);
+    assert!(lens(&mut test).is_empty());
     test.feed(&setting(4, 1)).expect("more");
     assert_eq!(lens(&mut test), [1]);
     test.feed(&setting(4, 100)).expect("more");

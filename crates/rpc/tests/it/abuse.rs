@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::common::raw::*;
 use crate::common::*;
 use bytes::Bytes;
+use etch_rpc::stop::Stage;
 use etch_rpc::*;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::Instant;
@@ -208,7 +209,7 @@ fn drain_lets_calls_end() {
         let head = request("Later").body(()).expect("request");
         let response = send(&client, head, frame(b"")).await;
         served.server.changed.notified().await;
-        served.drain.notify_one();
+        served.stop.advance(Stage::Dismissed);
         settle().await;
         assert!(client.clone().ready().await.is_err(), "the client was told to go elsewhere");
         let reply = served.server.later.borrow_mut().pop().expect("a reply");
@@ -226,7 +227,7 @@ fn a_drained_connection_is_closed_by_its_client_first() {
     run(async {
         let (served, mut io) = serve(Limits::default());
         greet(&mut io).await;
-        served.drain.notify_one();
+        served.stop.advance(Stage::Dismissed);
         while let Some(frame) = next_frame(&mut io).await {
             if frame.kind == 6 {
                 io.write_all(&raw(6, 1, 0, &frame.payload)).await.expect("an answer to the ping");
@@ -245,7 +246,7 @@ fn drain_has_an_end() {
         let head = request("Hang").body(()).expect("request");
         let _response = send(&client, head, frame(b"")).await;
         settle().await;
-        served.drain.notify_one();
+        served.stop.advance(Stage::Expired);
         assert!(matches!(served.closed.await.expect("joined"), Closed::DrainTimeout));
         settle().await;
         assert_eq!(served.server.streams_dropped.get(), 1);
@@ -257,10 +258,11 @@ fn a_stream_that_only_waits_does_not_hold_up_the_end() {
     run(async {
         let (served, client) = connect(Limits::default()).await;
         let began = Instant::now();
-        let _waits = send(&client, request("Wait").body(()).expect("request"), frame(b"")).await;
+        let waits = send(&client, request("Wait").body(()).expect("request"), frame(b"")).await;
         settle().await;
-        served.drain.notify_one();
-        assert!(matches!(served.closed.await.expect("joined"), Closed::DrainTimeout));
+        served.stop.advance(Stage::Dismissed);
+        assert_eq!(outcome(waits.await.expect("response")).await.code, "14");
+        assert!(matches!(served.closed.await.expect("joined"), Closed::Done));
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
     });
 }
@@ -274,12 +276,12 @@ fn a_call_beside_it_is_waited_for() {
         let head = request("Later").body(()).expect("request");
         let response = send(&client, head, frame(b"")).await;
         served.server.changed.notified().await;
-        served.drain.notify_one();
+        served.stop.advance(Stage::Dismissed);
         tokio::time::sleep(Duration::from_secs(5)).await;
         served.server.later.borrow_mut().pop().expect("a reply").ok(Bytes::from_static(b"late"));
         let got = outcome(response.await.expect("response")).await;
         assert_eq!(got.body, frame(b"late"));
-        assert!(matches!(served.closed.await.expect("joined"), Closed::DrainTimeout));
+        assert!(matches!(served.closed.await.expect("joined"), Closed::Done));
         assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
     });
 }
@@ -295,10 +297,10 @@ fn a_cancelled_call_holds_up_the_end_no_longer_than_it_runs() {
         served.server.changed.notified().await;
         drop(cancelled);
         settle().await;
-        served.drain.notify_one();
+        served.stop.advance(Stage::Dismissed);
         tokio::time::sleep(Duration::from_secs(2)).await;
         served.server.later.borrow_mut().clear();
-        assert!(matches!(served.closed.await.expect("joined"), Closed::DrainTimeout));
+        assert!(matches!(served.closed.await.expect("joined"), Closed::Done));
         assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
     });
 }

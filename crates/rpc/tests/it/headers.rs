@@ -98,9 +98,8 @@ fn what_is_sent_arrives() {
     run(async {
         let (client, io) = tokio::io::duplex(64 * 1024);
         let keeper = Rc::new(Keeper::default());
-        let never = std::future::pending();
         let limits = Rc::new(Limits::default());
-        let serving = serve_connection(io, keeper.clone(), Peer::default(), limits, never);
+        let serving = serve_connection(io, keeper.clone(), Peer::default(), limits);
         spawn_local(serving);
         let (client, connection) = h2::client::handshake(client).await.expect("handshake");
         spawn_local(async move { drop(connection.await) });
@@ -142,8 +141,7 @@ fn pages_see_all_headers() {
     run(async {
         let (client, io) = tokio::io::duplex(64 * 1024);
         let page = Rc::new(Keeper::default());
-        let never = std::future::pending();
-        spawn_local(serve_connection(io, page, Peer::default(), Rc::default(), never));
+        spawn_local(serve_connection(io, page, Peer::default(), Rc::default()));
         let (client, connection) = h2::client::handshake(client).await.expect("handshake");
         spawn_local(async move { drop(connection.await) });
         let request = Request::post("http://host:1/page?x=y").header("grpc-timeout", "1S");

@@ -6,12 +6,12 @@ use std::time::Duration;
 use crate::common::raw::{greet_with_huge_windows, raw, taken_until_heard};
 use crate::common::{run, send, settle};
 use bytes::Bytes;
+use etch_rpc::stop::{Stage, StopSignal};
 use etch_rpc::*;
 use h2::client::SendRequest;
 use http::Request;
 use http_body_util::{BodyExt as _, Full};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
-use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
 
 /// A handler that echoes the body of a plain HTTP request after 2 s.
@@ -53,17 +53,16 @@ impl Handler for Pages {
     }
 }
 
-fn serve(limits: Limits, drain: Rc<Notify>) -> (JoinHandle<Closed>, DuplexStream) {
+fn serve(limits: Limits, stop: StopSignal) -> (JoinHandle<Closed>, DuplexStream) {
     let (client, io) = tokio::io::duplex(64 * 1024);
-    let draining = async move { drain.notified().await };
     let pages = Rc::new(Pages::default());
     let limits = Rc::new(limits);
-    let closed = spawn_local(serve_connection(io, pages, Peer::default(), limits, draining));
+    let closed = spawn_local(serve_connection(io, pages, Peer { stop, ..Peer::default() }, limits));
     (closed, client)
 }
 
-async fn connect(limits: Limits, drain: Rc<Notify>) -> (JoinHandle<Closed>, SendRequest<Bytes>) {
-    let (closed, io) = serve(limits, drain);
+async fn connect(limits: Limits, stop: StopSignal) -> (JoinHandle<Closed>, SendRequest<Bytes>) {
+    let (closed, io) = serve(limits, stop);
     let (client, connection) = h2::client::handshake(io).await.expect("handshake");
     spawn_local(async move { drop(connection.await) });
     (closed, client)
@@ -76,11 +75,11 @@ fn post() -> Request<()> {
 #[test]
 fn a_drain_waits_for_pages() {
     run(async {
-        let drain = Rc::new(Notify::new());
-        let (closed, client) = connect(Limits::default(), drain.clone()).await;
+        let stop = StopSignal::default();
+        let (closed, client) = connect(Limits::default(), stop.clone()).await;
         let answer = send(&client, post(), Bytes::from_static(b"page")).await;
         settle().await;
-        drain.notify_one();
+        stop.advance(Stage::Dismissed);
         let mut body = answer.await.expect("response").into_body();
         assert_eq!(body.data().await.expect("some").expect("data"), "page");
         drop((body, client));
@@ -91,7 +90,7 @@ fn a_drain_waits_for_pages() {
 #[test]
 fn the_answer_to_head_has_no_body() {
     run(async {
-        let (_closed, client) = connect(Limits::default(), Rc::default()).await;
+        let (_closed, client) = connect(Limits::default(), StopSignal::default()).await;
         let head = Request::head("http://host:1/page").body(()).expect("request");
         let answer = send(&client, head, Bytes::from_static(b"page")).await;
         let mut body = answer.await.expect("response").into_body();
@@ -103,7 +102,7 @@ fn the_answer_to_head_has_no_body() {
 fn a_client_is_heard_while_it_takes_a_large_page_slowly() {
     run(async {
         const FRAMES: usize = 192;
-        let (_closed, mut io) = serve(Limits::default(), Rc::default());
+        let (_closed, mut io) = serve(Limits::default(), StopSignal::default());
         greet_with_huge_windows(&mut io).await;
         // The HPACK bytes mean `:method: POST`, `:scheme: http` and `:path: /`.
         io.write_all(&raw(1, 4, 1, &[0x83, 0x86, 0x84])).await.expect("a head");
@@ -120,7 +119,7 @@ fn a_client_is_heard_while_it_takes_a_large_page_slowly() {
 fn a_body_may_be_longer_than_a_message() {
     run(async {
         let limits = Limits { max_recv_message: 10, ..Limits::default() };
-        let (_closed, client) = connect(limits, Rc::default()).await;
+        let (_closed, client) = connect(limits, StopSignal::default()).await;
         for (len, status) in [(20, 200), (21, 413)] {
             let answer = send(&client, post(), vec![b'x'; len].into()).await;
             assert_eq!(answer.await.expect("response").status(), status, "{len}");
@@ -132,7 +131,7 @@ fn a_body_may_be_longer_than_a_message() {
 fn unfinished_bodies_are_bounded() {
     run(async {
         let limits = Limits { max_partial_bytes: 200_000, ..Limits::default() };
-        let (_closed, client) = connect(limits, Rc::default()).await;
+        let (_closed, client) = connect(limits, StopSignal::default()).await;
         let mut begun = Vec::new();
         for _ in 0..3 {
             let mut client = client.clone().ready().await.expect("ready");
@@ -161,7 +160,7 @@ fn large_bodies_wait_for_each_other_with_or_without_a_length() {
                 max_partial_bytes: 4 << 20,
                 ..Limits::default()
             };
-            let (_closed, client) = connect(limits, Rc::default()).await;
+            let (_closed, client) = connect(limits, StopSignal::default()).await;
             let body = Bytes::from(vec![b'x'; LEN]);
             let mut answers = Vec::new();
             for _ in 0..100 {

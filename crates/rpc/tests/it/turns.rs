@@ -50,8 +50,7 @@ impl AsyncWrite for Greedy {
 /// Spawns a local task that serves the connection `io`.
 fn begin(server: &Rc<Server>, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
     let limits = Rc::new(Limits::default());
-    let never = std::future::pending();
-    spawn_local(serve_connection(io, server.clone(), Peer::default(), limits, never));
+    spawn_local(serve_connection(io, server.clone(), Peer::default(), limits));
 }
 
 #[test]

@@ -55,6 +55,11 @@ impl KnownPasswords {
         tags.insert(hashed.to_vec(), tag);
     }
 
+    /// Returns the number of known passwords.
+    pub fn count(&self) -> usize {
+        self.tags().len()
+    }
+
     fn tags(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Tag>> {
         self.tags.lock().unwrap_or_else(PoisonError::into_inner)
     }

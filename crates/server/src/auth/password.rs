@@ -154,6 +154,12 @@ impl Passwords {
         tokio::time::timeout(LOGIN_TIMEOUT, check).await.unwrap_or(Err(PasswordError::Busy))
     }
 
+    /// Returns how many different passwords clients have logged in with. Another member may have to
+    /// check each of them with bcrypt when those clients move.
+    pub fn known(&self) -> usize {
+        self.known.count()
+    }
+
     /// Reserves the memory that a login holds while it waits.
     pub fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, PasswordError> {
         self.free_kib.try_acquire_many((bytes >> 10) as u32).map_err(|_| PasswordError::Busy)

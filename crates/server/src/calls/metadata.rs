@@ -1,7 +1,7 @@
 //! The parts of a call's metadata that the server needs, parsed once for all calls of a connection
 //! with the same headers.
 
-use etch_rpc::CallInfo;
+use etch_rpc::{CallInfo, proxy_notice};
 use http::{HeaderMap, HeaderValue};
 
 /// The metadata that etcd's clients and gateways send.
@@ -14,6 +14,8 @@ pub struct Metadata {
     pub requires_leader: bool,
     /// Whether the JSON gateway makes the call on behalf of a client.
     pub by_gateway: bool,
+    /// Whether etch's gRPC proxy shares the stream among its clients.
+    pub by_proxy: bool,
     /// Whether a snapshot is to leave out damaged keys.
     pub skips_damaged: bool,
 }
@@ -36,6 +38,7 @@ impl Metadata {
             requires_leader: value("hasleader") == Some(b"true"),
             skips_damaged: value("etch-skip-damaged") == Some(b"true"),
             by_gateway: value("grpcgateway-accept").is_some(),
+            by_proxy: value(proxy_notice::METADATA).is_some(),
         }
     }
 }

@@ -100,10 +100,6 @@ pub struct NetThreadState {
     doorbell: Arc<Doorbell>,
     streams: RefCell<HashMap<u64, Rc<Notify>>>,
     next_token: Cell<u64>,
-    /// Whether a graceful stop has begun.
-    is_stopping: Cell<bool>,
-    /// Notified when a graceful stop begins.
-    stop_announced: Notify,
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
     /// Cached permissions, refreshed when they change.
@@ -177,8 +173,6 @@ impl NetThreadState {
             doorbell,
             streams: RefCell::default(),
             next_token: Cell::new(0),
-            is_stopping: Cell::new(false),
-            stop_announced: Notify::new(),
             rpc,
             permissions: RefCell::default(),
             budgets: RefCell::default(),
@@ -369,31 +363,12 @@ impl NetThreadState {
         self.catch_ups.leave(token);
     }
 
-    /// Tells the watch streams that their connections are about to be closed.
-    pub fn announce_stop(&self) {
-        self.is_stopping.set(true);
-        self.stop_announced.notify_waiters();
-        self.streams.borrow().values().for_each(|stream| stream.notify_one());
-    }
-
     /// Drops the pending calls when the thread ends. Each call references its connection, which
     /// references this `NetThreadState`. Without this step, the cycle would leak the member's memory and
     /// files.
     pub fn drop_calls(&self) {
         drop((self.reads.take(), self.waiting.take()));
         self.searches.clear();
-    }
-
-    /// Completes once a graceful stop has begun.
-    pub async fn stopping(&self) {
-        if !self.is_stopping() {
-            self.stop_announced.notified().await;
-        }
-    }
-
-    /// Whether [`NetThreadState::announce_stop`] has been called.
-    pub fn is_stopping(&self) -> bool {
-        self.is_stopping.get()
     }
 
     /// Returns the notifier through which the watch hub wakes this thread's watch streams.

@@ -11,7 +11,9 @@ use etch_api::methods::Streaming;
 use etch_api::{Code, KeyRange, Method, Status};
 use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
+use etch_rpc::stop::Stage;
 
+use super::metadata::Metadata;
 use super::{NetThreadState, claim};
 use crate::usage::budgets::{Admission, Paid, Permit, PermitKind};
 use crate::usage::{ClientIdentity, EndedRequest, RequestInfo};
@@ -60,6 +62,22 @@ impl StreamCall {
             end: Status::new(Code::Canceled, "context canceled"),
             usage: tracker.records_streams().then(usage),
         }
+    }
+
+    /// Completes at this stream's turn in a drain, if the gRPC proxy has opened the stream with a
+    /// client's token. Another member may not know that token, so the proxy's clients must move one at
+    /// a time, like direct clients. Never completes for other streams.
+    pub async fn turn_in_drain(&self) {
+        let metadata = Metadata::of(&self.info);
+        if metadata.by_proxy && metadata.token.is_some() {
+            let stream = self.net.shared.clients.add_stream();
+            stream.signal.reached(Stage::Dismissed).await;
+            // After the drain, the stream ends with its connection.
+            if !stream.signal.has_reached(Stage::Closing) {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Counts a message from the client.

@@ -265,7 +265,7 @@ fn overview(history: &History, net: &NetThreadState, samples: usize) -> Overview
         keys: member.store.current_keys(),
         leases: member.lessor.len(),
         watchers: member.hub.counters().watchers.load(Ordering::Relaxed),
-        connections: net.shared.clients.count(),
+        connections: net.shared.clients.connections(),
         size,
         in_use,
         quota: u64::try_from(net.shared.quota()).ok(),

@@ -21,6 +21,7 @@ enum Check {
     NonLearner,
     AutoJoin,
     Replica,
+    Stopping,
 }
 
 impl Check {
@@ -32,6 +33,7 @@ impl Check {
             Check::NonLearner => "non_learner",
             Check::AutoJoin => "auto_join",
             Check::Replica => "replica",
+            Check::Stopping => "stopping",
         }
     }
 }
@@ -48,6 +50,7 @@ const SETS: [(&str, &[Check]); 2] = [
             Check::NonLearner,
             Check::AutoJoin,
             Check::Replica,
+            Check::Stopping,
         ],
     ),
 ];
@@ -62,9 +65,13 @@ impl<M: Member> Site<M> {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(set)) else {
                 continue;
             };
-            let exists = |check: &Check| {
-                !matches!(check, Check::AutoJoin | Check::Replica)
-                    || self.join.as_ref().is_some_and(|join| join.check_name() == check.name())
+            let exists = |check: &Check| match check {
+                Check::AutoJoin | Check::Replica => {
+                    self.join.as_ref().is_some_and(|join| join.check_name() == check.name())
+                }
+                // A running member lists the same checks as etcd.
+                Check::Stopping => self.member.serving() == Serving::Stopping,
+                _ => true,
             };
             let checks: Vec<Check> = checks.iter().copied().filter(exists).collect();
             if rest.is_empty() {
@@ -99,7 +106,7 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// Why the member is unhealthy, if it is. Checks damage, alarms, then the leader, then a read.
+    /// Why the member is unhealthy, if it is. Checks for damage, a stop, alarms and a leader, and then reads.
     async fn reason_for_ill_health(
         &self,
         excluded: &[String],
@@ -108,6 +115,9 @@ impl<M: Member> Site<M> {
         // The serializable form is a liveness probe. A restart repairs nothing, and may cost the cluster its quorum.
         if let Some(why) = self.member.damage().filter(|_| !serializable) {
             return Some(format!("DAMAGED: {why}"));
+        }
+        if !serializable && self.member.serving() == Serving::Stopping {
+            return Some("STOPPING".to_owned());
         }
         let alarms = self.member.alarms();
         if let Some(alarm) = alarms.iter().find(|alarm| !excluded.iter().any(|e| e == alarm.name()))
@@ -246,6 +256,7 @@ impl<M: Member> Site<M> {
                 }
                 _ => Ok(()),
             },
+            Check::Stopping => Err(CheckError::Stopping),
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
         }

@@ -44,6 +44,9 @@ pub enum CheckError {
     /// The read of the local store has failed with the given message.
     #[error("{0}")]
     ReadFailed(String),
+    /// The member is stopping.
+    #[error("the member is stopping")]
+    Stopping,
     /// The read has not finished in time.
     #[error("etcdserver: request timed out")]
     TimedOut,

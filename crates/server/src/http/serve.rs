@@ -1,6 +1,7 @@
 //! Serves an HTTP/1.1 connection with the pages of its port.
 
 use etch_rpc::PlainBody;
+use etch_rpc::stop::StopSignal;
 use etch_transcode::{Http1Limits, serve_http1};
 use http::Response;
 use http::request::Parts;
@@ -18,7 +19,7 @@ pub async fn serve_port<IO, M>(
     site: &Site<M>,
     pages: Pages,
     first: impl AsyncFn(Parts, PlainBody) -> Result<Response<PlainBody>, (Parts, PlainBody)>,
-    shutdown: impl Future<Output = ()>,
+    stop: &StopSignal,
 ) -> std::io::Result<()>
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -27,6 +28,8 @@ where
     let mut limits = Http1Limits::default();
     if pages == Pages::Peer {
         limits.buffer_bytes = PEER_BUFFER_BYTES;
+        // The end of a raft stream must be noticed at once.
+        limits.half_closed_time = None;
     }
     let answer = async |head, body| match first(head, body).await {
         Ok(response) => response,
@@ -34,5 +37,5 @@ where
             limits.with_whole_body(body, async |_| site.respond(pages, &head).await).await
         }
     };
-    serve_http1(io, &limits, shutdown, answer).await.map_err(std::io::Error::other)
+    serve_http1(io, &limits, stop, answer).await.map_err(std::io::Error::other)
 }

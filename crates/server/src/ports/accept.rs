@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use etch_os::logging::Logger;
 use etch_os::{UnixSocket, log_warn, tcp};
-use tokio::sync::{mpsc, watch};
+use etch_rpc::stop::{Client, Clients};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::shares::Shares;
@@ -79,6 +80,8 @@ pub struct Accepted {
     pub port: Arc<Port>,
     /// The connection's permit from the port's share of file descriptors.
     pub slot: Arc<Slot>,
+    /// The connection's entry in the list that a stop works through.
+    pub client: Client,
 }
 
 /// The channel to one network thread, and its connection count.
@@ -107,25 +110,19 @@ impl NetThreads {
     }
 }
 
-/// Accepts on these ports until the server stops. Runs on a thread of its own. Ports that draw on the same share of
+/// Accepts on these ports until `clients` closes them. Runs on a thread of its own. Ports that draw on the same share of
 /// file descriptors, as all client ports do, must be passed to the same call.
 pub fn run(
     listeners: Vec<Arc<Listener>>,
     threads: Arc<NetThreads>,
     log: Logger,
-    stop: watch::Receiver<bool>,
+    clients: Arc<Clients>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap_or_else(|e| panic!("no runtime for accepting: {e}"));
-    runtime.block_on(serve(listeners, threads, log, stop));
-}
-
-/// Completes when the server stops.
-pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
-    // The sender is dropped only after the server has stopped.
-    let _ = stop.wait_for(|stopped| *stopped).await;
+    runtime.block_on(serve(listeners, threads, log, clients));
 }
 
 /// Like [`run`], on the caller's runtime.
@@ -133,19 +130,21 @@ pub async fn serve(
     listeners: Vec<Arc<Listener>>,
     threads: Arc<NetThreads>,
     log: Logger,
-    stop: watch::Receiver<bool>,
+    clients: Arc<Clients>,
 ) {
     let shares = Arc::new(Shares::new(threads.clients.len() + 1));
     let mut ports = JoinSet::new();
     for listener in listeners {
         let threads = Arc::clone(&threads);
         let shares = Arc::clone(&shares);
-        let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
-        ports.spawn(acceptor.run(stop.clone()));
+        let clients = Arc::clone(&clients);
+        let acceptor =
+            Acceptor { listener, threads, shares, clients, log: log.clone(), warned: None };
+        ports.spawn(acceptor.run());
     }
     // A replica may have neither a peer port nor one for metrics.
     if ports.is_empty() {
-        stopped(stop).await;
+        clients.ports_close().await;
     }
     while ports.join_next().await.is_some() {}
 }
@@ -155,13 +154,15 @@ struct Acceptor {
     listener: Arc<Listener>,
     threads: Arc<NetThreads>,
     shares: Arc<Shares>,
+    clients: Arc<Clients>,
     log: Logger,
     /// When the last warning about the port's connection limit was logged.
     warned: Option<Instant>,
 }
 
 impl Acceptor {
-    async fn run(mut self, mut stop: watch::Receiver<bool>) {
+    async fn run(mut self) {
+        let closing = self.clients.ports_close();
         let serving = async {
             if let Err(error) = self.accept_all().await {
                 log_warn!(self.log, "cannot listen", "address" => self.listener.address(), "error" => error.to_string());
@@ -169,7 +170,7 @@ impl Acceptor {
         };
         tokio::select! {
             () = serving => {}
-            _ = stop.wait_for(|stopped| *stopped) => {}
+            () = closing => {}
         }
     }
 
@@ -217,6 +218,6 @@ impl Acceptor {
         let Some(handle) = self.threads.choose(port.kind) else { return };
         handle.connections.fetch_add(1, Ordering::Relaxed);
         // Fails only if the thread has stopped, and then the acceptor is stopping too.
-        let _ = handle.sender.send(Accepted { socket, port, slot });
+        let _ = handle.sender.send(Accepted { socket, port, slot, client: self.clients.add() });
     }
 }

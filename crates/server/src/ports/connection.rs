@@ -9,14 +9,14 @@ use etch_member::serving::Serving;
 use etch_os::logging::{Logger, Refusal, Refusals};
 use etch_os::tcp;
 use etch_raft_transport::Deadline;
+use etch_rpc::stop::{Stage, StopSignal};
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, Bounds, HandshakeLimiter, Refused};
 use http::Response;
 use http::request::Parts;
 use http_body_util::BodyExt as _;
-use tokio::sync::watch;
 
-use super::accept::{Accepted, Slot, stopped};
+use super::accept::{Accepted, Slot};
 use super::failover::{Dismissal, answers_probe};
 use super::port::{Port, PortKind, Socket};
 use super::router::{HttpApis, HttpRouter, NetHandler};
@@ -28,8 +28,6 @@ use crate::http::{TlsInfo, serve_port};
 const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before TCP keepalive probes, as in etcd.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-/// How long a removed member drains its connections, so that quiet watchers learn their revision.
-const REMOVED_DRAIN_TIME: Duration = Duration::from_millis(250);
 
 /// The state that the connections of one network thread share.
 pub struct Connections {
@@ -48,29 +46,12 @@ impl Connections {
 }
 
 /// Serves a connection until it ends.
-pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
-    let shared = &thread.net.shared;
-    let protocol = async |established, kind: PortKind, slot| {
-        // Close client connections early when a removed member stops, since their calls could
-        // only time out.
-        let removed = async {
-            stopped(stop.clone()).await;
-            if !kind.has_api() || shared.member.serving() != Serving::Removed {
-                return false;
-            }
-            // A leader may need an election timeout to answer its own removal.
-            drop(shared.removal_calls.write().await);
-            tokio::time::sleep(REMOVED_DRAIN_TIME).await;
-            true
-        };
-        tokio::select! {
-            biased;
-            () = serve_protocol(established, kind, &slot, &thread, stop.clone()) => {}
-            true = removed => {}
-        }
+pub async fn serve(accepted: Accepted, thread: Rc<Connections>) {
+    let protocol = async |established, kind, slot| {
+        serve_protocol(established, kind, &slot, &thread).await;
     };
-    let is_serving = shared.member.serving() == Serving::Ready;
-    thread.opener.serve(accepted, is_serving, stop.clone(), protocol).await;
+    let is_serving = thread.net.member.serving() == Serving::Ready;
+    thread.opener.serve(accepted, is_serving, protocol).await;
 }
 
 /// Takes the connections of one thread through their handshakes.
@@ -89,12 +70,11 @@ impl Opener {
         &self,
         accepted: Accepted,
         is_serving: bool,
-        mut stop: watch::Receiver<bool>,
         protocol: impl AsyncFnOnce(Established, PortKind, Arc<Slot>),
     ) {
-        let Accepted { socket, port, slot } = accepted;
+        let Accepted { socket, port, slot, client } = accepted;
         // Ignore errors: a failed connection affects only its client.
-        let Ok((mut stream, peer)) = open(socket) else { return };
+        let Ok((mut stream, peer)) = open(socket, client.signal.clone()) else { return };
         if port.kind.has_api()
             && let Stream::Tcp(socket) = &mut stream
             && answers_probe(socket, is_serving).await
@@ -102,11 +82,18 @@ impl Opener {
             return;
         }
         let remote = peer.remote;
-        let establishing = establish(stream, peer, &port, &self.handshakes);
+        let establishing = async {
+            if let Some(socket) = stream.tcp().filter(|_| port.kind.has_grpc())
+                && !client.admit(socket).await
+            {
+                return Err(hung_up(&io::ErrorKind::UnexpectedEof.into()));
+            }
+            establish(stream, peer, &port, &self.handshakes).await
+        };
         let established = tokio::select! {
-                established = establishing => established,
-                _ = stop.wait_for(|stopped| *stopped) => return,
-                () = slot.evicted() => return,
+            established = establishing => established,
+            () = client.signal.reached(Stage::Finishing) => return,
+            () = slot.evicted() => return,
         };
         match established.and_then(|established| established.check_protocol(port.kind)) {
             // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
@@ -123,19 +110,21 @@ impl Opener {
     }
 }
 
-fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
+fn open(socket: Socket, stop: StopSignal) -> io::Result<(Stream, Peer)> {
     match socket {
         Socket::Tcp(socket) => {
             let peer = Peer {
                 remote: socket.peer_addr().ok().map(tcp::plain),
                 local: socket.local_addr().ok().map(tcp::plain),
+                stop,
                 ..Peer::default()
             };
             tcp::tune(&socket, KEEPALIVE_IDLE);
             Ok((Stream::Tcp(tokio::net::TcpStream::from_std(socket)?), peer))
         }
         Socket::Unix(unix) => {
-            Ok((Stream::Unix(tokio::net::UnixStream::from_std(unix)?), Peer::default()))
+            let peer = Peer { stop, ..Peer::default() };
+            Ok((Stream::Unix(tokio::net::UnixStream::from_std(unix)?), peer))
         }
     }
 }
@@ -210,7 +199,6 @@ async fn serve_protocol(
     kind: PortKind,
     slot: &Arc<Slot>,
     thread: &Connections,
-    stop: watch::Receiver<bool>,
 ) {
     let Established { mut io, protocol, peer, secured } = established;
     io.keep(Arc::clone(slot));
@@ -222,7 +210,6 @@ async fn serve_protocol(
         apis: Arc::clone(apis),
         kind,
         secured,
-        stop: stop.clone(),
     };
     if protocol == Protocol::Http2 {
         // Use the lifecycle instead of the serving state, since a starting member can also be damaged or outvoted.
@@ -242,10 +229,11 @@ async fn serve_protocol(
             Some(_) if kind != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
             _ => Rc::clone(limits),
         };
-        let drain = either(stopped(stop), apis.failover.goaway(&peer, &dismissal));
-        serve_connection(io, Rc::new(handler), peer, limits, drain).await;
+        let failover = apis.failover.goaway(&peer, &dismissal);
+        either(serve_connection(io, Rc::new(handler), peer, limits), failover).await;
     } else {
         let pages = kind.pages();
+        let stop = peer.stop.clone();
         let router = HttpRouter::new(handler, Rc::new(peer));
         let first = async |head, body| {
             let handled = while_busy(slot, router.respond(head, body)).await;
@@ -264,7 +252,7 @@ async fn serve_protocol(
         }
         let io = Deadline::new(io, None, write);
         // Ignore errors: a failed connection affects only its client.
-        either(serve_port(io, &apis.site, pages, first, stopped(stop)), dismissal.happened()).await;
+        either(serve_port(io, &apis.site, pages, first, &stop), dismissal.happened()).await;
     }
 }
 

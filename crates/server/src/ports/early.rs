@@ -16,6 +16,7 @@ use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
 use etch_member::start::StartError;
 use etch_os::tcp;
+use etch_rpc::stop::StopSignal;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
 use etch_transcode::{Http1Limits, serve_http1};
@@ -163,6 +164,6 @@ impl<H: Fn(Request<Bytes>) -> F, F: Future<Output = Option<Response<Bytes>>>> Re
                 .with_whole_body(body, async |body| respond(Request::from_parts(head, body)).await)
                 .await
         };
-        serve_http1(io, &limits, std::future::pending(), answer).await.map_err(io::Error::other)
+        serve_http1(io, &limits, &StopSignal::default(), answer).await.map_err(io::Error::other)
     }
 }

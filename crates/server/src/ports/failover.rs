@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_rpc::stop::Stage;
 use etch_rpc::{Peer, Rewind, probe};
 use tokio::io::{AsyncRead, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -48,8 +49,8 @@ impl Failover {
         recent
     }
 
-    /// Completes when an HTTP/2 connection is to get a GOAWAY. A load balancer can then route the
-    /// client's next connection to another member.
+    /// Sends an HTTP/2 connection a GOAWAY once a call on it was refused. A load balancer can then route
+    /// the client's next connection to another member. Never completes.
     pub(super) fn goaway(
         self: &Arc<Self>,
         peer: &Peer,
@@ -57,6 +58,7 @@ impl Failover {
     ) -> impl Future<Output = ()> + use<> {
         let this = Arc::clone(self);
         let remote = peer.remote;
+        let stop = peer.stop.clone();
         let dismissal = Rc::clone(dismissal);
         async move {
             loop {
@@ -64,9 +66,12 @@ impl Failover {
                 let mut recent = this.recent();
                 if recent.goaways < GOAWAYS_PER_SECOND_MAX {
                     recent.goaways += 1;
-                    return recent.addresses.extend(remote.map(|from| (from.ip(), Instant::now())));
+                    recent.addresses.extend(remote.map(|from| (from.ip(), Instant::now())));
+                    break;
                 }
             }
+            stop.advance(Stage::Dismissed);
+            pending().await
         }
     }
 

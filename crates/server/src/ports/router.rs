@@ -18,7 +18,6 @@ use etch_transcode::{Common, JsonHandler, PREFIX};
 use futures_util::FutureExt as _;
 use http::Response;
 use http::request::Parts;
-use tokio::sync::watch;
 
 use super::failover::{Dismissal, Failover};
 use super::peer;
@@ -55,8 +54,6 @@ impl HttpApis {
                 gateway: Gateway::new(),
                 version: ETCD_VERSION,
                 max_message: limits.max_recv_message,
-                grace: limits.call_grace(),
-                idle_grace: limits.drain_idle_grace,
             })
         });
         let mut site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
@@ -76,8 +73,6 @@ pub struct NetHandler {
     pub kind: PortKind,
     /// The result of the TLS handshake, if there was one.
     pub secured: Option<TlsInfo>,
-    /// Turns true when the server stops.
-    pub stop: watch::Receiver<bool>,
     /// Signals that the client should move to another member. `None` on ports without the client
     /// API, such as the console's.
     pub(super) dismissal: Option<Rc<Dismissal>>,
@@ -94,21 +89,7 @@ impl Handler for NetHandler {
     }
 
     fn only_waits(&self, method: u16) -> bool {
-        matches!(
-            Method::from_number(method),
-            Method::Watch | Method::LeaseKeepAlive | Method::Observe | Method::HealthWatch
-        )
-    }
-
-    fn keep_waiting_streams(&self) -> LocalFuture<()> {
-        // Without a stop, the connection drains because its client should move to another member.
-        let is_stopping = *self.stop.borrow();
-        let shared = Arc::clone(&self.net.shared);
-        Box::pin(async move {
-            if is_stopping {
-                shared.clients.wait_for_others().await;
-            }
-        })
+        etch_rpc::stop::only_waits(Method::from_number(method))
     }
 
     fn batch_end(&self) {
@@ -172,7 +153,7 @@ impl HttpRouter {
         let json = handler.apis.json.clone().filter(|_| has_json).map(|common| {
             // The gateway makes gRPC calls even on a port that does not serve gRPC.
             let calls = Rc::new(NetHandler { kind: PortKind::Everything, ..handler.clone() });
-            JsonHandler::new(common, calls, Rc::clone(&peer), handler.stop.clone())
+            JsonHandler::new(common, calls, Rc::clone(&peer))
         });
         Self { handler, peer, json }
     }

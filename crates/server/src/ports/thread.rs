@@ -1,6 +1,7 @@
 //! A network thread: a current-thread runtime, the mailbox, and the connections that it is given.
 
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,16 +11,16 @@ use etch_member::mailbox::Mailbox;
 use etch_member::tasks::panic_with;
 use etch_os::log_warn;
 use etch_os::metrics::process::open_files;
+use etch_rpc::stop::Clients;
 use etch_rpc::{Limits, Stats};
 use etch_state::txn::STACK;
 use etch_state::watch::{Doorbell, Wake};
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::accept::{Accepted, stopped};
+use super::accept::Accepted;
 use super::connection::{self, Connections};
-use super::port::PortKind;
 use super::router::HttpApis;
 use crate::calls::NetThreadState;
 use crate::shared::Shared;
@@ -54,8 +55,8 @@ pub struct NetThread {
     pub connections: Arc<AtomicUsize>,
     /// The limits of each connection.
     pub limits: Limits,
-    /// Turns true when the thread must drain its connections.
-    pub stop: watch::Receiver<bool>,
+    /// The clients or the other members. The thread ends when their stop is over.
+    pub clients: Arc<Clients>,
 }
 
 impl NetThread {
@@ -79,7 +80,6 @@ impl NetThread {
     }
 
     async fn serve(mut self, net: Rc<NetThreadState>) {
-        self.stop = relay(self.stop);
         let mut tasks = JoinSet::new();
         tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
         let own = Rc::clone(&net);
@@ -107,49 +107,25 @@ impl NetThread {
                 }
             });
         }
-        let drain_timeout = self.limits.drain_grace;
         let thread = Rc::new(Connections::new(Rc::clone(&net), self.apis, self.limits));
         let mut connections = JoinSet::new();
-        let mut stop = self.stop.clone();
+        let mut ended = pin!(self.clients.ended());
         loop {
             tokio::select! {
-                accepted = self.accepted.recv() => {
-                    let Some(accepted) = accepted else { break };
-                    let is_client = accepted.port.kind != PortKind::Peer;
+                Some(accepted) = self.accepted.recv() => {
                     let open = ConnectionGuard(Arc::clone(&self.connections));
-                    let client = is_client.then(|| self.shared.clients.add());
-                    let serving = connection::serve(accepted, Rc::clone(&thread), self.stop.clone());
+                    let serving = connection::serve(accepted, Rc::clone(&thread));
                     connections.spawn_local(async move {
-                        let _guards = (open, client);
+                        let _open = open;
                         serving.await;
                     });
                 }
                 Some(_) = connections.join_next() => {}
                 () = panic_with(&mut tasks) => {}
-                _ = stop.wait_for(|stopped| *stopped) => break,
+                () = &mut ended => return,
             }
         }
-        net.announce_stop();
-        let drained = async {
-            tokio::select! {
-                () = async { while connections.join_next().await.is_some() {} } => {}
-                () = panic_with(&mut tasks) => {}
-            }
-        };
-        // gRPC connections close themselves within this timeout; the others are dropped.
-        let _ = tokio::time::timeout(drain_timeout, drained).await;
     }
-}
-
-/// Returns a copy of the stop signal for this thread alone. A connection polls the signal whenever
-/// it wakes, and each poll takes a lock inside the channel, which threads must not share.
-fn relay(stop: watch::Receiver<bool>) -> watch::Receiver<bool> {
-    let (sender, own) = watch::channel(*stop.borrow());
-    tokio::task::spawn_local(async move {
-        stopped(stop).await;
-        sender.send_replace(true);
-    });
-    own
 }
 
 /// The runtime of a network thread. Its blocking threads run large read-only transactions, and need as much stack as

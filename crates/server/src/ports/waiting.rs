@@ -11,6 +11,7 @@ use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::HASH;
 use etch_member::metrics::Metrics;
 use etch_member::peers::frames;
+use etch_rpc::stop::{Clients, StopLimits};
 use etch_rpc::{
     CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Protocol, Responder,
     Route, Stats, Status, StreamSender, serve_connection,
@@ -18,10 +19,10 @@ use etch_rpc::{
 use etch_transcode::{Http1Limits, serve_http1};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot, stopped};
+use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
 use super::connection::{Established, Opener, either};
 use super::failover::{Dismissal, Failover};
 use super::operator::{self, Process};
@@ -76,20 +77,20 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
     let mut connections = JoinSet::new();
     while member_ports.wait_for(|served| *served < ports).await.is_ok() {
         let (sender, mut accepted) = mpsc::unbounded_channel();
-        let stop = watch::Sender::new(false);
+        let clients = Clients::new(StopLimits::default());
         let handle = NetThreadHandle { sender, connections: Arc::default() };
         let threads = Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle });
         let log = waiting.join.log.clone();
-        let accepting = accept::serve(listeners.clone(), threads, log, stop.subscribe());
+        let accepting = accept::serve(listeners.clone(), threads, log, Arc::clone(&clients));
         let serving = async {
             while let Some(accepted) = accepted.recv().await {
                 while connections.try_join_next().is_some() {}
-                connections.spawn_local(connection(Rc::clone(waiting), accepted, stop.subscribe()));
+                connections.spawn_local(connection(Rc::clone(waiting), accepted));
             }
         };
         let until_taken = async {
             let _ = member_ports.wait_for(|served| *served >= ports).await;
-            stop.send_replace(true);
+            clients.close_ports();
         };
         waiting.join.stand_ins.fetch_add(1, Ordering::Relaxed);
         tokio::join!(accepting, serving, until_taken);
@@ -97,10 +98,9 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
     }
 }
 
-async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Receiver<bool>) {
+async fn connection(waiting: Rc<Waiting>, accepted: Accepted) {
     let protocol = async |established: Established, kind, slot: Arc<Slot>| {
         let Established { mut io, protocol, peer, secured } = established;
-        let stopped = stopped(stop.clone());
         let dismissal = Rc::new(Dismissal::default());
         let handler = Refuser {
             waiting: Rc::clone(&waiting),
@@ -112,8 +112,9 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             if kind.has_grpc() && waiting.failover.refuses(&peer, &mut io, true).await {
                 return;
             }
-            let drain = either(stopped, waiting.failover.goaway(&peer, &dismissal));
-            serve_connection(io, Rc::new(handler), peer, Rc::clone(&waiting.limits), drain).await;
+            let failover = waiting.failover.goaway(&peer, &dismissal);
+            let limits = Rc::clone(&waiting.limits);
+            either(serve_connection(io, Rc::new(handler), peer, limits), failover).await;
             return;
         }
         let answer = async |head, body| {
@@ -123,10 +124,10 @@ async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Recei
             response
         };
         // Ignore errors: a failed connection affects only its client.
-        either(serve_http1(io, &Http1Limits::default(), stopped, answer), dismissal.happened())
+        either(serve_http1(io, &Http1Limits::default(), &peer.stop, answer), dismissal.happened())
             .await;
     };
-    waiting.opener.serve(accepted, false, stop.clone(), protocol).await;
+    waiting.opener.serve(accepted, false, protocol).await;
 }
 
 /// The request handler of one connection while no member serves the port. It answers probes and

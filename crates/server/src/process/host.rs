@@ -111,8 +111,14 @@ impl Host {
         }
     }
 
+    fn skip_drain(&self) {
+        self.member_lifecycle().inspect(|member| member.skip_drain());
+    }
+
     /// Stops the member, and waits until its files are closed.
     pub async fn stop(&self) {
+        // A member is replaced because it cannot serve, so its clients gain nothing from a drain.
+        self.skip_drain();
         self.end_member().await;
         let threads = self.threads.take();
         let member = self.join.current().member.take();
@@ -212,9 +218,15 @@ async fn live(
     if !lifecycle.progress().is_halted {
         on_event(Event::Stopping);
     }
+    let pass_on_second_signal = async {
+        lifecycle.until(|progress| progress.skips_drain).await;
+        host.skip_drain();
+        std::future::pending().await
+    };
     tokio::select! {
         biased;
         () = lifecycle.halted() => {}
+        () = pass_on_second_signal => {}
         () = host.end_member() => {}
         Some(_) = running => {}
     }

@@ -17,6 +17,7 @@ use etch_member::serving::Serving;
 use etch_os::{log_info, log_warn};
 use etch_raft_node::requests::Claim;
 use etch_rpc::CallInfo;
+use etch_rpc::stop::Stage;
 use etch_state::Reply;
 use etch_state::auth::{GrantPlan, User, check_name_length};
 use prost::{Message, Name};
@@ -273,7 +274,7 @@ pub async fn authenticate(
             biased;
             checked = check_password(net, from, &request) => checked?,
             // A login can wait for a minute. The client should use another member instead.
-            () = net.stopping() => return Err(Status::NOT_PROCESSED),
+            () = sent_away(net, info) => return Err(Status::NOT_PROCESSED),
         };
         let simple_token = match net.shared.guard.tokens {
             // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
@@ -300,6 +301,15 @@ pub async fn authenticate(
             return signed(net, &request.name, revision, done).await;
         }
         log_info!(net.member.log, "revision when password checked became stale; retrying");
+    }
+}
+
+/// Completes when a stop has told the caller's connection to take no new calls.
+async fn sent_away(net: &NetThreadState, info: &CallInfo) {
+    info.peer().stop.reached(Stage::Finishing).await;
+    // A client that has closed only its sending side reaches that stage too.
+    if !net.shared.clients.is_stopping() {
+        std::future::pending().await
     }
 }
 

@@ -203,9 +203,11 @@ pub async fn keep_alive(
     mut messages: MessageStream,
     sender: StreamSender,
 ) -> Status {
-    match keep_alives(&net, call, &mut messages, &sender).await {
-        Ok(()) => Status::OK,
-        Err(status) => status,
+    tokio::select! {
+        biased;
+        ended = keep_alives(&net, call, &mut messages, &sender) => ended.err().unwrap_or(Status::OK),
+        // The proxy sends its unanswered renewals to another member.
+        () = call.turn_in_drain() => Error::Stopped.into(),
     }
 }
 

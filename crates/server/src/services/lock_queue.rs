@@ -2,7 +2,7 @@
 //! store with the client's permissions, and waits until the client is first.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
@@ -26,12 +26,6 @@ use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
-/// How long a call still waits in the queue after a read replica has begun to stop. The replica's
-/// ports are closed meanwhile, so clients that have no other endpoint cannot renew their leases.
-const REPLICA_STOP_GRACE: Duration = Duration::from_millis(500);
-/// A stopping member waits one request timeout for its calls, as etcd does. A waiting call leaves
-/// the queue this much earlier, so that it can still delete its key.
-const TIME_TO_LEAVE: Duration = Duration::from_secs(1);
 
 /// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
 /// services come from a client, and have no gRPC code.
@@ -257,16 +251,7 @@ impl QueuedKey {
         &mut self,
         prefix: &Bytes,
     ) -> Result<(bool, Option<pb::ResponseHeader>), Failure> {
-        let net = &self.caller.net;
-        let stopped = async {
-            net.stopping().await;
-            let grace = if net.member.view.is_replica() {
-                REPLICA_STOP_GRACE
-            } else {
-                Duration::from_millis(net.member.request_timeout_ms).saturating_sub(TIME_TO_LEAVE)
-            };
-            tokio::time::sleep(grace).await;
-        };
+        let stopped = self.caller.info.peer().stop.queue_ends();
         tokio::select! {
             biased;
             outcome = self.wait_until_first(prefix) => return outcome,

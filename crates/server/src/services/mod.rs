@@ -353,6 +353,10 @@ pub async fn stream(
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
     net.count_version(&Metadata::of(&call.info).version, CallKind::Stream);
+    if Metadata::of(&call.info).by_proxy {
+        // The streams of the proxy get their own turns.
+        call.info.peer().stop.skip_drain();
+    }
     if Metadata::of(&call.info).requires_leader {
         net.next_leader().await;
     }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::mem;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +16,15 @@ use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_member::metrics::Metrics;
 use etch_raft_node::requests::{Claim, Subject};
-use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender, auth_notice};
+use etch_rpc::stop::Stage;
+use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender, proxy_notice};
 use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
+use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 
 use crate::calls::lazy::LazyAnswer;
+use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{Permit, PermitKind};
@@ -107,17 +110,28 @@ async fn run(
     // Clients wait for the headers before they send their first request.
     sender.send_headers()?;
     let mut out = Vec::new();
-    let mut authorization =
-        Authorization { permits: HashMap::new(), claim: Claim::anonymous(), generation: None };
+    let mut authorization = Authorization {
+        permits: HashMap::new(),
+        claim: Claim::anonymous(),
+        generation: None,
+        has_guards: false,
+    };
     // A client that has half-closed the stream still gets events, as in etcd.
     let mut open = true;
-    let mut has_seen_stop = false;
+    let stop = &call.info.peer().stop;
+    let mut dismissed = pin!(stop.reached(Stage::Dismissed));
+    let mut is_dismissed = false;
+    let mut turn = pin!(call.turn_in_drain().fuse());
     // The last poll stopped at a page that is not cached.
     let mut is_cold = false;
     loop {
         state.tick(net.member.clock.now_ms());
-        if net.is_stopping() && !mem::replace(&mut has_seen_stop, true) {
-            state.notify_quiet_watchers(net.member.store.compact_revision());
+        if !is_dismissed && stop.has_reached(Stage::Dismissed) {
+            is_dismissed = true;
+            // Some clients of the JSON API fail on a response that has no events.
+            let includes_all =
+                net.shared.limits.notifies_on_stop && !Metadata::of(&call.info).by_gateway;
+            state.notify_quiet_watchers(net.member.store.compact_revision(), includes_all);
         }
         let polled;
         if is_cold {
@@ -157,6 +171,10 @@ async fn run(
                 open = handle(net, call, &mut authorization, &mut state, message?)?;
             }
             () = registration.notify.notified() => {}
+            () = &mut dismissed, if !is_dismissed => {}
+            () = &mut turn, if authorization.has_guards => {
+                out.push(OutMessage { watch_id: proxy_notice::TURN, ..OutMessage::default() });
+            }
             () = sleep(timeout_ms) => {}
         }
     }
@@ -267,8 +285,8 @@ fn handle(
     let store = net.member.store.as_ref();
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
-            let is_probe =
-                create.filters == NO_EVENTS && call.info.metadata(auth_notice::METADATA).is_some();
+            let is_probe = create.filters == NO_EVENTS && Metadata::of(&call.info).by_proxy;
+            authorization.has_guards |= is_probe;
             // The gRPC proxy watches an empty range to learn the revision. Like a progress request,
             // this is not charged to any budget.
             let is_free =
@@ -318,6 +336,9 @@ struct Authorization {
     claim: Claim,
     /// The auth generation at the last check.
     generation: Option<u64>,
+    /// Whether the gRPC proxy checks a token's permissions with this stream. The proxy has one such
+    /// stream for each token.
+    has_guards: bool,
 }
 
 impl Authorization {
@@ -347,12 +368,12 @@ impl Authorization {
         if before.is_some() {
             self.cancel_forbidden(net, call, state, out);
         }
-        if call.metadata(auth_notice::METADATA).is_some() {
+        if Metadata::of(call).by_proxy {
             let compact_revision = generation as i64;
             let notice =
                 |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
-            out.insert(0, notice(auth_notice::CHANGED));
-            out.push(notice(auth_notice::CHECKED));
+            out.insert(0, notice(proxy_notice::CHANGED));
+            out.push(notice(proxy_notice::CHECKED));
         }
     }
 

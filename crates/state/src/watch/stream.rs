@@ -301,10 +301,13 @@ impl StreamState {
     }
 
     /// Before the stream is closed: makes a progress notification due for each watcher whose client would resume at a
-    /// compacted revision, although it has missed nothing. The client need not have asked for notifications: it would
-    /// otherwise get a cancellation, which has no events either.
-    pub fn notify_quiet_watchers(&mut self, compacted: i64) {
-        let is_quiet = |at: u32| self.watcher(at).resumes_at < compacted;
+    /// compacted revision, although it has missed nothing. Watchers that have not asked for progress notifications
+    /// are included only if `includes_all` is true.
+    pub fn notify_quiet_watchers(&mut self, compacted: i64, includes_all: bool) {
+        let is_quiet = |at: u32| {
+            let watcher = self.watcher(at);
+            watcher.resumes_at < compacted && (includes_all || watcher.progress.is_some())
+        };
         let quiet: Vec<i64> =
             self.ids.iter().filter(|(_, at)| is_quiet(**at)).map(|(id, _)| *id).collect();
         self.due.extend(quiet);

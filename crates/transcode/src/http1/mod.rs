@@ -1,6 +1,7 @@
 //! The HTTP/1.1 server of members and proxies. It serves one connection, with limits on the time and
 //! size of headers and the size of bodies.
 
+mod half_close;
 #[cfg(test)]
 mod tests;
 mod timeouts;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_rpc::PlainBody;
+use etch_rpc::stop::{Stage, StopSignal};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -20,6 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use self::half_close::HalfClosing;
 use self::timeouts::timed;
 use crate::page::whole;
 
@@ -38,6 +41,10 @@ pub struct Http1Limits {
     pub body_bytes: usize,
     /// Bytes that are read or written at a time (at least 8 KiB, and `header_bytes`).
     pub buffer_bytes: usize,
+    /// How long a client that has closed its sending side is served while no response is written.
+    /// Such a client is usually gone, and its request must be canceled soon. With `None`, the
+    /// connection ends at once.
+    pub half_closed_time: Option<Duration>,
 }
 
 impl Default for Http1Limits {
@@ -49,6 +56,7 @@ impl Default for Http1Limits {
             body_time: Duration::from_secs(60),
             body_bytes: 2 << 20,
             buffer_bytes: 64 * 1024,
+            half_closed_time: Some(Duration::from_secs(1)),
         }
     }
 }
@@ -85,12 +93,12 @@ impl Http1Limits {
     }
 }
 
-/// Serves a connection until the client closes it or exceeds a limit. When `shutdown` completes, the
+/// Serves a connection until the client closes it or exceeds a limit. In a stop, the
 /// request in progress is answered, and then the connection is closed.
 pub async fn serve_http1<IO>(
     io: IO,
     limits: &Http1Limits,
-    shutdown: impl Future<Output = ()>,
+    stop: &StopSignal,
     answer: impl AsyncFn(Parts, PlainBody) -> Response<PlainBody>,
 ) -> Result<(), hyper::Error>
 where
@@ -102,6 +110,7 @@ where
         let (head, body) = request.into_parts();
         Ok::<_, Infallible>(answer(head, Box::pin(body.map_err(Into::into))).await)
     });
+    let (io, passthrough) = HalfClosing::new(io, limits.half_closed_time, stop);
     let (io, timer) = timed(io);
     let closed = io.closed();
     let connection = http1::Builder::new()
@@ -118,12 +127,14 @@ where
         let mut connection = pin!(connection);
         tokio::select! {
             result = connection.as_mut() => result,
-            () = shutdown => {
+            () = stop.reached(Stage::Finishing) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         }
     };
+    // A WebSocket may have taken the connection over, and handles the end of the input itself.
+    passthrough.begin();
     closed.await;
     result
 }

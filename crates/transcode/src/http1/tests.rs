@@ -1,7 +1,5 @@
 //! The HTTP/1.1 server over a pipe.
 
-use std::future::{pending, ready};
-
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::*;
@@ -10,16 +8,16 @@ use super::*;
 async fn serve(
     io: DuplexStream,
     limits: &Http1Limits,
-    shutdown: impl Future<Output = ()>,
+    stop: StopSignal,
 ) -> Result<(), hyper::Error> {
     let yes = async |_| Response::new(Bytes::from_static(b"yes"));
-    serve_http1(io, limits, shutdown, async |_, body| limits.with_whole_body(body, yes).await).await
+    serve_http1(io, limits, &stop, async |_, body| limits.with_whole_body(body, yes).await).await
 }
 
 /// Sends bytes over a connection and reads what comes back until it is closed.
 async fn exchange(sent: &[u8], limits: &Http1Limits) -> String {
     let (mut near, far) = tokio::io::duplex(1 << 20);
-    let serve = serve(far, limits, pending());
+    let serve = serve(far, limits, StopSignal::default());
     let talk = async move {
         near.write_all(sent).await.expect("sent");
         let mut text = String::new();
@@ -79,7 +77,7 @@ async fn a_larger_buffer_allows_no_larger_headers() {
 async fn a_client_that_is_refused_early_can_finish_sending() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits { body_bytes: 10, ..Http1Limits::default() };
-    let served = serve(far, &limits, pending());
+    let served = serve(far, &limits, StopSignal::default());
     let talk = async move {
         let head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 11\r\n\r\n";
         near.write_all(head).await.expect("sent");
@@ -94,22 +92,24 @@ async fn a_client_that_is_refused_early_can_finish_sending() {
 #[tokio::test(start_paused = true)]
 async fn a_connection_ends_on_shutdown() {
     let (_near, far) = tokio::io::duplex(1024);
-    serve(far, &Http1Limits::default(), ready(())).await.expect("ended");
+    let stop = StopSignal::default();
+    stop.advance(Stage::Finishing);
+    serve(far, &Http1Limits::default(), stop).await.expect("ended");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_connection_does_not_delay_shutdown() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits::default();
-    let stop = tokio::sync::Notify::new();
-    let served = serve(far, &limits, stop.notified());
+    let stop = StopSignal::default();
+    let served = serve(far, &limits, stop.clone());
     let talk = async {
         near.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
         let mut answer = Vec::new();
         while !answer.ends_with(b"yes") {
             assert_ne!(near.read_buf(&mut answer).await.expect("it is open"), 0);
         }
-        stop.notify_one();
+        stop.advance(Stage::Finishing);
         tokio::time::Instant::now()
     };
     let (ended, stopped) = tokio::join!(served, talk);
@@ -121,7 +121,7 @@ async fn an_idle_connection_does_not_delay_shutdown() {
 async fn a_connection_may_be_idle_between_requests() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits::default();
-    let served = serve(far, &limits, pending());
+    let served = serve(far, &limits, StopSignal::default());
     let talk = async {
         for _ in 0..3 {
             tokio::time::sleep(limits.header_time * 10).await;
@@ -137,4 +137,21 @@ async fn a_connection_may_be_idle_between_requests() {
     };
     let (ended, ()) = tokio::join!(served, talk);
     assert!(ended.is_err_and(|error| error.is_timeout()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_half_closed_client_gets_its_answer_unless_the_request_hangs() {
+    for (delay_ms, is_answered) in [(900, true), (5000, false)] {
+        let (mut near, far) = tokio::io::duplex(1 << 20);
+        near.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
+        near.shutdown().await.expect("closed");
+        let answer = async |_, _| {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            Response::new(whole("yes"))
+        };
+        let _ = serve_http1(far, &Http1Limits::default(), &StopSignal::default(), answer).await;
+        let mut text = String::new();
+        near.read_to_string(&mut text).await.expect("received");
+        assert_eq!(text.ends_with("yes"), is_answered, "{text}");
+    }
 }

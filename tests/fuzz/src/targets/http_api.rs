@@ -2,10 +2,8 @@
 //!
 //! Every call returns its request as the response, so the conversion also gets messages of the wrong type.
 
-use std::future::pending;
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use etch_server::internal::{cleaned, host_name, pairs};
@@ -25,8 +23,7 @@ pub const TARGET: Target =
 
 static COMMON: LazyLock<Arc<Common>> = LazyLock::new(|| {
     let gateway = etch_json::Gateway::new();
-    let grace = Duration::ZERO;
-    Arc::new(Common { gateway, version: "0", max_message: 1 << 20, grace, idle_grace: grace })
+    Arc::new(Common { gateway, version: "0", max_message: 1 << 20 })
 });
 
 /// Returns the bytes that the server sends within 32 turns.
@@ -34,15 +31,15 @@ fn exchange(input: &[u8]) -> Vec<u8> {
     turns::block_on(async {
         let (client, server) = duplex(64 << 10);
         let (mut from, mut to) = split(client);
-        let (_stop, stopped) = tokio::sync::watch::channel(false);
+        let peer = Rc::new(etch_rpc::Peer::default());
         let json =
-            JsonHandler::new(Arc::clone(&COMMON), Rc::new(Echo::default()), Rc::default(), stopped);
+            JsonHandler::new(Arc::clone(&COMMON), Rc::new(Echo::default()), Rc::clone(&peer));
         let limits = Http1Limits::default();
         let mut output = Vec::new();
         let answer = async |head, body| {
             limits.with_whole_body(body, async |body| respond(&json, head, body).await).await
         };
-        let serve = serve_http1(server, &limits, pending(), answer);
+        let serve = serve_http1(server, &limits, &peer.stop, answer);
         let all = async { tokio::join!(to.write_all(input), serve, from.read_to_end(&mut output)) };
         let _ = turns::within(32, all).await;
         output

@@ -107,8 +107,7 @@ async fn serve(io: DuplexStream) {
     match protocol {
         Protocol::Http2 => {
             let limits = Rc::new(Limits::default());
-            let drain = std::future::pending();
-            serve_connection(io, Rc::new(Echo::default()), Peer::default(), limits, drain).await;
+            serve_connection(io, Rc::new(Echo::default()), Peer::default(), limits).await;
         }
         #[cfg(not(feature = "server"))]
         _ => drop(io),
@@ -117,7 +116,7 @@ async fn serve(io: DuplexStream) {
             let limits = Http1Limits::default();
             let echo = async |body| http::Response::new(body);
             let answer = async |_, body| limits.with_whole_body(body, echo).await;
-            let _ = serve_http1(io, &limits, std::future::pending(), answer).await;
+            let _ = serve_http1(io, &limits, &Peer::default().stop, answer).await;
         }
     }
 }

@@ -1,15 +1,16 @@
 //! Connections through a relay, with real sockets.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use etch_rpc::stop::StopSignal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, yield_now};
 
 use super::Buffers;
-use crate::gateway::relay::{Relay, Traffic};
-use crate::gateway::worker::ConnectionGuard;
+use crate::gateway::relay::Relay;
 
 /// The timeout of each wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +27,6 @@ struct Carried {
     client: TcpStream,
     server: TcpStream,
     buffers: Rc<Buffers>,
-    traffic: Rc<Traffic>,
     relay: tokio::task::JoinHandle<()>,
 }
 
@@ -34,9 +34,9 @@ async fn carried() -> Carried {
     let (client, near) = pair().await;
     let (server, far) = pair().await;
     let buffers = Rc::new(Buffers::new(2));
-    let relay = Relay::new(near, far, Rc::clone(&buffers), ConnectionGuard::default());
-    let traffic = relay.traffic();
-    Carried { client, server, buffers, traffic, relay: tokio::task::spawn_local(relay) }
+    let relay = Relay::new(near, far, Rc::clone(&buffers));
+    let relay = tokio::task::spawn_local(async { relay.run(&StopSignal::default()).await });
+    Carried { client, server, buffers, relay }
 }
 
 fn run(test: impl Future<Output = ()>) {
@@ -97,20 +97,23 @@ fn who_has_said_everything_still_gets_the_answer() {
 fn a_slow_reader_holds_its_sender_back_and_gets_everything() {
     const SENT: usize = 64 << 20;
     run(async {
-        let Carried { mut client, mut server, traffic, relay, .. } = carried().await;
+        let Carried { mut client, mut server, relay, .. } = carried().await;
+        let sent = Rc::new(Cell::new(0));
+        let counter = Rc::clone(&sent);
         let sender = tokio::task::spawn_local(async move {
             let chunk = noise(1 << 20);
             for _ in 0..SENT / chunk.len() {
                 server.write_all(&chunk).await.expect("sent");
+                counter.set(counter.get() + chunk.len());
             }
         });
-        while !traffic.holds() {
+        while sent.get() == 0 {
             yield_now().await;
         }
         for _ in 0..1000 {
             yield_now().await;
         }
-        assert!(traffic.moved() < SENT as u64 / 2, "{} bytes were taken in", traffic.moved());
+        assert!(sent.get() < SENT / 2, "{} bytes were taken in", sent.get());
         let mut all = Vec::new();
         client.read_to_end(&mut all).await.expect("an end");
         let chunk = noise(1 << 20);

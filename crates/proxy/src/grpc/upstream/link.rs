@@ -6,17 +6,24 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use etch_api::{Error, Method};
 use etch_net::Address;
 use etch_os::logging::Logger;
 use etch_rpc::Status;
-use etch_rpc::client::Channel;
+use etch_rpc::client::{Channel, Metadata};
 use tokio::sync::Notify;
 
 use super::connection::Connection;
 use super::health::{Health, Identity};
-use super::{is_no_leader, is_unprocessed};
+use super::{Request, is_no_leader, is_unprocessed, permission_check, start};
 use crate::grpc::config::UpstreamConfig;
+
+/// How long a link counts as stopping after the last sign of a stop. A link to a load balancer
+/// outlives the member that has stopped.
+const STOP_MEMORY: Duration = Duration::from_secs(30);
 
 /// The connections to one endpoint. A link gets calls after its first health check.
 pub(in crate::grpc) struct Link {
@@ -30,6 +37,8 @@ pub(in crate::grpc) struct Link {
     health: Cell<Health>,
     pub(super) identity: Cell<Identity>,
     has_ended: Cell<bool>,
+    /// When the member has last shown that it is stopping.
+    stop_seen: Cell<Option<Instant>>,
     /// The version in the member's `Status` response, or empty if it is unknown.
     pub(in crate::grpc) version: RefCell<String>,
     /// Notified when the health or the main connection changes, or the link ends.
@@ -51,6 +60,7 @@ impl Link {
             health: Cell::new(Health::Down),
             identity: Cell::default(),
             has_ended: Cell::new(false),
+            stop_seen: Cell::new(None),
             version: RefCell::default(),
             changed,
         })
@@ -101,7 +111,30 @@ impl Link {
             self.set_health(Health::Leaderless);
         } else if is_unprocessed(status) {
             self.set_health(Health::Down);
+        } else if Error::from_message(&status.message) == Some(Error::Stopped) {
+            self.note_stop();
         }
+    }
+
+    /// Records that the member is stopping. It still serves, and its streams stay until their turn.
+    pub(in crate::grpc) fn note_stop(&self) {
+        self.stop_seen.set(Some(Instant::now()));
+    }
+
+    /// Whether new calls should go to another member, because this member is stopping.
+    pub(in crate::grpc) fn is_stopping(&self) -> bool {
+        self.stop_seen.get().is_some_and(|seen| seen.elapsed() < STOP_MEMORY)
+    }
+
+    /// Checks that this member lets the caller read a range.
+    pub(in crate::grpc) async fn check_range(
+        &self,
+        metadata: &Metadata,
+        range: (Bytes, Bytes),
+    ) -> Result<(), Status> {
+        let message = permission_check(range, true);
+        let call = start(&self.channel(), &Request::own(Method::Txn, metadata, &message));
+        call.answer(usize::MAX, usize::MAX).await.map(drop).map_err(Status::from)
     }
 
     /// Whether the member runs a release of etcd that can answer a progress request before it has

@@ -12,12 +12,13 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use etch_api::Method;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use etch_api::{Error, Method};
 use etch_os::metrics::Counter;
 use etch_rpc::client::check_length;
+use etch_rpc::stop::Stage;
 use etch_rpc::{CallInfo, MessageStream, Payload, RunBuf, Status, StreamSender};
 use futures_util::FutureExt as _;
 use prost::encoding::int64;
@@ -216,9 +217,13 @@ pub(super) async fn serve(
     sender: StreamSender,
 ) -> Result<(), Status> {
     let watches = Watches::open(&proxy.shared.hub, Forwarded::of(&call).caller.clone());
+    // Some clients of the JSON API fail on a response that has no events.
+    if !proxy.shared.config.notifies_on_stop || call.metadata("grpcgateway-accept").is_some() {
+        watches.hub.with(|engine| engine.notify_only_on_request(watches.id));
+    }
     let stop = async {
-        proxy.stopped().await;
-        watches.hub.with(|engine| engine.end(watches.id, &super::stopped()));
+        call.peer().stop.reached(Stage::Dismissed).await;
+        watches.hub.with(|engine| engine.end(watches.id, &Error::Stopped.into()));
         std::future::pending().await
     };
     tokio::select! {

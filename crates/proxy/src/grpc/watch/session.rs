@@ -1,4 +1,8 @@
 //! Connects the watch engine with one member at a time, and moves it to another when that one fails or is cut off.
+//!
+//! All watches move at once, and the next member may not know their tokens: simple tokens do not survive a restart,
+//! and all tokens expire. So a draining member gives each token a turn. The proxy then tries the token on the next
+//! member, and makes the clients log in again if the token is refused.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -12,11 +16,11 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{WatchRequest, WatchResponse};
 use etch_api::{Error, Method};
 use etch_os::log_warn;
-use etch_rpc::Status;
 use etch_rpc::client::{Call, Failed};
+use etch_rpc::{Code, Status, proxy_notice};
 use prost::Message as _;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::task::{JoinSet, spawn_local};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::engine::{Caller, Command, Id, TICK_MS};
 use crate::grpc::upstream::{
@@ -30,16 +34,19 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 /// If upstream sessions keep failing immediately for this long, the clients' watch streams end with
 /// `Unavailable`.
 const FAILING_MAX: Duration = Duration::from_secs(10);
+/// The timeout for trying a token on the member that takes the watches next.
+const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drives the watch engine, with one upstream session after another, until the proxy exits.
 pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
     let hub = &proxy.shared.hub;
     let mut pause = BACKOFF.0;
     let mut worked = Instant::now();
+    let successor = Rc::<Successor>::default();
     loop {
-        if let Ok(link) = proxy.upstream.link().await {
+        if let Ok(link) = successor.take(&proxy).await {
             let began = Instant::now();
-            session(&proxy, &link).await;
+            session(&proxy, &link, &successor).await;
             let has_lasted = began.elapsed() > BACKOFF.1;
             let ended_while_healthy = link.has_ended() && link.is_healthy();
             if has_lasted || ended_while_healthy {
@@ -61,7 +68,48 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
     }
 }
 
-async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
+/// The member that takes the watches after the current member, once the proxy has chosen it.
+#[derive(Default)]
+struct Successor(RefCell<Option<Rc<Link>>>);
+
+impl Successor {
+    /// Returns the chosen member if it still serves, and otherwise chooses another member.
+    async fn get(&self, proxy: &Proxy) -> Result<Rc<Link>, Status> {
+        let is_usable =
+            |link: &Rc<Link>| link.is_healthy() && !link.has_ended() && !link.is_stopping();
+        let chosen = self.0.take().filter(is_usable);
+        let link = match chosen {
+            Some(link) => link,
+            None => proxy.upstream.link().await?,
+        };
+        self.0.replace(Some(Rc::clone(&link)));
+        Ok(link)
+    }
+
+    async fn take(&self, proxy: &Proxy) -> Result<Rc<Link>, Status> {
+        let link = self.get(proxy).await;
+        self.0.take();
+        link
+    }
+
+    /// Tries the token of the control stream `id` on the successor, and ends the streams of the
+    /// token's clients if it is refused. These clients then log in and create their watches again.
+    async fn check_token(self: Rc<Self>, proxy: Rc<Proxy>, id: Id, caller: Caller) {
+        let hub = &proxy.shared.hub;
+        let Some(range) = hub.with(|engine| engine.guarded_range(id)) else { return };
+        let Ok(link) = self.get(&proxy).await else { return };
+        let metadata = metadata::shared(&caller);
+        let checked = timeout(TOKEN_CHECK_TIMEOUT, link.check_range(&metadata, range)).await;
+        if let Ok(Err(status)) = checked
+            && let Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision)) =
+                Error::from_message(&status.message)
+        {
+            hub.with(|engine| engine.refused(id, &Status::new(Code::Unavailable, error.message())));
+        }
+    }
+}
+
+async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>, successor: &Rc<Successor>) {
     let hub = &proxy.shared.hub;
     let mut calls = HashMap::new();
     let mut readers = JoinSet::new();
@@ -86,6 +134,7 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
                     let task = run_stream(
                         Rc::clone(proxy),
                         Rc::clone(link),
+                        Rc::clone(successor),
                         Rc::clone(&stream),
                         id,
                         caller,
@@ -121,12 +170,17 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
 async fn run_stream(
     proxy: Rc<Proxy>,
     link: Rc<Link>,
+    successor: Rc<Successor>,
     stream: Rc<WatchStream>,
     id: Id,
     caller: Caller,
 ) -> (Id, Status) {
+    let on_turn = || {
+        link.note_stop();
+        spawn_local(Rc::clone(&successor).check_token(Rc::clone(&proxy), id, caller.clone()));
+    };
     let status = match stream.open(&link, &caller).await {
-        Ok(call) => read(&proxy, id, &call).await.err().unwrap_or(Status::OK),
+        Ok(call) => read(&proxy, id, &call, on_turn).await.err().unwrap_or(Status::OK),
         Err(failed) => stream_status(failed),
     };
     link.note(&status);
@@ -176,11 +230,15 @@ impl WatchStream {
     }
 }
 
-async fn read(proxy: &Proxy, id: Id, call: &Call) -> Result<(), Status> {
+async fn read(proxy: &Proxy, id: Id, call: &Call, on_turn: impl Fn()) -> Result<(), Status> {
     let hub = &proxy.shared.hub;
     while let Some(message) = call.next(usize::MAX).await.map_err(stream_status)? {
         let mut response =
             WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+        if response.watch_id == proxy_notice::TURN {
+            on_turn();
+            continue;
+        }
         if let Some(namespace) = proxy.shared.keys.namespace() {
             for event in &mut response.events {
                 namespace.strip_all(event.kv.as_mut_slice());

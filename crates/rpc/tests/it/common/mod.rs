@@ -7,6 +7,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use etch_rpc::stop::StopSignal;
 use etch_rpc::*;
 use h2::client::{ResponseFuture, SendRequest};
 use http::{HeaderMap, Request, Response};
@@ -179,20 +180,17 @@ pub fn run<F: Future>(future: F) -> F::Output {
 pub struct Served {
     pub server: Rc<Server>,
     pub closed: JoinHandle<Closed>,
-    pub drain: Rc<Notify>,
+    pub stop: StopSignal,
 }
 
 pub fn serve(limits: Limits) -> (Served, DuplexStream) {
     let (client, io) = tokio::io::duplex(64 * 1024);
     let server = Rc::new(Server::default());
-    let drain = Rc::new(Notify::new());
-    let draining = drain.clone();
-    let serving =
-        serve_connection(io, server.clone(), Peer::default(), Rc::new(limits), async move {
-            draining.notified().await
-        });
+    let peer = Peer::default();
+    let stop = peer.stop.clone();
+    let serving = serve_connection(io, server.clone(), peer, Rc::new(limits));
     let closed = spawn_local(serving);
-    (Served { server, closed, drain }, client)
+    (Served { server, closed, stop }, client)
 }
 
 /// Starts a server, and connects an `h2` client to it.

@@ -12,7 +12,7 @@ fn no_kind_of_progress_goes_back_behind_a_delivered_event() {
     let causes: [fn(&mut StreamState); 3] = [
         StreamState::request_progress,
         |stream| stream.tick(1 << 40),
-        |stream| stream.notify_quiet_watchers(2),
+        |stream| stream.notify_quiet_watchers(2, false),
     ];
     for cause in causes {
         let mut b = Bench::new(StreamConfig::default());

@@ -16,7 +16,7 @@ use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
 use etch_api::{Code, Error, Status};
-use etch_rpc::auth_notice;
+use etch_rpc::proxy_notice;
 
 use super::clients::Verdict;
 use super::streams::Role;
@@ -174,7 +174,7 @@ impl Engine {
                 }
             }
             None if response.canceled => self.guard_ended(id, response.watch_id, response),
-            None if response.watch_id == auth_notice::CHECKED => {
+            None if response.watch_id == proxy_notice::CHECKED => {
                 account.checked = change(&response)
             }
             None => {}
@@ -250,6 +250,12 @@ impl Engine {
             account.by_range.remove(range);
             self.commands.push(Command::cancel(account.control, watch));
         }
+    }
+
+    /// Returns a range that the token of the control stream `id` watches, if there is one.
+    pub(crate) fn guarded_range(&self, id: Id) -> Option<Range> {
+        let Role::Control(account) = self.streams.get(&id)?.role else { return None };
+        self.accounts[&account].by_range.keys().next().cloned()
     }
 
     /// Handles the member's notice that permissions have changed, and has the accounts rechecked.

@@ -33,6 +33,8 @@ pub(super) struct Client {
     next_id: WatchId,
     pub(super) probes: usize,
     pub(super) progress: Progress,
+    /// Whether only the watchers that asked for progress notifications get one when the stream ends.
+    pub(super) notifies_only_on_request: bool,
     queue: VecDeque<Delivery>,
     /// The number of responses dequeued so far. `unsettled` has the queue positions of `created`
     /// responses whose revision is not final yet, which block the queue.
@@ -161,6 +163,11 @@ impl Engine {
         let account = self.join_account(caller, id);
         self.clients.insert(id, Client { account, ..Client::default() });
         id
+    }
+
+    /// Spares a client the progress notifications that its watchers did not ask for.
+    pub(crate) fn notify_only_on_request(&mut self, id: Id) {
+        linked(&mut self.clients, id).notifies_only_on_request = true;
     }
 
     /// Removes a client's watch stream and all its watchers, after the stream has closed.

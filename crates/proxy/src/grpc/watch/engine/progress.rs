@@ -274,7 +274,8 @@ impl Engine {
         let revision = self.position(watcher.feed) - 1;
         let is_from_history = (1..watcher.highest).contains(&watcher.start);
         let is_quiet = revision >= self.feeds[&watcher.feed].quiet_since || is_from_history;
-        if is_quiet && !client.behind.contains_key(&watch_id) {
+        let is_wanted = watcher.wants_progress || !client.notifies_only_on_request;
+        if is_quiet && is_wanted && !client.behind.contains_key(&watch_id) {
             self.notify(id, watch_id, revision);
         }
     }

@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 use etch_api::Status;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchResponse};
-use etch_rpc::auth_notice;
+use etch_rpc::proxy_notice;
 use prost::Message as _;
 
 use super::clients::Verdict;
@@ -148,7 +148,7 @@ impl Engine {
         let watch = match (stream.role, response.watch_id) {
             (Role::Control(account), _) => return self.receive_control(account, response),
             _ if response.created => stream.opening.pop_front().unwrap_or(NO_WATCHER),
-            (Role::Live, auth_notice::CHANGED) => return self.auth_changed(&response),
+            (Role::Live, proxy_notice::CHANGED) => return self.auth_changed(&response),
             (_, NO_WATCHER) => return self.progressed(id, header.revision),
             (_, watch) => watch,
         };

@@ -7,7 +7,7 @@ use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use etch_api::pb::mvccpb::Event;
 use etch_api::{Error, KeyRange, Status};
-use etch_rpc::auth_notice;
+use etch_rpc::proxy_notice;
 use etch_sim::model::Model;
 use fastrand::Rng;
 
@@ -115,12 +115,12 @@ impl Stream {
                 WatchResponse { compact_revision: generation as i64, ..cluster.response(id, 0) };
             self.token.as_ref().map(|_| notice)
         };
-        self.wire.extend(notice(auth_notice::CHANGED));
+        self.wire.extend(notice(proxy_notice::CHANGED));
         if cluster.revoked.contains_key(&self.token) {
             let ids = std::mem::take(&mut self.watches).into_keys();
             self.wire.extend(ids.map(|id| cluster.refusal(id, Error::PermissionDenied)));
         }
-        self.wire.extend(notice(auth_notice::CHECKED));
+        self.wire.extend(notice(proxy_notice::CHECKED));
     }
 
     fn handle(&mut self, request: RequestUnion, cluster: &Cluster) {

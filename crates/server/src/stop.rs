@@ -1,0 +1,126 @@
+//! A member's part in the phases of [`etch_rpc::stop`]: the handover of leadership, and the reasons
+//! to end the drain early.
+
+use std::future::pending;
+use std::time::Duration;
+
+use etch_auto_join::ProbeResult;
+use etch_config::Config;
+use etch_member::auto_join::probe;
+use etch_member::cluster::hand_over_leadership;
+use etch_member::lifecycle::End;
+use etch_rpc::stop::{Clients, REMOVED_CLOSE_TIME};
+use tokio::time::sleep;
+
+use crate::process::join_state::MemberPorts;
+use crate::shared::Shared;
+
+/// How often a draining member asks whether another member can take its clients.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Ends the connections of all clients. `end` is `None` after a halt. Blocks until the connections
+/// have ended, or the member is halted.
+pub fn end_clients(shared: &Shared, end: Option<End>) {
+    let Shared { member, clients, .. } = shared;
+    if end == Some(End::Stopped) {
+        hand_over_leadership(member);
+        // A replica has no list of other replicas, and assumes that there is one.
+        if !member.mode.is_member() || member.other_members().next().is_some() {
+            let passwords = shared.guard.passwords.known();
+            block_on(shared, clients.drain(passwords, &member.log, drain_interruption(shared)));
+        }
+        if clients.is_stopping() {
+            // The member may have become the leader again during the drain.
+            hand_over_leadership(member);
+        }
+    }
+    shared.usage.budgets.stop();
+    block_on(shared, async {
+        tokio::select! {
+            biased;
+            () = clients.finish(&member.log) => {}
+            // Only the removal itself can still complete. A leader may need an election timeout for it.
+            _ = shared.removal_calls.write(), if end == Some(End::Removed) => {}
+        }
+    });
+    if let Some(join) = &shared.join {
+        // Hand the client ports back to `ports::waiting`. They stay bound, so new connections
+        // would otherwise hang in the backlog.
+        join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
+    }
+    match end {
+        Some(End::Removed) => block_on(shared, clients.close_within(REMOVED_CLOSE_TIME)),
+        _ => block_on(shared, clients.close()),
+    }
+}
+
+/// Ends the connections of the other members, and stops the raft transport.
+pub fn end_peers(shared: &Shared, peers: &Clients) {
+    peers.close_ports();
+    shared.member.peers.transport.stop();
+    block_on(shared, peers.close());
+}
+
+/// Runs one phase until it is complete, or the member is halted.
+fn block_on(shared: &Shared, phase: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.expect("a runtime without sockets needs no resources").block_on(async {
+        tokio::select! {
+            // The phase must begin even after a halt, so that the ports close.
+            biased;
+            () = phase => {}
+            () = shared.member.lifecycle.halted() => {}
+        }
+    });
+}
+
+/// Completes when the drain should end early, and returns the reason.
+async fn drain_interruption(shared: &Shared) -> &'static str {
+    let member = &shared.member;
+    // Without a leader, the clients that wait for their turn cannot renew their leases. A single
+    // election is no reason to send them all away.
+    let leaderless = async {
+        let mut had_leader = true;
+        loop {
+            let has_leader = member.view.leader() != 0;
+            if !has_leader && !had_leader {
+                return;
+            }
+            had_leader = has_leader;
+            sleep(Duration::from_millis(member.election_ms)).await;
+        }
+    };
+    tokio::select! {
+        () = member.lifecycle.until(|progress| progress.skips_drain) => "asked to stop at once",
+        () = shared.nowhere_to_go.notified() => "no other member can take the clients",
+        () = leaderless => "no leader",
+    }
+}
+
+/// Ends a drain when all other members are down or stopping too. Never returns.
+pub async fn monitor(shared: &Shared, config: &Config) {
+    let member = &shared.member;
+    let takes_clients = |answer: &ProbeResult| match answer {
+        ProbeResult::Silent(_) => false,
+        ProbeResult::Etcd(_) => true,
+        ProbeResult::Etch(status) => {
+            let vitals = status.checks.as_ref().and_then(|checks| checks.vitals.as_ref());
+            status.member.is_some() && !vitals.is_some_and(|vitals| vitals.is_stopping)
+        }
+    };
+    shared.clients.draining().await;
+    loop {
+        let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
+        let answers = probe(&member.peers.client, &urls, config).await;
+        // A busy member can miss a probe. So silence counts only if raft has no connection either.
+        let is_reached = |(id, _)| member.peers.transport.active_since(id).is_some();
+        let is_silent = |answer: &ProbeResult| matches!(answer, ProbeResult::Silent(_));
+        let answered = answers.iter().filter(|answer| !is_silent(answer)).count();
+        let reached = member.other_members().map(is_reached).filter(|is| *is).count();
+        if reached <= answered && !answers.iter().any(takes_clients) {
+            shared.nowhere_to_go.notify_one();
+            return pending().await;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
