@@ -265,6 +265,9 @@ schedulerName: ""
 runtimeClassName: ""
 hostAliases: []
 shareProcessNamespace: false
+# The longest time for which a stopping pod sends its clients away gradually (--drain-timeout). Default: 20.
+drainTimeoutSeconds: null
+# Default: drainTimeoutSeconds plus 20.
 terminationGracePeriodSeconds: ""
 podLabels: {}
 podAnnotations: {}

@@ -56,3 +56,21 @@ func TestChartValues(t *testing.T) {
 		})
 	}
 }
+
+func TestChartGracePeriodCoversTheDrain(t *testing.T) {
+	t.Parallel()
+	for value, want := range map[string][]string{
+		"logLevel=info":                    {"terminationGracePeriodSeconds: 40"},
+		"drainTimeoutSeconds=120":          {"terminationGracePeriodSeconds: 140", "120s"},
+		"drainTimeoutSeconds=0":            {"terminationGracePeriodSeconds: 20", "ETCD_DRAIN_TIMEOUT"},
+		"terminationGracePeriodSeconds=60": {"terminationGracePeriodSeconds: 60"},
+	} {
+		out := ok[string](t)(helm(t, "", "template", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=1,"+value))
+		for _, part := range want {
+			// Once for the members, and once for the replicas.
+			if count := strings.Count(out, part); count != 2 {
+				t.Errorf("with %s, the objects have %q %d times", value, part, count)
+			}
+		}
+	}
+}

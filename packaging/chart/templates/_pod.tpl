@@ -125,6 +125,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_AUTH_TOKEN" (and (include "etch.hasTokenKey" .) (printf "jwt,priv-key=/etc/etch/token/%s,sign-method=%s,ttl=%s" $token.privateKey.filename $token.signMethod $token.ttl))
   "ETCD_AUTO_COMPACTION_MODE" $v.autoCompactionMode
   "ETCD_AUTO_COMPACTION_RETENTION" $v.autoCompactionRetention
+  "ETCD_DRAIN_TIMEOUT" (and (not (kindIs "invalid" $v.drainTimeoutSeconds)) (printf "%ds" (int $v.drainTimeoutSeconds)))
   "ETCD_LOG_LEVEL" (empty $v.image.debug | ternary $v.logLevel "debug")
 ) -}}
 {{- range $name, $prefix := dict "client" "ETCD_" "peer" "ETCD_PEER_" }}
@@ -212,6 +213,12 @@ archive: {{ tpl .Values.archive.keySecret . | quote }}
 {{- end }}
 {{- end }}
 {{- with $extra }}{{ toYaml . | nindent 0 }}{{ end }}
+{{- end -}}
+
+{{/* After the drain, a stop needs up to 7 s for running calls, and some time for the archive and the database. */}}
+{{- define "etch.gracePeriod" -}}
+{{- $drain := kindIs "invalid" .Values.drainTimeoutSeconds | ternary 20 .Values.drainTimeoutSeconds -}}
+{{- tpl (.Values.terminationGracePeriodSeconds | default (add $drain 20) | toString) . -}}
 {{- end -}}
 
 {{- define "etch.probes" -}}

@@ -37,6 +37,7 @@ spec:
       {{- include "etch.fields" (list . (dict "annotations" $v.podAnnotations)) | indent 6 }}
     spec:
       {{- include "etch.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ include "etch.gracePeriod" . }}
       topologySpreadConstraints:
         - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {{ toJson $selector }}}}
       containers:

@@ -19,7 +19,8 @@ spec:
       {{- include "etch.fields" (list . (dict "annotations" (merge dict $v.podAnnotations ($v.metrics.enabled | ternary $scrape dict)))) | indent 6 }}
     spec:
       {{- include "etch.pod" . | nindent 6 }}
-      {{- include "etch.fields" (list . (pick $v "affinity" "topologySpreadConstraints" "initContainers" "terminationGracePeriodSeconds" "shareProcessNamespace")) | indent 6 }}
+      {{- include "etch.fields" (list . (pick $v "affinity" "topologySpreadConstraints" "initContainers" "shareProcessNamespace")) | indent 6 }}
+      terminationGracePeriodSeconds: {{ include "etch.gracePeriod" . }}
       {{- if and $v.podAntiAffinityPreset (not $v.affinity) }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
       affinity:
