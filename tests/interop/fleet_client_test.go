@@ -224,6 +224,9 @@ func (s *fleetSession) endRenewal(isRenewed bool) {
 	if !s.due.IsZero() {
 		s.fleet.tally.pause(renewalPause, s.due)
 	}
+	if !s.renewed.IsZero() {
+		s.fleet.tally.pause(renewalGap, s.renewed)
+	}
 	s.renewed, s.due = time.Time{}, time.Time{}
 	if isRenewed {
 		s.renewed = time.Now()

@@ -18,7 +18,6 @@ const (
 	// The places of the leader at the start of each event, and of the follower that events act on.
 	fleetLeader, fleetFollower = 0, 1
 
-	fleetUsers    = 10
 	fleetPassword = "fleet-password"
 )
 
@@ -30,6 +29,7 @@ type fleetSetup struct {
 
 type fleetCluster struct {
 	*cluster
+	plan      fleetPlan
 	program   string // the program under test
 	ca        *authority
 	identity  identity // of all servers
@@ -42,7 +42,7 @@ type fleetCluster struct {
 }
 
 func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleetSetup) *fleetCluster {
-	c := &fleetCluster{program: program, ca: newAuthority(t, "fleet")}
+	c := &fleetCluster{plan: plan, program: program, ca: newAuthority(t, "fleet")}
 	if setup.firstProgram != "" {
 		program = setup.firstProgram
 	}
@@ -54,7 +54,12 @@ func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleet
 	c.clientTLS.CurvePreferences = []tls.CurveID{tls.X25519}
 	pinServer(t, c.clientTLS, c.identity)
 	for i, s := range c.members {
-		flags := append(c.commonFlags(t, s), plan.flags...)
+		flags := slices.Concat(c.commonFlags(t, s), plan.flags, plan.flagsFor(program))
+		// etcd runs bcrypt for every login, and clientv3 logs in for every stream. At the default cost, the fleet could not
+		// even connect.
+		if program == "etcd" || plan.isShort {
+			flags = append(flags, "--bcrypt-cost=4")
+		}
 		if plan.distance > 0 || setup.linkRate > 0 {
 			target := fmt.Sprint("127.0.0.1:", freePort(t))
 			flags = append(flags, "--listen-peer-urls=https://"+target)
@@ -81,31 +86,28 @@ func (c *fleetCluster) commonFlags(t testing.TB, s *Server) []string {
 		"--listen-client-urls=https://" + s.own(), "--advertise-client-urls=https://" + s.own(),
 		// etcd uses a slower HTTP/2 server on a TLS port that also serves HTTP.
 		fmt.Sprint("--listen-client-http-urls=https://127.0.0.1:", freePort(t)),
-		// clientv3 logs in for every stream. At the default cost, the test would mostly measure bcrypt.
-		"--bcrypt-cost=4",
 		fmt.Sprint("--max-txn-ops=", bulkBatch),
 	})
 }
 
 func (c *fleetCluster) admin() *clientv3.Client { return c.admins[fleetLeader] }
 
-func fleetUser(client int) string { return fmt.Sprint("user", client%fleetUsers) }
+func (c *fleetCluster) user(client int) string { return fmt.Sprint("user", client%c.plan.users) }
 
 func (c *fleetCluster) addUsers(t testing.TB) {
 	admin := c.admin()
 	must := func(_ any, err error) { t.Helper(); fine(t, err) }
-	add := func(user, role string) {
-		must(admin.UserAdd(timeout(), user, fleetPassword))
-		must(admin.UserGrantRole(timeout(), user, role))
+	add := func(user, role string) error {
+		_, addErr := admin.UserAdd(timeout(), user, fleetPassword)
+		_, grantErr := admin.UserGrantRole(timeout(), user, role)
+		return errors.Join(addErr, grantErr)
 	}
 	must(admin.RoleAdd(timeout(), "root"))
 	must(admin.RoleAdd(timeout(), "fleet"))
 	must(admin.RoleGrantPermission(timeout(), "fleet", fleetPrefix, clientv3.GetPrefixRangeEnd(fleetPrefix),
 		clientv3.PermissionType(clientv3.PermReadWrite)))
-	add("root", "root")
-	for i := range fleetUsers {
-		add(fleetUser(i), "fleet")
-	}
+	fine(t, add("root", "root"))
+	fine(t, forEachIndex(c.plan.users, 4, func(i int) error { return add(c.user(i), "fleet") }))
 	must(admin.AuthEnable(timeout()))
 	c.allCaughtUp(t)
 }

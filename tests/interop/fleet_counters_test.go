@@ -85,9 +85,9 @@ func TestFleetCountsGapsAndRepetitions(t *testing.T) {
 
 func TestFleetReportsASlowGenerator(t *testing.T) {
 	for load, want := range map[generatorLoad]string{
-		{lag: time.Millisecond, cpu: 0.1}: "| 1500 | 1 | 10% | 0% |  |",
-		{lag: time.Second, cpu: 0.1}:      "| (1500) | 1000 | 10% | 0% | generator was a bottleneck |",
-		{lag: time.Millisecond, cpu: 0.9}: "| 1500 | 1 | 90% | 0% | generator was a bottleneck |",
+		{lag: time.Millisecond, cpu: 0.1}: "| 1500 | - | 1 | 0 | 10% | 0% |  |",
+		{lag: time.Second, cpu: 0.1}:      "| (1500) | - | 1000 | 0 | 10% | 0% | generator was a bottleneck |",
+		{lag: time.Millisecond, cpu: 0.9}: "| 1500 | - | 1 | 0 | 90% | 0% | generator was a bottleneck |",
 	} {
 		row := fleetRow{isFinished: true, load: load}
 		row.pauses[eventPause] = 1500 * time.Millisecond

@@ -79,6 +79,7 @@ func selectFleetEvents(t testing.TB, list string) []fleetEvent {
 func (f *fleet) restartMembers(t testing.TB) {
 	for i := range f.cluster.members {
 		f.beforeRestart(t, i)
+		f.terminate(t, f.cluster.members[i])
 		f.cluster.exchange(t, i, f.cluster.program)
 	}
 }
@@ -86,9 +87,23 @@ func (f *fleet) restartMembers(t testing.TB) {
 func (f *fleet) restartFronts(t testing.TB) {
 	for i, front := range f.cluster.fronts {
 		f.beforeRestart(t, i)
-		front.Stop(t, syscall.SIGTERM)
+		f.terminate(t, front.Server)
 		front.start(t)
 	}
+}
+
+// terminate stops a process gracefully, and records how long that takes.
+func (f *fleet) terminate(t testing.TB, s *Server) {
+	start := time.Now()
+	f.dialer.setStopping(s.own())
+	defer f.dialer.setStopping("")
+	fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+	select {
+	case <-s.exited:
+	case <-time.After(f.plan.drain):
+	}
+	s.AwaitExit(t)
+	f.tally.pause(stopPause, start)
 }
 
 // beforeRestart waits before the restart of the process with this position in a rolling restart.

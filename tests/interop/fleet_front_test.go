@@ -21,7 +21,7 @@ const (
 )
 
 var fleetRouteTitles = map[fleetRoute]string{
-	directRoute: "the members", gatewayRoute: "three gateways", proxyRoute: "three gRPC proxies", replicasRoute: "three read replicas",
+	directRoute: "the members", gatewayRoute: "gateways", proxyRoute: "gRPC proxies", replicasRoute: "read replicas",
 }
 
 // fleetFront is a gateway, a gRPC proxy or a replica.
@@ -35,20 +35,23 @@ func (f fleetFront) start(t testing.TB) {
 	logs(t, f.Log, f.readyLine)
 }
 
-// startFronts starts as many fronts as there are members, unless the route is direct. Each front knows all members.
+// startFronts starts the fronts, unless the route is direct. Each front knows all members.
 func (c *fleetCluster) startFronts(t testing.TB, plan fleetPlan) {
 	if plan.route == directRoute {
 		return
 	}
 	upstreams := c.upstreams(t, plan)
-	for i := range c.members {
+	for i := range plan.fronts {
 		front := fleetFront{Server: newServer(t, c.program)}
 		listen := "--listen-addr=" + front.own()
 		switch plan.route {
 		case gatewayRoute:
-			front.readyLine = "ready to proxy client requests"
-			// With the default of a minute, etcd's gateway would have no endpoint left after a rolling restart.
-			front.Own = []string{"gateway", "start", listen, "--endpoints=" + strings.Join(upstreams, ","), "--retry-delay=1s"}
+			front.readyLine = gatewayReady
+			front.Own = []string{"gateway", "start", listen, "--endpoints=" + strings.Join(upstreams, ",")}
+			if c.program == "etcd" {
+				// With its default of a minute, etcd's gateway would have no endpoint left after a rolling restart.
+				front.Own = append(front.Own, "--retry-delay=1s")
+			}
 		case proxyRoute:
 			nameless := c.ca.sign(t, fmt.Sprint("proxy", i), func(cert *x509.Certificate) { cert.Subject.CommonName = "" })
 			front.readyLine = proxyReady
@@ -63,6 +66,7 @@ func (c *fleetCluster) startFronts(t testing.TB, plan fleetPlan) {
 				fmt.Sprint("--name=r", i), "--data-dir=" + front.Dir, "--replica-of=" + httpsList(upstreams),
 			})
 		}
+		front.Own = append(front.Own, plan.flagsFor(c.program)...)
 		front.start(t)
 		c.fronts = append(c.fronts, front)
 	}

@@ -7,9 +7,11 @@ import (
 	"bytes"
 	"crypto/tls"
 	"errors"
+	"net"
 	"os"
 	"runtime"
 	"runtime/debug"
+	"sync/atomic"
 	"syscall"
 	"testing"
 )
@@ -25,6 +27,36 @@ func pinServer(t testing.TB, config *tls.Config, server identity) {
 		}
 		return nil
 	}
+}
+
+// handshakesPerAddress limits the TLS handshakes that the generator runs with one server at the same time. Otherwise the
+// handshakes of some clients would delay the renewals of all other clients.
+const handshakesPerAddress = 16
+
+// limitedHandshake is a connection that holds a slot until the client has answered the server's first bytes, which ends a
+// handshake of TLS 1.3.
+type limitedHandshake struct {
+	net.Conn
+	hasRead atomic.Bool
+	release func() // may be called several times
+}
+
+func (c *limitedHandshake) Read(buffer []byte) (int, error) {
+	n, err := c.Conn.Read(buffer)
+	c.hasRead.Store(true)
+	return n, err
+}
+
+func (c *limitedHandshake) Write(data []byte) (int, error) {
+	if c.hasRead.Load() {
+		c.release()
+	}
+	return c.Conn.Write(data)
+}
+
+func (c *limitedHandshake) Close() error {
+	c.release()
+	return c.Conn.Close()
 }
 
 // tuneRuntime prepares Go's runtime for a fleet, until the test ends. It affects the whole process.

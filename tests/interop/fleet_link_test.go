@@ -60,8 +60,14 @@ func (l fleetLink) serve() error {
 			peer.Close()
 			continue
 		}
-		go inbound.forward(member, peer)
-		go outbound.forward(peer, member)
+		go func() {
+			var directions sync.WaitGroup
+			directions.Go(func() { inbound.forward(member, peer) })
+			directions.Go(func() { outbound.forward(peer, member) })
+			directions.Wait()
+			peer.Close()
+			member.Close()
+		}()
 	}
 }
 
@@ -88,15 +94,20 @@ func (d *linkDirection) transmit(size int) {
 	time.Sleep(wait)
 }
 
+// forward returns when the input has ended and is delivered. The other direction can go on.
 func (d *linkDirection) forward(to, from net.Conn) {
 	type packet struct {
 		data    []byte
 		arrival time.Time
 	}
-	inFlight := make(chan packet, 1024)
-	defer close(inFlight)
+	inFlight, delivered := make(chan packet, 1024), make(chan struct{})
+	defer func() {
+		close(inFlight)
+		<-delivered
+	}()
 	go func() {
-		defer to.Close()
+		defer close(delivered)
+		defer to.(*net.TCPConn).CloseWrite()
 		for p := range inFlight {
 			time.Sleep(time.Until(p.arrival))
 			if _, err := to.Write(p.data); err != nil {

@@ -58,14 +58,14 @@ type fleet struct {
 func startFleet(t testing.TB, plan fleetPlan, c *fleetCluster) *fleet {
 	start := time.Now()
 	f := &fleet{
-		plan: plan, cluster: c, endpoints: c.clientEndpoints(), ctx: t.Context(),
+		plan: plan, cluster: c, endpoints: c.clientEndpoints(), ctx: t.Context(), dialer: fleetDialer{slots: map[string]chan struct{}{}},
 		watches: make([]*fleetWatch, plan.clients), sessions: make([]*fleetSession, plan.clients),
 	}
 	t.Cleanup(f.running.Wait)
 	for i := range plan.clients / clientsPerContender / contendersPerLock {
 		f.locks = append(f.locks, &fleetLock{fleet: f, prefix: fmt.Sprint(fleetPrefix, "locks/", i), isElection: i%2 == 1})
 	}
-	fine(t, forEachIndex(plan.clients, 64, func(i int) error { return f.addClient(t, i) }))
+	fine(t, forEachIndex(plan.clients, 128, func(i int) error { return f.addClient(t, i) }))
 	for i := range fleetWriters {
 		f.addWriter(t, i)
 	}
@@ -95,7 +95,7 @@ func (f *fleet) connect(t testing.TB, i int, options ...grpc.DialOption) (client
 	first := i % len(f.endpoints)
 	config := clientv3.Config{
 		Endpoints: slices.Concat(f.endpoints[first:], f.endpoints[:first]),
-		TLS:       f.cluster.clientTLS, Username: fleetUser(i), Password: fleetPassword,
+		TLS:       f.cluster.clientTLS, Username: f.cluster.user(i), Password: fleetPassword,
 		Context: f.ctx, DialTimeout: patience, Logger: zap.NewNop(),
 		DialOptions: append(options,
 			grpc.WithContextDialer(f.dialer.dial), grpc.WithReadBufferSize(4<<10), grpc.WithWriteBufferSize(4<<10)),
@@ -116,7 +116,7 @@ func (f *fleet) addClient(t testing.TB, i int) error {
 	watch := &fleetWatch{fleet: f, prefix: fmt.Sprintf("%s%05d/", watchedPrefix, i), isSilent: (i+1)%clientsPerSilentWatch == 0}
 	session := &fleetSession{fleet: f}
 	options := []grpc.DialOption{grpc.WithChainStreamInterceptor(observeStreams(session, watch))}
-	if !f.plan.roundRobin {
+	if !f.plan.usesAllEndpoints(i) {
 		// Without clientv3's service config, gRPC connects only to the first endpoint that answers.
 		options = append(options, grpc.WithDisableServiceConfig())
 	}
@@ -147,20 +147,55 @@ func holdsWithin(limit time.Duration, condition func() bool) bool {
 	}) == nil
 }
 
-// fleetDialer keeps track of the clients' connections, in order to break them.
+// fleetDialer limits the clients' handshakes, and keeps track of their connections in order to break them.
 type fleetDialer struct {
 	mu    sync.Mutex
 	conns []net.Conn
+	slots map[string]chan struct{} // by address
+	// stopping is the address of the process that is stopping. It makes new connections wait, so they take no slot.
+	stopping string
+}
+
+func (d *fleetDialer) setStopping(address string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.stopping = address
+}
+
+// slotsFor returns the semaphore for a handshake with an address.
+func (d *fleetDialer) slotsFor(address string) chan struct{} {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if address == d.stopping {
+		return make(chan struct{}, 1)
+	}
+	if d.slots[address] == nil {
+		d.slots[address] = make(chan struct{}, handshakesPerAddress)
+	}
+	return d.slots[address]
 }
 
 func (d *fleetDialer) dial(ctx context.Context, address string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
-	if err == nil {
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		d.conns = append(d.conns, conn)
+	slots := d.slotsFor(address)
+	select {
+	case slots <- struct{}{}:
+	case <-ctx.Done():
+		return nil, ctx.Err()
 	}
-	return conn, err
+	release := sync.OnceFunc(func() { <-slots })
+	// A process that has begun to stop meanwhile would hold the slot for a second.
+	if d.slotsFor(address) != slots {
+		release()
+	}
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		release()
+		return nil, err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.conns = append(d.conns, conn)
+	return &limitedHandshake{Conn: conn, release: release}, nil
 }
 
 func (d *fleetDialer) closeAll() {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"regexp"
 	"runtime"
 	"slices"
@@ -35,12 +36,14 @@ const (
 	getPause pauseKind = iota
 	putPause
 	renewalPause
+	renewalGap
 	eventPause
+	stopPause
 )
 
 var (
 	countTitles = [...]string{"Lost leases", "Stuck locks", "Locks held twice", "Canceled watches", "Missed events", "Failed requests"}
-	pauseTitles = [...]string{"Get", "Put", "Renewal", "Watch event"}
+	pauseTitles = [...]string{"Get", "Put", "Renewal", "Between renewals", "Watch event", "Stop"}
 )
 
 // fleetResult is what the clients noticed during one event.
@@ -170,14 +173,38 @@ func monitorGenerator(t testing.TB) (stop func() generatorLoad) {
 	}
 }
 
+// probeDisk syncs a small write twenty times a second, beside the members' data. stop returns the longest sync.
+func probeDisk(t testing.TB) (stop func() time.Duration) {
+	file := ok[*os.File](t)(os.Create(filepath.Join(t.TempDir(), "probe")))
+	ctx, cancel := context.WithCancel(t.Context())
+	var longest time.Duration
+	var running sync.WaitGroup
+	running.Go(func() {
+		defer file.Close()
+		for block := make([]byte, 4096); sleepWhileActive(ctx, 50*time.Millisecond); {
+			start := time.Now()
+			_, writeErr := file.WriteAt(block, 0)
+			if err := errors.Join(writeErr, syscall.Fdatasync(int(file.Fd()))); err != nil {
+				t.Errorf("probing the disk: %v", err)
+				return
+			}
+			longest = max(longest, time.Since(start))
+		}
+	})
+	return func() time.Duration {
+		cancel()
+		running.Wait()
+		return longest
+	}
+}
+
 // fleetRow is one event on one program.
 type fleetRow struct {
 	event      fleetEvent
 	program    string
 	isFinished bool
 	load       generatorLoad
-	// unavoidableCancellations is the number of canceled watches that do not miss the goal.
-	unavoidableCancellations int
+	diskLag    time.Duration // the longest sync of the disk probe
 	fleetResult
 }
 
@@ -185,12 +212,15 @@ type fleetRow struct {
 func (r fleetRow) missesGoal() bool {
 	counts := r.counts
 	counts[failedRequests] = 0
-	counts[canceledWatches] -= r.unavoidableCancellations
+	if r.event.setup.firstProgram != "" {
+		// etcd does not tell silent watchers their revision before it stops, and it fails the logins in progress.
+		counts[canceledWatches] = 0
+	}
 	return r.event.isPlanned && (r.isUnrecovered || slices.Max(counts[:]) > 0)
 }
 
 var fleetColumns = slices.Concat([]string{"Event", "Program"}, countTitles[:], pauseTitles[:],
-	[]string{"Generator lag", "Generator CPU", "Machine CPU", "Remarks"})
+	[]string{"Generator lag", "Disk lag", "Generator CPU", "Machine CPU", "Remarks"})
 
 func markdownRow(cells []string) string { return "| " + strings.Join(cells, " | ") + " |" }
 
@@ -219,22 +249,18 @@ func (r fleetRow) String() string {
 	if r.isUnrecovered {
 		remarks = append(remarks, "not recovered")
 	}
-	return markdownRow(append(cells, fmt.Sprint(r.load.lag.Milliseconds()),
+	return markdownRow(append(cells, fmt.Sprint(r.load.lag.Milliseconds()), fmt.Sprint(r.diskLag.Milliseconds()),
 		fmt.Sprintf("%.0f%%", 100*r.load.cpu), fmt.Sprintf("%.0f%%", 100*r.load.machineCPU), strings.Join(remarks, "; ")))
 }
 
 func fleetTable(plan fleetPlan, rows []fleetRow) string {
-	connections := "one connection each"
-	if plan.roundRobin {
-		connections = "a connection to each endpoint"
-	}
 	route := "The clients connect to " + fleetRouteTitles[plan.route]
 	if plan.route != directRoute {
-		route += fmt.Sprintf(", %d ms from the members", plan.frontDistance.Milliseconds())
+		route += fmt.Sprintf(": %d, %d ms from the members", plan.fronts, plan.frontDistance.Milliseconds())
 	}
 	lines := []string{
-		fmt.Sprintf("%d clients with %s, a TTL of %.0f s, %d bulk keys, %d ms between members, %d cores.",
-			plan.clients, connections, plan.ttl.Seconds(), plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
+		fmt.Sprintf("%d clients of %d users (%s), a TTL of %.0f s, %d bulk keys, %d ms between members, %d cores.",
+			plan.clients, plan.users, fleetConnectionTitles[plan.connections], plan.ttl.Seconds(), plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
 		fmt.Sprintf("%s. A rolling restart waits %v between two processes.", route, plan.restartGap),
 		"Times are the longest pauses in ms. The load generator may have caused a pause that is in parentheses.",
 		"",

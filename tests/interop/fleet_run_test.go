@@ -8,7 +8,6 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
-	"math"
 	"os"
 	"runtime"
 	"slices"
@@ -26,13 +25,19 @@ var (
 	fleetRoutesFlag        = flag.String("fleet-routes", "", "what the clients of TestFleet connect to: direct, gateway, proxy, replicas (default direct; all in the short form)")
 	fleetFrontDistanceFlag = flag.Duration("fleet-front-distance", 0, "the round-trip time from the gateways, proxies or replicas of TestFleet to the members")
 	fleetRestartGapFlag    = flag.Duration("fleet-restart-gap", time.Second, "the time between the return of one process and the stop of the next in TestFleet")
-	fleetRoundRobinFlag    = flag.Bool("fleet-round-robin", false, "each client of TestFleet connects to all endpoints instead of one")
+	fleetConnectionsFlag   = flag.String("fleet-connections", "mixed", "the connections of each client of TestFleet: one, all (one to each endpoint), or mixed (half of the clients each)")
+	fleetRoundsFlag        = flag.Int("fleet-rounds", 1, "how often TestFleet repeats each event with the same clients")
+	fleetUsersFlag         = flag.Int("fleet-users", 10, "the number of users that the clients of TestFleet share")
+	fleetFrontsFlag        = flag.Int("fleet-fronts", 3, "the number of gateways, proxies or replicas of TestFleet")
+	fleetDrainFlag         = flag.Duration("fleet-drain", 0, "the --drain-timeout of etch in TestFleet (default: that of etch)")
 )
 
 // fleetPlan holds the parameters of a run.
 type fleetPlan struct {
 	clients       int
-	roundRobin    bool
+	connections   string // a key of fleetConnectionTitles
+	users, fronts int
+	drain         time.Duration // 0 for the default
 	distance      time.Duration // the round-trip time between members
 	route         fleetRoute
 	frontDistance time.Duration // the round-trip time between the fronts and the members
@@ -47,10 +52,28 @@ type fleetPlan struct {
 	isShort bool
 }
 
+var fleetConnectionTitles = map[string]string{
+	"one": "one connection each", "all": "a connection to each endpoint", "mixed": "half with one connection and half with one to each endpoint",
+}
+
+// usesAllEndpoints reports whether a client keeps a connection to each endpoint, as clientv3 does by default.
+func (p fleetPlan) usesAllEndpoints(client int) bool {
+	// Every second client has a busy watch, and every tenth client a silent watch. Both kinds of clients get their share.
+	return p.connections == "all" || p.connections == "mixed" && client/clientsPerSilentWatch%2 == 1
+}
+
+// flagsFor returns the further flags of a member or a front.
+func (p fleetPlan) flagsFor(program string) []string {
+	if p.drain == 0 || program != "etch" {
+		return nil
+	}
+	return []string{fmt.Sprint("--drain-timeout=", p.drain)}
+}
+
 func fullFleetPlan() fleetPlan {
 	return fleetPlan{
 		clients: 2000, ttl: 10 * time.Second, pace: 100 * time.Millisecond, recovery: 30 * time.Second, bulkKeys: 50_000,
-		route: directRoute,
+		route: directRoute, connections: "mixed", users: 10, fronts: 3,
 	}
 }
 
@@ -74,7 +97,7 @@ func TestFleet(t *testing.T) {
 	plan.distance = *fleetDistanceFlag
 	plan.frontDistance = *fleetFrontDistanceFlag
 	plan.restartGap = *fleetRestartGapFlag
-	plan.roundRobin = *fleetRoundRobinFlag
+	plan.connections, plan.users, plan.fronts, plan.drain = *fleetConnectionsFlag, *fleetUsersFlag, *fleetFrontsFlag, *fleetDrainFlag
 	plan.check(t)
 	if !plan.isShort {
 		tuneRuntime(t, plan.clients)
@@ -110,6 +133,7 @@ func (p fleetPlan) compare(t *testing.T) {
 		// A member that runs etcd feeds no replica.
 		return event.name == frontRestart && p.route == directRoute || event.setup.firstProgram != "" && p.route == replicasRoute
 	})
+	events = slices.Repeat(events, *fleetRoundsFlag)
 	selected := strings.Split(cmp.Or(*fleetProgramsFlag, programNames), ",")
 	for _, program := range selected {
 		if programs[program] == "" {
@@ -129,28 +153,18 @@ func (p fleetPlan) compare(t *testing.T) {
 	}
 }
 
-// unavoidableCancellations returns how many watches an event may cancel although etch is not at fault.
-func (p fleetPlan) unavoidableCancellations(event fleetEvent) int {
-	switch {
-	case event.setup.firstProgram != "":
-		// etcd does not tell silent watchers their revision before it stops, and it fails the logins in progress.
-		return math.MaxInt
-	case event.name == frontRestart && p.route == gatewayRoute:
-		// A gateway only copies bytes, so it cannot tell silent watchers their revision.
-		return p.clients / clientsPerSilentWatch
-	}
-	return 0
-}
-
 // check refuses a fleet that has no lock, or that exceeds the limit of open files.
 func (p fleetPlan) check(t testing.TB) {
 	if minimum := clientsPerContender * contendersPerLock; p.clients < minimum {
 		t.Fatalf("-fleet-clients must be at least %d", minimum)
 	}
-	files := p.clients + 500
-	if p.roundRobin {
-		files += 2 * p.clients
+	if fleetConnectionTitles[p.connections] == "" {
+		t.Fatalf("-fleet-connections: unknown value %q", p.connections)
 	}
+	if p.users < 1 || p.fronts < 1 {
+		t.Fatal("-fleet-users and -fleet-fronts must be at least 1")
+	}
+	files := p.clients*map[string]int{"one": 1, "mixed": 2, "all": 3}[p.connections] + 500
 	var limit syscall.Rlimit
 	fine(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit))
 	if limit.Max < uint64(files) {
@@ -164,7 +178,7 @@ func (p fleetPlan) run(t *testing.T, program string, events []fleetEvent) (rows 
 	runOnOneCluster := func(name string, events ...fleetEvent) {
 		first := len(rows)
 		for _, event := range events {
-			rows = append(rows, fleetRow{event: event, program: program, unavoidableCancellations: p.unavoidableCancellations(event)})
+			rows = append(rows, fleetRow{event: event, program: program})
 		}
 		t.Run(program+"/"+name, func(t *testing.T) {
 			c := startFleetCluster(t, p, program, events[0].setup)
@@ -199,10 +213,11 @@ func (f *fleet) measure(t testing.TB, row *fleetRow, isLast bool) {
 	}
 	// Counts are not reset, so that a loss during the preparation appears in the table too.
 	f.tally.resetPauses()
-	stopMonitor := monitorGenerator(t)
+	stopMonitor, stopDiskProbe := monitorGenerator(t), probeDisk(t)
 	f.compact(t)
 	row.event.run(f, t)
 	f.settle(t, isLast)
 	row.load, row.fleetResult, row.isFinished = stopMonitor(), f.tally.take(), true
+	row.diskLag = stopDiskProbe()
 	t.Logf("%v in %.1f s\n%s", row, time.Since(start).Seconds(), row.describeCauses())
 }
