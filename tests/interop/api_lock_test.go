@@ -99,16 +99,17 @@ func TestLockAndElectionTable(t *testing.T) {
 	p.Both(t, func(s *Side) string {
 		return said(pb.NewLeaseClient(s.Conn).LeaseGrant(timeout(), &pb.LeaseGrantRequest{ID: 1234, TTL: 600}))
 	})
-	// etch writes the key of a repeated call again. The same put on etcd keeps the later revisions comparable.
+	// etch writes the key of a repeated call again. After the same put, etcd answers with the same header.
 	rewritten := map[string]*pb.PutRequest{
 		"lock again":                    {Key: []byte("n/4d2"), Lease: 1234},
 		"campaign again with the value": {Key: []byte("e/4d2"), Value: []byte("one"), Lease: 1234},
+		"campaign again with another":   {Key: []byte("e/4d2"), Value: []byte("two"), Lease: 1234},
 	}
 	for _, row := range rows {
 		t.Run(row.name, func(t *testing.T) {
 			p.Both(t, func(s *Side) string {
 				if again := rewritten[row.name]; again != nil && s.Program == "etcd" {
-					defer answer(t, s, "KV/Put", again)
+					answer(t, s, "KV/Put", again)
 				}
 				return said(row.call(timeout(), lpb.NewLockClient(s.Conn), epb.NewElectionClient(s.Conn)))
 			})

@@ -30,12 +30,28 @@ pub fn key(prefix: &[u8], lease: i64) -> Bytes {
 /// Builds a transaction that adds `key` to the wait queue unless the key exists. In either case,
 /// the transaction also reads the first key in the queue.
 pub fn join(prefix: &Bytes, key: &Bytes, value: Bytes, lease: i64) -> TxnRequest {
-    let stand = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
+    write_if(created_at(key, 0), prefix, value, lease)
+}
+
+/// Like [`join`], but writes an existing `key` again if its modification revision is still
+/// `modified`.
+pub fn take_over(
+    prefix: &Bytes,
+    key: &Bytes,
+    modified: i64,
+    value: Bytes,
+    lease: i64,
+) -> TxnRequest {
+    write_if(modified_at(key, modified), prefix, value, lease)
+}
+
+fn write_if(compare: Compare, prefix: &Bytes, value: Bytes, lease: i64) -> TxnRequest {
+    let put = PutRequest { key: compare.key.clone(), value, lease, ..PutRequest::default() };
     let head = || op(Request::RequestRange(head(prefix)));
     TxnRequest {
-        compare: vec![created_at(key, 0)],
-        success: vec![op(Request::RequestPut(stand)), head()],
-        failure: vec![op(Request::RequestRange(whole(key))), head()],
+        success: vec![op(Request::RequestPut(put)), head()],
+        failure: vec![op(Request::RequestRange(whole(&compare.key))), head()],
+        compare: vec![compare],
     }
 }
 
@@ -55,11 +71,21 @@ pub fn joined(answer: &TxnResponse) -> Option<Joined> {
     let (created, before) = if answer.succeeded {
         (answer.header.as_ref()?.revision, None)
     } else {
-        let ours = read(answer, 0)?.first()?;
+        let ours = existing(answer)?;
         (ours.create_revision, Some(ours.value.clone()))
     };
     let is_first = read(answer, 1)?.first().is_none_or(|head| head.create_revision == created);
     Some(Joined { created, before, is_first })
+}
+
+/// Returns the key that a [`join`] or [`take_over`] has found instead of writing it.
+pub fn existing(answer: &TxnResponse) -> Option<&KeyValue> {
+    read(answer, 0)?.first()
+}
+
+/// Returns the first key in the queue after a [`join`] or [`take_over`].
+pub fn first(answer: &TxnResponse) -> Option<&KeyValue> {
+    read(answer, 1)?.first()
 }
 
 /// The request for the first key in the queue.
@@ -91,22 +117,27 @@ pub fn still_stands(answer: &RangeResponse, created: i64) -> bool {
 /// Builds a transaction that updates the key's value if its create revision is still `created`.
 pub fn proclaim(key: &Bytes, created: i64, value: Bytes, lease: i64) -> TxnRequest {
     let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-    when_ours(key, created, Request::RequestPut(put))
+    when(created_at(key, created), Request::RequestPut(put))
 }
 
 /// Builds a transaction that deletes the key from the wait queue if its create revision is still
 /// `created`.
 pub fn leave(key: &Bytes, created: i64) -> TxnRequest {
-    let gone = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    when_ours(key, created, Request::RequestDeleteRange(gone))
+    delete_if(created_at(key, created))
 }
 
-fn when_ours(key: &Bytes, created: i64, then: Request) -> TxnRequest {
-    TxnRequest {
-        compare: vec![created_at(key, created)],
-        success: vec![op(then)],
-        failure: Vec::new(),
-    }
+/// Like [`leave`], but deletes the key only if its modification revision is still `modified`.
+pub fn withdraw(key: &Bytes, modified: i64) -> TxnRequest {
+    delete_if(modified_at(key, modified))
+}
+
+fn delete_if(compare: Compare) -> TxnRequest {
+    let gone = DeleteRangeRequest { key: compare.key.clone(), ..DeleteRangeRequest::default() };
+    when(compare, Request::RequestDeleteRange(gone))
+}
+
+fn when(compare: Compare, then: Request) -> TxnRequest {
+    TxnRequest { compare: vec![compare], success: vec![op(then)], failure: Vec::new() }
 }
 
 fn op(request: Request) -> RequestOp {
@@ -114,12 +145,20 @@ fn op(request: Request) -> RequestOp {
 }
 
 fn created_at(key: &Bytes, revision: i64) -> Compare {
+    equals(key, CompareTarget::Create, TargetUnion::CreateRevision(revision))
+}
+
+fn modified_at(key: &Bytes, revision: i64) -> Compare {
+    equals(key, CompareTarget::Mod, TargetUnion::ModRevision(revision))
+}
+
+fn equals(key: &Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
-        target: CompareTarget::Create.into(),
+        target: target.into(),
         key: key.clone(),
         range_end: Bytes::new(),
-        target_union: Some(TargetUnion::CreateRevision(revision)),
+        target_union: Some(value),
     }
 }
 

@@ -154,6 +154,16 @@ impl Member {
         self.ask(Command::Read).await.map(drop)
     }
 
+    /// Like [`Member::linearize`], but asks the next leader if the leader changes meanwhile.
+    pub async fn linearize_across_elections(&self) -> Result<(), Error> {
+        loop {
+            match self.linearize().await {
+                Err(Error::LeaderChanged) => {}
+                result => return result,
+            }
+        }
+    }
+
     /// Whether a client whose request has hit damaged data may succeed on another voter.
     pub fn may_be_relieved(&self) -> bool {
         !self.view.is_sole_voter() && !self.refusal.is_needed.load(Ordering::Acquire)

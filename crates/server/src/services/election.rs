@@ -15,7 +15,7 @@ use etch_api::{Code, Status, lock_queue};
 use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
-use super::lock_queue::{Caller, Failure, LocalWatch, QueuedKey, plain, revision};
+use super::lock_queue::{Caller, Failure, LocalWatch, plain, revision};
 use crate::calls::NetThreadState;
 use crate::calls::stream::StreamCall;
 use crate::usage::budgets::PermitKind;
@@ -38,16 +38,10 @@ pub async fn campaign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> 
 
 async fn run_campaign(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
-    let prefix = lock_queue::prefix(&request.name);
-    let (mut queued, is_first, header) =
-        QueuedKey::join(caller, &prefix, Some(request.value), lease).await?;
-    if !is_first && !queued.wait(&prefix).await?.0 {
-        return Err(refused(EXPIRED).into());
-    }
-    let leader =
-        pb::LeaderKey { name: request.name, key: queued.key.clone(), rev: queued.created, lease };
-    queued.keep();
-    Ok(pb::CampaignResponse { header, leader: Some(leader) }.encode_to_vec().into())
+    let granted = caller.acquire(&request.name, lease, Some(request.value)).await?;
+    let grant = granted.ok_or_else(|| refused(EXPIRED))?;
+    let leader = pb::LeaderKey { name: request.name, key: grant.key, rev: grant.created, lease };
+    Ok(pb::CampaignResponse { header: grant.written, leader: Some(leader) }.encode_to_vec().into())
 }
 
 /// `Proclaim`: sets a new value, if the caller still leads.
@@ -115,7 +109,7 @@ async fn follow(
     let caller = Caller::new(net, &claim, &call.info);
     let mut permits = None;
     loop {
-        let read = caller.range(&lock_queue::head(&prefix)).await?;
+        let read = caller.range_across_elections(&lock_queue::head(&prefix)).await?;
         if permits.is_none() {
             // The read has succeeded, so the caller has permission, as `admit_call` requires.
             let taken = call.admit_call(&claim, len, || Some(PermitKind::Watchers)).await;

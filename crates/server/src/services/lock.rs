@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 use etch_api::decode::decode;
-use etch_api::lock_queue;
 use etch_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use etch_api::{Code, Status};
 use prost::Message as _;
 
-use super::lock_queue::{Caller, Failure, QueuedKey, plain};
+use super::lock_queue::{Caller, Failure, plain};
 
 /// etcd's error for a waiter whose lease expired before it got the lock.
 const EXPIRED: &str = "mutex: session is expired";
@@ -20,18 +19,9 @@ pub async fn lock(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
 
 async fn take(caller: Caller, request: &LockRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
-    let prefix = lock_queue::prefix(&request.name);
-    let (mut queued, is_first, mut header) = QueuedKey::join(caller, &prefix, None, lease).await?;
-    if !is_first {
-        let (is_first, seen) = queued.wait(&prefix).await?;
-        if !is_first {
-            return Err(Status::new(Code::Unknown, EXPIRED).into());
-        }
-        header = seen;
-    }
-    let response = LockResponse { header, key: queued.key.clone() };
-    queued.keep();
-    Ok(response.encode_to_vec().into())
+    let granted = caller.acquire(&request.name, lease, None).await?;
+    let grant = granted.ok_or_else(|| Status::new(Code::Unknown, EXPIRED))?;
+    Ok(LockResponse { header: grant.granted, key: grant.key }.encode_to_vec().into())
 }
 
 /// `Unlock`: deletes the key.

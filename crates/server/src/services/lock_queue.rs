@@ -1,14 +1,17 @@
-//! The queue that locks and elections share: runs the requests of `etch_api::lock_queue` on the
-//! store with the client's permissions, and waits until the client is first.
+//! The queue that locks and elections share: runs the [`protocol`] of a `Lock` or `Campaign` call on
+//! this member's store, with the client's permissions.
+
+mod protocol;
+#[cfg(test)]
+mod tests;
 
 use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
-use etch_api::lock_queue::{self, Joined};
+use etch_api::lock_queue;
 use etch_api::pb::etcdserverpb as pb;
-use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::mvccpb::event::EventType;
 use etch_api::{Code, Error, KeyRange, Method, Status};
 use etch_raft_node::requests::{Claim, Step, Subject};
@@ -17,8 +20,8 @@ use etch_state::Reply;
 use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
-use tokio::sync::oneshot;
 
+use self::protocol::{Candidate, Grant, Store};
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
 use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{self, PermitKind};
@@ -158,6 +161,15 @@ impl Caller {
         self.local_range(request)
     }
 
+    /// A linearizable read for a call that waits, which a change of the leader must not end.
+    pub async fn range_across_elections(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
+        self.net.member.linearize_across_elections().await?;
+        self.local_range(request)
+    }
+
     /// A read of what this member has applied.
     fn local_range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let net = &self.net;
@@ -175,126 +187,48 @@ fn decoded<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
     M::decode(answer).map_err(|error| Status::new(Code::Internal, error.to_string()))
 }
 
-/// A call's key in the queue. The key is deleted if the call stops waiting.
-///
-/// A client that repeats a call with the same lease uses the same key. The key belongs to the call
-/// that wrote it last, and only that call may delete it. Otherwise a member that was cut off could
-/// delete the key late, when the repeated call already holds the lock.
-pub struct QueuedKey {
-    pub(super) caller: Caller,
-    pub(super) key: Bytes,
-    pub(super) created: i64,
-    /// The revision at which this call wrote the key.
-    written: i64,
-    delete_on_drop: bool,
-}
-
-/// The key's guard, whether the key is first in the queue, and the header for the response.
-type Entered = (QueuedKey, bool, Option<pb::ResponseHeader>);
-
-impl QueuedKey {
-    /// Enqueues the lease's key with this value. An existing key keeps its place, and without a
-    /// `value` also its value.
-    pub async fn join(
-        caller: Caller,
-        prefix: &Bytes,
-        value: Option<Bytes>,
+impl Caller {
+    /// Enqueues the key of `lease` for the lock or election `name`, and waits until the key is
+    /// first. Returns `None` if the key is deleted meanwhile: its lease has ended, and nothing is
+    /// granted to an ended lease (etcd issues 11456, 9921).
+    ///
+    /// An existing key keeps its place, and without a `value` also its value.
+    pub async fn acquire(
+        self,
+        name: &[u8],
         lease: i64,
-    ) -> Result<Entered, Status> {
-        let (sender, entered) = oneshot::channel();
-        let prefix = prefix.clone();
-        // In a separate task: if the client cancels while the key is being written, the key must still be deleted.
-        tokio::task::spawn_local(async move {
-            let entered = Self::enter(caller, &prefix, value, lease, || sender.is_closed()).await;
-            let _ = sender.send(entered);
-        });
-        entered.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
-    }
-
-    async fn enter(
-        caller: Caller,
-        prefix: &Bytes,
         value: Option<Bytes>,
-        lease: i64,
-        is_canceled: impl Fn() -> bool,
-    ) -> Result<Entered, Status> {
-        let key = lock_queue::key(prefix, lease);
-        let join = lock_queue::join(prefix, &key, value.clone().unwrap_or_default(), lease);
-        loop {
-            let answer = caller.txn(&join).await?;
-            let malformed = || Status::new(Code::Internal, "an answer that is none");
-            let Joined { created, before, is_first } =
-                lock_queue::joined(&answer).ok_or_else(malformed)?;
-            let was_holder = is_first && before.is_some();
-            let mut written = created;
-            if let Some(before) = before {
-                // A canceled call may be an old call that arrived late. It must not take the key over.
-                if is_canceled() {
-                    return Err(Status::new(Code::Canceled, "context canceled"));
-                }
-                let value = value.clone().unwrap_or(before);
-                let put = caller.txn(&lock_queue::proclaim(&key, created, value, lease)).await?;
-                if !put.succeeded {
-                    // The earlier call has deleted the key meanwhile.
-                    continue;
-                }
-                written = revision(put.header.as_ref());
-            }
-            let queued = Self { caller, key, created, written, delete_on_drop: !was_holder };
-            return Ok((queued, is_first, answer.header));
-        }
-    }
-
-    /// Waits until the key is first. Returns false if the key is gone or is deleted meanwhile: its lease has ended, and
-    /// nothing is granted to an ended lease (etcd issues 11456, 9921). The header is that of the last read.
-    pub async fn wait(
-        &mut self,
-        prefix: &Bytes,
-    ) -> Result<(bool, Option<pb::ResponseHeader>), Failure> {
-        let stopped = self.caller.info.peer().stop.queue_ends();
-        tokio::select! {
-            biased;
-            outcome = self.wait_until_first(prefix) => return outcome,
-            () = stopped => {}
-        }
-        // Delete the key before answering, because the process exits after its last answer.
-        if std::mem::take(&mut self.delete_on_drop) {
-            self.leave().await;
-        }
-        Err(Failure::Stopped)
+    ) -> Result<Option<Grant>, Failure> {
+        protocol::acquire(self, Candidate::new(name, lease), value).await
     }
 
     async fn wait_until_first(
         &self,
-        prefix: &Bytes,
-    ) -> Result<(bool, Option<pb::ResponseHeader>), Failure> {
+        Candidate { prefix, key, .. }: &Candidate,
+        created: i64,
+    ) -> Result<pb::RangeResponse, Failure> {
         let _watcher = self.watcher(prefix).map_err(Failure::Limit)?;
         loop {
-            let caller = &self.caller;
             // A local read is enough, and saves a read index. This member has applied the caller's
             // key and therefore all older keys in the queue. At worst, a stale read shows an
             // already deleted predecessor, and the watch then reports the deletion.
-            let before = caller.local_range(&lock_queue::before(prefix, self.created))?;
+            let before = self.local_range(&lock_queue::before(prefix, created))?;
             // Read the caller's key after its predecessors: only in this order does its presence
             // prove that it is first.
-            let mine = caller.range(&lock_queue::whole(&self.key)).await?;
-            if !lock_queue::still_stands(&mine, self.created) {
-                return Ok((false, mine.header));
-            }
-            let Some(older) = before.kvs.into_iter().next() else {
-                return Ok((true, mine.header));
-            };
-            let mut watch = LocalWatch::new(&caller.net);
-            watch.key(caller, &older.key, revision(before.header.as_ref()) + 1)?;
-            watch.key(caller, &self.key, revision(mine.header.as_ref()) + 1)?;
+            let mine = self.range_across_elections(&lock_queue::whole(key)).await?;
+            let is_queued = lock_queue::still_stands(&mine, created);
+            let Some(older) = before.kvs.first().filter(|_| is_queued) else { return Ok(mine) };
+            let mut watch = LocalWatch::new(&self.net);
+            watch.key(self, &older.key, revision(before.header.as_ref()) + 1)?;
+            watch.key(self, key, revision(mine.header.as_ref()) + 1)?;
             while !watch.next().await?.iter().any(ends_wait) {}
         }
     }
 
     /// Takes the permits of a watcher, since a waiter counts as one for the limits.
     fn watcher(&self, prefix: &Bytes) -> Result<Vec<budgets::Permit>, Status> {
-        let Caller { net, info, .. } = &self.caller;
-        let claim = self.caller.claim();
+        let Self { net, info, .. } = self;
+        let claim = self.claim();
         let keys = Some(KeyRange::prefix(prefix.clone()));
         let request = RequestInfo {
             method: Method::Watch,
@@ -307,36 +241,28 @@ impl QueuedKey {
         };
         net.shared.usage.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
     }
-
-    /// Returns the future that deletes the key, unless a later call has written the key.
-    fn leave(&self) -> impl Future<Output = ()> + use<> {
-        let caller = self.caller.clone();
-        let mut leave = lock_queue::leave(&self.key, self.created);
-        leave.compare.push(pb::Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: self.key.clone(),
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::ModRevision(self.written)),
-        });
-        async move {
-            // Delete the key even if the token was revoked, or the key would block the queue. If
-            // this fails, the key expires with its lease.
-            let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
-        }
-    }
-
-    /// Keeps the key instead of deleting it on drop.
-    pub fn keep(mut self) {
-        self.delete_on_drop = false;
-    }
 }
 
-impl Drop for QueuedKey {
-    fn drop(&mut self) {
-        if self.delete_on_drop {
-            tokio::task::spawn_local(self.leave());
+impl Store for Caller {
+    async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        self.txn(request).await
+    }
+
+    async fn wait(
+        &self,
+        candidate: &Candidate,
+        created: i64,
+    ) -> Result<pb::RangeResponse, Failure> {
+        tokio::select! {
+            biased;
+            mine = self.wait_until_first(candidate, created) => mine,
+            () = self.info.peer().stop.queue_ends() => Err(Failure::Stopped),
         }
+    }
+
+    async fn leave(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        // Delete the key even if the token was revoked, or the key would block the queue.
+        self.write(&self.renewed(), Method::Txn, request).await
     }
 }
 
