@@ -3,14 +3,20 @@ package interop
 // Second attempts: repeated restores, repeated `cluster init`, and the difference between a recovery and many writes.
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"syscall"
 	"testing"
+	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/metadata"
 )
 
 // savedSnapshot saves a snapshot through this client, and returns its path.
@@ -66,6 +72,33 @@ func TestRestoresNeverReuseRevisions(t *testing.T) {
 	etcd.Start(t)
 	if revision := putAll(t, newClient(t, etcd), "config=etcd"); revision != seen+1 {
 		t.Errorf("etcd continues after revision %d with %d", seen, revision)
+	}
+}
+
+// TestTokenFromBeforeARestoreIsRefused: a simple token names an index that the new log has not reached. Clients log in
+// again only if the refusal comes before their deadline.
+func TestTokenFromBeforeARestoreIsRefused(t *testing.T) {
+	t.Parallel()
+	password := filepath.Join(t.TempDir(), "password")
+	fine(t, os.WriteFile(password, []byte("root"), 0o600))
+	c := runAutoCluster(t, 2, "--bcrypt-cost=4", "--auto-join-password-file="+password)
+	before := connect(t, c.members[0])
+	root := before.enableAuth(t)
+	for range 200 {
+		before.must(t, root, "KV/Put", put("k", "v"))
+	}
+	token := before.login(t, "root", "root")
+	c.foundAgain(t, "--snapshot="+savedSnapshot(t, userClient(t, c.members[0], "root")))
+	for _, member := range c.members {
+		kv := pb.NewKVClient(dial(t, member))
+		until(t, "the token is refused", func() error {
+			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", token), time.Second)
+			defer cancel()
+			if _, err := kv.Range(ctx, rng("k", "")); !errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken) {
+				return fmt.Errorf("the answer is %v", err)
+			}
+			return nil
+		})
 	}
 }
 

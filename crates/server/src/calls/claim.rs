@@ -49,31 +49,25 @@ pub fn renew(net: &NetThreadState, call: &CallInfo, claim: &mut Claim) {
     }
 }
 
-/// The log index of a simple token that another member issued, if this member has not applied it yet. Always `None` on
-/// a sole voter.
-pub fn pending_token_index(net: &NetThreadState, call: &CallInfo) -> Option<u64> {
+/// Whether the call has a simple token whose log index this member has not applied yet, as when another member has just
+/// issued the token. Always false on a sole voter.
+pub fn has_pending_token(net: &NetThreadState, call: &CallInfo) -> bool {
     let member = &net.member;
     let simple = matches!(net.shared.guard.tokens, TokenKind::Simple);
     if !simple || !member.auth.is_enabled() || member.view.is_sole_leader() {
-        return None;
+        return false;
     }
-    SimpleTokens::waits_for(Metadata::of(call).token.as_deref()?)
-        .filter(|index| *index > member.view.applied())
+    let index = Metadata::of(call).token.as_deref().and_then(SimpleTokens::waits_for);
+    index.is_some_and(|index| index > member.view.applied())
 }
 
-/// The interval at which [`catch_up`] polls the applied index.
-const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The maximum number of times that `catch_up` polls the applied index.
-const APPLIED_POLLS_MAX: u32 = 1000;
+/// How long a call waits in [`catch_up`] on a member that lags or has no leader.
+const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
-/// Waits until a token's index is applied. The wait is bounded, since a client can send any index.
-pub async fn catch_up(net: &NetThreadState, index: u64) {
-    for _ in 0..APPLIED_POLLS_MAX {
-        if net.member.view.applied() >= index {
-            return;
-        }
-        tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
-    }
+/// Waits until this member knows every token that was issued before the call. A token that is still
+/// unknown afterwards is invalid: it may be from before a restore, whose log had higher indexes.
+pub async fn catch_up(net: &NetThreadState) {
+    let _ = tokio::time::timeout(CATCH_UP_MAX, net.member.linearize_across_elections()).await;
 }
 
 fn identify(net: &NetThreadState, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {

@@ -83,8 +83,8 @@ async fn caller(net: &Rc<NetThreadState>, peer: &Peer, head: &Parts) -> Claim {
     let headers: HeaderMap = token.into_iter().collect();
     let peer = Peer { remote: peer.remote, local: peer.local, ..Peer::default() };
     let call = CallInfo::new(headers, Rc::new(peer), None);
-    if let Some(index) = claim::pending_token_index(net, &call) {
-        claim::catch_up(net, index).await;
+    if claim::has_pending_token(net, &call) {
+        claim::catch_up(net).await;
     }
     claim::of(net, &call)
 }

@@ -140,12 +140,12 @@ pub fn unary(
         }
         return net.end(call, Err(status));
     }
-    let Some(index) = claim::pending_token_index(net, &info) else {
+    if !claim::has_pending_token(net, &info) {
         return begin(net, call, info, message);
-    };
+    }
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
-        claim::catch_up(&net, index).await;
+        claim::catch_up(&net).await;
         begin(&net, call, info, message);
         net.flush();
     });
@@ -381,8 +381,8 @@ async fn serve(
     sender: StreamSender,
 ) -> Status {
     let net = Rc::clone(net);
-    if let Some(index) = claim::pending_token_index(&net, &call.info) {
-        claim::catch_up(&net, index).await;
+    if claim::has_pending_token(&net, &call.info) {
+        claim::catch_up(&net).await;
     }
     match method {
         Method::Watch => watch::watch(net, call, messages, sender).await,
