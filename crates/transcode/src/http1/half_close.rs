@@ -23,6 +23,8 @@ pub(super) struct HalfClosing<IO> {
     is_passthrough: Arc<AtomicBool>,
     /// The timer that runs from the end of the input, and restarts with each write.
     silence: Option<Pin<Box<Sleep>>>,
+    /// Whether the last write waits for the client to read. That time does not count as silence.
+    is_blocked: bool,
 }
 
 /// The switch that makes a [`HalfClosing`] connection report the end of its input at once.
@@ -40,7 +42,10 @@ impl<IO> HalfClosing<IO> {
         let is_passthrough = Arc::new(AtomicBool::new(time.is_none()));
         let switch = Passthrough(Arc::clone(&is_passthrough));
         let time = time.unwrap_or_default();
-        (Self { io, time, stop: stop.clone(), is_passthrough, silence: None }, switch)
+        (
+            Self { io, time, stop: stop.clone(), is_passthrough, silence: None, is_blocked: false },
+            switch,
+        )
     }
 }
 
@@ -63,17 +68,26 @@ impl<IO: AsyncRead + Unpin> AsyncRead for HalfClosing<IO> {
                 this.stop.hang_up();
                 Box::pin(sleep(this.time))
             });
-            ready!(silence.as_mut().poll(cx));
+            loop {
+                ready!(silence.as_mut().poll(cx));
+                if !this.is_blocked {
+                    break;
+                }
+                silence.as_mut().reset(Instant::now() + this.time);
+            }
         }
         Poll::Ready(result)
     }
 }
 
 impl<IO> HalfClosing<IO> {
-    fn restart_silence(&mut self) {
+    /// Records the result of a write, and returns that result.
+    fn record<T>(&mut self, written: Poll<T>) -> Poll<T> {
+        self.is_blocked = written.is_pending();
         if let Some(silence) = &mut self.silence {
             silence.as_mut().reset(Instant::now() + self.time);
         }
+        written
     }
 }
 
@@ -83,9 +97,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.io).poll_write(cx, bytes));
-        self.restart_silence();
-        Poll::Ready(written)
+        let written = Pin::new(&mut self.io).poll_write(cx, bytes);
+        self.record(written)
     }
 
     fn poll_write_vectored(
@@ -93,9 +106,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
         cx: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, pieces));
-        self.restart_silence();
-        Poll::Ready(written)
+        let written = Pin::new(&mut self.io).poll_write_vectored(cx, pieces);
+        self.record(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -103,7 +115,9 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
+        let flushed = Pin::new(&mut self.io).poll_flush(cx);
+        self.is_blocked = flushed.is_pending();
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

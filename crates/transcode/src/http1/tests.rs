@@ -155,3 +155,22 @@ async fn a_half_closed_client_gets_its_answer_unless_the_request_hangs() {
         assert_eq!(text.ends_with("yes"), is_answered, "{text}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_half_closed_client_may_pause_while_it_reads() {
+    let (mut near, far) = tokio::io::duplex(64);
+    near.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
+    near.shutdown().await.expect("closed");
+    let (limits, stop) = (Http1Limits::default(), StopSignal::default());
+    let serving = serve_http1(far, &limits, &stop, async |_, _| {
+        Response::new(whole("x".repeat(1 << 20) + "yes"))
+    });
+    let reading = async {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let mut text = String::new();
+        near.read_to_string(&mut text).await.expect("received");
+        text
+    };
+    let (_, text) = tokio::join!(serving, reading);
+    assert!(text.ends_with("yes"), "only {} bytes", text.len());
+}
