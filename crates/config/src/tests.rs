@@ -232,6 +232,10 @@ fn invalid_configurations_are_refused_with_etcds_texts() {
             &["--initial-advertise-peer-urls=http://:1"],
             "--initial-advertise-peer-urls \"http://:1\" must be \"host:port\" (unexpected empty host (http://:1))",
         ),
+        (
+            &["--drain-timeout=120ns"],
+            "--drain-timeout is less than 1ms: give a unit, as in 20s, or 0 for no drain",
+        ),
         (&["--heartbeat-interval=0"], "--heartbeat-interval must be >0 (set to 0ms)"),
         (&["--election-timeout=0"], "--election-timeout must be >0 (set to 0ms)"),
         (

@@ -146,6 +146,10 @@ impl Config {
                  {MAX_ELECTION_MS}ms"
             );
         }
+        // A configuration file reads a number without a unit as nanoseconds.
+        if !self.drain_timeout.is_zero() && self.drain_timeout.as_millis() == 0 {
+            bail!("--drain-timeout is less than 1ms: give a unit, as in 20s, or 0 for no drain");
+        }
         Ok(())
     }
 
