@@ -25,6 +25,10 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         }
         let checks = view.survey.status(url).and_then(|status| status.checks.as_ref());
         let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
+        if vitals.is_stopping {
+            let finding = out.problem("the member is stopping");
+            finding.about(&name).advise("Stop no other member until this member is back.");
+        }
         space(&name, vitals, out);
         if let Some(certificate) = &vitals.certificate {
             expiry(&name, certificate, view.evidence.now_ms, out);

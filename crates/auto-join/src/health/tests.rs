@@ -218,6 +218,7 @@ fn what_will_fail_later_is_a_problem_now() {
         "no connection",
         with_c(|c| c.checks.get_or_insert_default().unconnected = vec![1, 2]),
     );
+    expect(false, "is stopping", with_c(|c| vitals(c).is_stopping = true));
     expect(false, "95 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (96, Some(100))));
     expect(false, "has expired", expiring(99));
 }
