@@ -148,7 +148,13 @@ impl Clients {
         let turns = turn_time.mul_f64(queue.len() as f64);
         let settle_time = self.limits.settle_time(turns);
         let duration = Duration::from_millis((turns + settle_time).as_millis() as u64);
-        log_info!(log, "draining clients", "clients" => queue.len(), "duration" => duration);
+        log_info!(
+            log,
+            "draining clients",
+            "clients" => queue.len(),
+            "duration" => duration,
+            "hint" => "if a load balancer has no other process for these clients, set --drain-timeout=0",
+        );
         let began = Instant::now();
         let mut next_turn = began;
         let mut next_log = began + LOG_INTERVAL;

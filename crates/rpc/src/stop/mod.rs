@@ -38,8 +38,8 @@ const FEW_CLIENTS: usize = 200;
 /// A process that knows at most this many passwords skips the drain, unless it has many clients.
 const FEW_PASSWORDS: usize = 30;
 /// How long a new gRPC connection waits at a stopping process. gRPC also tries its next endpoint
-/// after 250 ms.
-const NEWCOMER_DELAY: Duration = Duration::from_secs(1);
+/// after 250 ms. A call with a deadline of 1 s still succeeds on a new connection.
+const NEWCOMER_DELAY: Duration = Duration::from_millis(800);
 /// How long a drain goes on after the last turn. A client that has no other endpoint comes back and
 /// renews its lease in this time. Otherwise its two interruptions would add up. The circuit breaker
 /// of Node.js's client waits 5 s before that client connects again.
@@ -76,7 +76,7 @@ impl StopLimits {
     pub fn member(drain: Duration, request_timeout: Duration) -> Self {
         let close = Duration::from_secs(1);
         let finish = request_timeout.saturating_sub(close);
-        Self { drain, finish, close, streams: Duration::from_millis(250), queue: None }
+        Self { drain, finish, close, streams: Duration::from_millis(200), queue: None }
     }
 
     /// The limits of a replica, whose stop does not wait long for a lock.
