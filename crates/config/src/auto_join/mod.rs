@@ -1,6 +1,7 @@
 //! The settings of `--auto-join` and `--observer`, their validation, and reading the member list
 //! and password files.
 
+pub(crate) mod flags;
 mod place;
 
 use anyhow::{anyhow, bail};
