@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use etch_http_client::Content;
-use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::{Response, StatusCode};
 
 use crate::PlainBody;
@@ -14,6 +14,9 @@ pub(crate) const MIN_VERSION: HeaderName = HeaderName::from_static("x-min-cluste
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
+/// In etch's requests and successful responses: this member accepts a `MsgProp` that has a term, and
+/// appends its entries only in that term.
+pub(crate) const CHECKS_TERMS: HeaderName = HeaderName::from_static("x-etch-checks-terms");
 
 /// Error texts of the peer protocol. Peers match on these texts, so they must not change.
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
@@ -36,7 +39,15 @@ pub(crate) fn own(settings: &Settings) -> HeaderMap {
     put(MIN_VERSION, MINIMUM);
     put(CLUSTER, &format!("{:x}", settings.cluster));
     put(PEER_URLS, &settings.urls.join(","));
+    put(CHECKS_TERMS, "true");
     headers
+}
+
+/// Whether the sender of a request or response is known to check the terms of proposals. etcd does
+/// so without announcing it. Its requests have Go's `User-Agent`, whereas no etch sends that header
+/// to a peer.
+pub(crate) fn checks_terms(headers: &HeaderMap) -> bool {
+    headers.contains_key(CHECKS_TERMS) || text(headers, USER_AGENT).starts_with("Go-http-client/")
 }
 
 /// Returns a header's value, or an empty string if the header is missing or not ASCII.

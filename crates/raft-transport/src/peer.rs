@@ -1,7 +1,7 @@
 //! The state of one peer: its URLs, reachability and send queues.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -62,6 +62,8 @@ struct Channel {
 struct Attached {
     /// Distinguishes this stream from a replaced stream whose connection has not ended yet.
     serial: u64,
+    /// Whether the request for this stream shows that the peer checks the terms of proposals.
+    checks_terms: bool,
     channel: Channel,
     /// The waker of the task that writes the stream, while that task waits for messages.
     writer: Option<Waker>,
@@ -121,6 +123,8 @@ pub(crate) struct Peer {
     active: Mutex<Option<Instant>>,
     /// The time of the peer's last response, in milliseconds since `created`.
     last_response: AtomicU64,
+    /// Whether the peer's last successful response announced that it checks the terms of proposals.
+    has_announced_terms: AtomicBool,
     created: Instant,
 }
 
@@ -134,6 +138,7 @@ impl Peer {
             channels: Mutex::default(),
             active: Mutex::default(),
             last_response: AtomicU64::default(),
+            has_announced_terms: AtomicBool::default(),
             created: Instant::now(),
         }
     }
@@ -204,6 +209,20 @@ impl Peer {
             .saturating_sub(Duration::from_millis(self.last_response.load(Relaxed)))
     }
 
+    /// Records whether a successful response announced that the peer checks the terms of proposals.
+    pub(crate) fn set_announced_terms(&self, has_announced: bool) {
+        self.has_announced_terms.store(has_announced, Relaxed);
+    }
+
+    /// Whether the process that would receive a proposal is known to check its term. Proposals
+    /// travel on the peer's `message` stream, or else as POST requests.
+    pub(crate) fn checks_terms(&self) -> bool {
+        match &lock(&self.channels).messages {
+            Some(stream) => stream.checks_terms,
+            None => self.has_announced_terms.load(Relaxed),
+        }
+    }
+
     /// Queues each message on a suitable open stream, or else for a POST request. Returns a summary
     /// of the messages that were dropped because a queue is full.
     pub(crate) fn push(
@@ -250,14 +269,14 @@ impl Peer {
 
     /// Registers a stream that the peer has opened. Returns its serial number and whether it replaces another; `None`
     /// if the peer is closed.
-    pub(crate) fn attach(&self, kind: StreamKind) -> Option<(u64, bool)> {
+    pub(crate) fn attach(&self, kind: StreamKind, checks_terms: bool) -> Option<(u64, bool)> {
         let mut channels = lock(&self.channels);
         if channels.is_closed {
             return None;
         }
         channels.serials += 1;
         let serial = channels.serials;
-        let attached = Attached { serial, channel: Channel::default(), writer: None };
+        let attached = Attached { serial, checks_terms, channel: Channel::default(), writer: None };
         let old = channels.stream(kind).replace(attached);
         drop(channels);
         Some((serial, old.is_some()))

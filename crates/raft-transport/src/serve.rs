@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use etch_api::pb::raftpb::{Message, MessageType};
-use http::header::HeaderMap;
+use http::header::{HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
@@ -65,6 +65,9 @@ impl Transport {
         };
         if let Some(cluster) = self.headers.get(header::CLUSTER) {
             answer.headers_mut().insert(header::CLUSTER, cluster.clone());
+        }
+        if answer.status().is_success() {
+            answer.headers_mut().insert(header::CHECKS_TERMS, HeaderValue::from_static("true"));
         }
         Ok(answer)
     }
@@ -138,7 +141,8 @@ impl Transport {
             return precondition("to field mismatch");
         }
         // `attach` fails if the peer was removed concurrently.
-        let Some((serial, is_replaced)) = peer.attach(kind) else {
+        let Some((serial, is_replaced)) = peer.attach(kind, header::checks_terms(&head.headers))
+        else {
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
         let stream = kind.name();

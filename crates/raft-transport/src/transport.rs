@@ -278,6 +278,12 @@ impl Transport {
         peer.active_since().or_else(|| peer.is_attached().then(Instant::now))
     }
 
+    /// Whether `member` is known to accept a `MsgProp` that has a term, and to append its entries only
+    /// in that term. This holds for etcd, and for etch from 0.3.0 on.
+    pub fn checks_terms(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.checks_terms())
+    }
+
     /// The write timeout for [`Deadline`](crate::Deadline) on the peer port.
     pub fn write_timeout(&self) -> Duration {
         self.settings.write_timeout
