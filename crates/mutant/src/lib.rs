@@ -181,6 +181,18 @@ mutants! {
     ChangeBeforeCommitIsDurable "A change of members is applied while its commit index is only in memory"
     ReadRestartsForever "A read begins again after each compaction"
 
+    // Proposals that were lost with the leader.
+    LostProposalWaits "The caller of a proposal that was lost with the leader waits for the request timeout"
+    UnboundProposalRepeated "A proposal that was forwarded without a term is proposed again"
+    ProposalTermIgnored "A member appends or forwards a proposal that is bound to an earlier term"
+    SourceRemovesTerm "A source passes on a replica's proposal without its term"
+    RepeatedAtElection "A proposal is repeated as soon as a later term has begun"
+    RepeatedBeforeApply "A proposal is repeated when an entry of a later term is committed, and not yet applied"
+    RepeatedInOwnTerm "A proposal is repeated when an entry of its own term is applied"
+    RepeatedAfterSnapshot "A proposal is repeated although an installed snapshot may contain it"
+    EndedProposalRepeated "A lost proposal is repeated after its call has ended"
+    BoundForOldRelease "A proposal has a term although the leader or the source does not check terms"
+
     // Read replicas.
     ReplicaReadsUnconfirmed "A source gives a replica its applied index as the read index"
     ResumedByIndexAndTerm "A replica goes on in another history that has its index and term"

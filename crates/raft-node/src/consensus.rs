@@ -200,13 +200,20 @@ impl Raft {
         }
     }
 
-    /// Appends the entries on a leader, and forwards them on a follower. Raft may drop them: as in etcd, their callers
-    /// then time out.
-    pub fn propose(&mut self, entries: Vec<Entry>) {
+    /// Appends the entries on a leader, and forwards them on a follower, in a message with the term `bound_to`. Raft
+    /// may drop them: as in etcd, their callers then time out.
+    pub fn propose(&mut self, entries: Vec<Entry>, bound_to: Option<u64>) {
         let mut message = Message { from: self.node.raft.id, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         message.set_entries(entries.into());
+        let before = self.node.raft.msgs.len();
         self.step(message);
+        // Set the term afterwards, because raft-rs panics if it has to forward a message with a term.
+        if let Some([forwarded]) = self.node.raft.msgs.get_mut(before..)
+            && forwarded.get_msg_type() == MessageType::MsgPropose
+        {
+            forwarded.term = bound_to.unwrap_or(0);
+        }
     }
 
     /// Begins a read-index round.

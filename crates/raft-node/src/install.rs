@@ -133,6 +133,12 @@ impl<T: Caller> Node<T> {
         self.publish_learner();
         self.tree.installed(index);
         self.view.set_snapshot_index(index);
+        // invariant I19: the snapshot may contain any request that has left this member.
+        let mut hides_results = true;
+        mutant!(RepeatedAfterSnapshot, hides_results = false);
+        if hides_results {
+            self.pending.unbind_all();
+        }
         self.publish_applied(index, term);
         out.replies.extend(self.deferred.state_replaced());
         out.notes.push(Note::SnapshotInstalled(index));

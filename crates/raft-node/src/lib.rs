@@ -22,6 +22,7 @@ mod install;
 mod invariants;
 mod job;
 mod log;
+mod lost_proposals;
 mod membership;
 mod memory;
 mod node;
@@ -57,6 +58,7 @@ pub use job::{Done, Job};
 pub use memory::MemoryShares;
 pub use node::Node;
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
+pub use parts::Connection;
 pub use recover::{
     DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
     SnapshotFile, data_nearby,

@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Role};
+use crate::parts::Connection;
 use crate::policy::ack_filter::Ack;
 use crate::reads::{PeerRead, Requester};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
@@ -234,9 +235,9 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Reports the connected members, each with the time at which it connected. Proposals are
-    /// forwarded only to a connected leader, and the times decide which error a timeout gets.
-    pub fn set_connected(&mut self, connected: Vec<(u64, u64)>) {
+    /// Reports the connected members. Proposals are forwarded only to a connected leader, and the
+    /// times of the connections decide which error a timeout gets.
+    pub fn set_connected(&mut self, connected: Vec<Connection>) {
         self.connections.set(connected);
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use bytes::Bytes;
 use etch_mutant::mutant;
 use etch_state::auth::SORTS_LIKE_ETCD;
 
@@ -38,6 +39,8 @@ struct Waiting<T> {
     caller: T,
     deadline_ms: u64,
     bytes: usize,
+    /// The term to which the proposal was bound when it left the queue, and the data of its entry.
+    bound: Option<(u64, Bytes)>,
 }
 
 /// The callers that wait for their proposals to be applied, in the order of their request ids.
@@ -51,6 +54,8 @@ pub struct Pending<T> {
     bytes: usize,
     /// The ids of the node's own requests in flight, each with the time at which it was proposed.
     own: BTreeMap<u64, u64>,
+    /// The highest term that was given to [`Pending::unbind_before`].
+    unbound_before: u64,
 }
 
 impl<T> Pending<T> {
@@ -64,6 +69,7 @@ impl<T> Pending<T> {
             waiting: 0,
             bytes: 0,
             own: BTreeMap::new(),
+            unbound_before: 0,
         }
     }
 
@@ -100,7 +106,8 @@ impl<T> Pending<T> {
             self.waiting += 1;
             self.bytes += bytes;
         }
-        self.slots.push_back(caller.map(|caller| Waiting { caller, deadline_ms, bytes }));
+        let waiting = |caller| Waiting { caller, deadline_ms, bytes, bound: None };
+        self.slots.push_back(caller.map(waiting));
         id
     }
 
@@ -123,6 +130,33 @@ impl<T> Pending<T> {
     pub fn get(&self, id: u64) -> Option<(&T, u64)> {
         let waiting = self.slots.get(self.position(id)?)?.as_ref()?;
         Some((&waiting.caller, waiting.deadline_ms))
+    }
+
+    /// Records that the request `id` can be committed only in `term`, and keeps its entry's data.
+    pub fn bind(&mut self, id: u64, term: u64, data: Bytes) {
+        if let Some(Some(waiting)) = self.position(id).and_then(|at| self.slots.get_mut(at)) {
+            waiting.bound = Some((term, data));
+        }
+    }
+
+    /// Passes the id and data of each request that is bound to a term before `term` to `each`, in
+    /// the order of the ids, and forgets those bindings. Only the first call for a term does any work.
+    pub fn unbind_before(&mut self, term: u64, mut each: impl FnMut(u64, Bytes)) {
+        if term <= self.unbound_before {
+            return;
+        }
+        self.unbound_before = term;
+        for (slot, counter) in self.slots.iter_mut().zip(self.base..) {
+            let Some(waiting) = slot else { continue };
+            if let Some((_, data)) = waiting.bound.take_if(|(bound_to, _)| *bound_to < term) {
+                each(self.ids.at(counter), data);
+            }
+        }
+    }
+
+    /// Forgets all bindings. The callers wait on, for a result or for their timeout.
+    pub fn unbind_all(&mut self) {
+        self.slots.iter_mut().flatten().for_each(|waiting| waiting.bound = None);
     }
 
     /// Removes the caller of this id. There is none if it has timed out, or if the entry is from another member or an

@@ -109,7 +109,8 @@ impl<T: Caller> Node<T> {
         if self.proposals.forwarded_bytes() >= self.memory.proposals() {
             return;
         }
-        let origin = Origin::Peer { arrived_ms, term: self.raft.term() };
+        let bound_to = Some(proposal.term).filter(|term| *term != 0);
+        let origin = Origin::Peer { arrived_ms, term: self.raft.term(), bound_to };
         let room = PENDING_PROPOSALS_MAX.saturating_sub(self.proposals.len());
         for entry in proposal.take_entries().into_iter().take(room) {
             self.proposals.push(origin, entry);
@@ -124,6 +125,8 @@ impl<T: Caller> Node<T> {
         let mut entries = Vec::with_capacity(self.proposals.len());
         let mut bytes = 0;
         let mut last_id = None;
+        let proposal_term = self.proposal_term();
+        let mut batch_term = None;
         // A leader holds back a membership change until it has applied the previous change, because
         // raft would drop the new change. A follower may already have answered the previous change.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
@@ -136,9 +139,21 @@ impl<T: Caller> Node<T> {
             if !self.retain(origin) {
                 continue;
             }
-            if let Origin::Caller(id) = origin {
-                last_id = Some(id);
+            let term = match origin {
+                Origin::Caller(id) => {
+                    last_id = Some(id);
+                    self.bind(id, &entry, proposal_term)
+                }
+                // invariant I19: the sender proposes the request again in a later term.
+                Origin::Peer { bound_to: Some(term), .. } if !self.may_submit_in(term) => continue,
+                Origin::Peer { bound_to, .. } => bound_to,
+                Origin::Node { .. } => None,
+            };
+            // A forwarded message has one term for all its entries.
+            if term != batch_term && !entries.is_empty() && !self.raft.is_leader() {
+                self.raft.propose(mem::take(&mut entries), batch_term);
             }
+            batch_term = term;
             bytes += entry.data.len();
             entries.push(entry);
         }
@@ -146,7 +161,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         self.group_commit.batch_sent(self.now_ms, last_id);
-        self.raft.propose(entries);
+        self.raft.propose(entries, batch_term);
     }
 
     /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in
@@ -200,9 +215,9 @@ impl<T: Caller> Node<T> {
                 as_leader_of.is_none_or(leads_in)
             }
             // This member cannot know whether the call has ended. While it leads, the proposal cannot overtake a newer
-            // write. It is forwarded to the next leader only within an election timeout, so that a transfer loses no
-            // write.
-            Origin::Peer { arrived_ms, term } => {
+            // write. An unbound proposal is forwarded to the next leader only within an election timeout, so that a
+            // transfer loses no write.
+            Origin::Peer { arrived_ms, term, .. } => {
                 let config = &self.config;
                 let timeout_ms =
                     if leads_in(term) { config.request_timeout_ms } else { config.election_ms };

@@ -24,6 +24,7 @@ impl<T: Caller> Node<T> {
         self.compact_log();
         self.publish_role(out);
         self.finish_job(out);
+        self.requeue_lost_proposals();
         self.step_appends();
         self.after_commit(out);
         self.poll_timers(out);

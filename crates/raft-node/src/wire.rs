@@ -185,14 +185,13 @@ pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Me
     Ok(out)
 }
 
-/// Checks that a message has a term unless it is a forwarded proposal or read-index request, which
-/// must have none. Raft treats a message without a term as local.
+/// Checks that a message has a term, because raft treats a message without a term as local. A
+/// read-index request must have none, and a proposal has one only if it is bound to that term.
 fn check_term(kind: Kind, term: u64) -> Result<(), Refusal> {
-    let forwarded = matches!(kind, Kind::MsgProp | Kind::MsgReadIndex);
-    match (forwarded, term) {
-        (false, 0) => Err(Refusal::Broken("a message without a term")),
-        (true, 1..) => Err(Refusal::Broken("a forwarded request with a term")),
-        _ => Ok(()),
+    match (kind, term) {
+        (Kind::MsgReadIndex, 1..) => Err(Refusal::Broken("a forwarded request with a term")),
+        (Kind::MsgProp | Kind::MsgReadIndex, _) | (_, 1..) => Ok(()),
+        (_, 0) => Err(Refusal::Broken("a message without a term")),
     }
 }
 

@@ -84,6 +84,8 @@ pub enum Focus {
     CatchUp,
     /// Keys are overwritten much faster than a member commits.
     Flood,
+    /// The leader changes every second, while proposals are late and members fall behind.
+    Failover,
 }
 
 /// How long things take, in nanoseconds on average.
@@ -109,6 +111,8 @@ pub struct Delays {
     pub disk_spikes: u64,
     /// The chance, per mille, that a message is lost: between members, and between clients and members.
     pub loss: u64,
+    /// The chance, per mille, that a forwarded proposal is delayed by up to two election timeouts.
+    pub late_proposals: u64,
 }
 
 /// The order in which a member gets what another one sends it.
@@ -184,6 +188,8 @@ pub enum Kind {
     SlowLink,
     /// All links between one member and the other members are cut for a while, in both directions.
     Isolation,
+    /// One member receives nothing from the other members for a while. Its own messages arrive.
+    Deafness,
     /// Data is lost, which only members with `--auto-join` repair.
     Loss(Loss),
     /// The targeted scenario of this simulation.
@@ -254,6 +260,7 @@ impl Kind {
             Kind::LongJob => "apply stalled on one member",
             Kind::SlowLink => "link slow",
             Kind::Isolation => "member isolated",
+            Kind::Deafness => "member receives nothing",
             Kind::Loss(Loss::Disk) => "disk wiped",
             Kind::Loss(Loss::IsolatedDisk) => "disk wiped in isolation",
             Kind::Loss(Loss::LogBit) => "log damaged",
@@ -262,6 +269,7 @@ impl Kind {
             Kind::Focus(Focus::Resize) => "grown from or shrunk to one",
             Kind::Focus(Focus::CatchUp) => "far behind on a slow link",
             Kind::Focus(Focus::Flood) => "overwrites beside slow commits",
+            Kind::Focus(Focus::Failover) => "leader deposed",
             Kind::Replica(ReplicaFault::Kill) => "replica killed",
             Kind::Replica(ReplicaFault::Pause) => "replica paused",
             Kind::Replica(ReplicaFault::LongJob) => "apply stalled on a replica",
@@ -348,9 +356,10 @@ impl Params {
             (None, 2 | 9 | 16) => params.focus_on(Focus::Resize),
             (None, 3 | 13) => params.focus_on(Focus::CatchUp),
             (None, 5) => params.focus_on(Focus::Flood),
+            (None, 7 | 17) => params.focus_on(Focus::Failover),
             _ => {}
         }
-        let has_replicas = matches!(options.seed % 20, 4 | 9) && !options.is_auto_join;
+        let has_replicas = matches!(options.seed % 20, 4 | 9 | 17) && !options.is_auto_join;
         let drawn = if has_replicas { rng.between(1, 4) as usize } else { 0 };
         params.replicas = options.replicas.unwrap_or(drawn);
         if params.replicas > 0 {
@@ -432,6 +441,14 @@ impl Params {
                 (self.node.compaction_batch, self.node.compaction_pause_ms) = (1000, 10);
                 self.node.tail_bytes = Config::TAIL_BYTES;
                 (self.watchers, self.check_every) = (0, None);
+            }
+            Focus::Failover => {
+                (self.members, self.members_change) = (self.members.max(3), true);
+                self.delays.late_proposals = 100;
+                self.node.catchup_entries = self.node.catchup_entries.min(5);
+                self.think = 50 * MS;
+                // Some calls must end during an election, and others must outlast a snapshot.
+                self.patience = self.patience * self.node.election_ms / 200;
             }
         }
     }
@@ -562,6 +579,7 @@ fn delays(rng: &mut Rng) -> Delays {
         transfer: rng.pick(&[1, 50, 1000]) * MS,
         disk_spikes: rng.pick(&[0, 0, 1, 10]),
         loss: rng.weighted(&[(0, 6), (1, 2), (20, 2)]),
+        late_proposals: 0,
     }
 }
 

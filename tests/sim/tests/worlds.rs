@@ -47,6 +47,7 @@ fn mixed_worlds_show_each_difference_of_etcd() {
         "etcd: entries without type, data",
         "etcd: extra empty appends",
         "etcd: heartbeat counters",
+        "etcd: proposals with a term",
         "etcd: read ids repeated",
     ];
     let clusters = (1..300).map(|seed| Options { members: Some(3), ..short(seed) });
@@ -66,6 +67,8 @@ fn worlds_resize_and_measure_progress() {
         "catch-ups measured",
         "changes behind a long job",
         "clusters shrunk to one voter",
+        "proposals: forwarded again",
+        "proposals: late",
     ];
     let focused = (1..100).map(short).filter(|options| Params::draw(options).focus.is_some());
     run_until_counted(focused, &counters);

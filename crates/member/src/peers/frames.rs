@@ -40,6 +40,9 @@ const JSON: u8 = 0;
 const ENTRIES: u8 = 1;
 const PROPOSALS: u8 = 2;
 const PIECE: u8 = 3;
+/// Proposals with a term. They have their own kind, because a source that does not check terms
+/// would ignore the term in a `PROPOSALS` frame.
+const BOUND_PROPOSALS: u8 = 4;
 
 /// A frame. It has no `Debug`, as it can contain a password.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -100,13 +103,16 @@ impl Frame {
     pub fn encode(self, out: &mut BytesMut) {
         let start = out.len();
         out.put_u64(0);
-        let mut put_entries = |kind, index, entries| {
+        let mut put_entries = |kind, index, term, entries| {
             out.put_u8(kind);
-            raftpb::Message { index, entries, ..raftpb::Message::default() }.encode_raw(out);
+            raftpb::Message { index, term, entries, ..raftpb::Message::default() }.encode_raw(out);
         };
         match self {
-            Self::Node(Message::Entries(entries)) => put_entries(ENTRIES, None, entries),
-            Self::Node(Message::Propose(ms, entries)) => put_entries(PROPOSALS, Some(ms), entries),
+            Self::Node(Message::Entries(entries)) => put_entries(ENTRIES, None, None, entries),
+            Self::Node(Message::Propose { time_ms, bound_to, entries }) => {
+                let kind = if bound_to.is_some() { BOUND_PROPOSALS } else { PROPOSALS };
+                put_entries(kind, Some(time_ms), bound_to, entries);
+            }
             Self::Piece(bytes) => out.put([PIECE].chain(bytes)),
             other => {
                 out.put_u8(JSON);
@@ -128,9 +134,13 @@ impl Frame {
         Some(match bytes.try_get_u8().ok()? {
             JSON => serde_json::from_slice(&bytes).ok()?,
             ENTRIES => Self::Node(Message::Entries(codec::decode(bytes).ok()?.entries)),
-            PROPOSALS => {
-                let message = codec::decode(bytes).ok()?;
-                Self::Node(Message::Propose(message.index(), message.entries))
+            PROPOSALS | BOUND_PROPOSALS => {
+                let raftpb::Message { index, term, entries, .. } = codec::decode(bytes).ok()?;
+                Self::Node(Message::Propose {
+                    time_ms: index.unwrap_or(0),
+                    bound_to: term,
+                    entries,
+                })
             }
             PIECE => Self::Piece(bytes),
             _ => return None,
@@ -181,6 +191,20 @@ async fn receive_within(from: &mut Receiver, bytes_max: u64) -> Result<Frame, En
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn proposals_keep_their_term_and_only_unbound_ones_have_the_older_kind() {
+        for (bound_to, kind) in [(None, PROPOSALS), (Some(7), BOUND_PROPOSALS)] {
+            let entries = || vec![raftpb::Entry::normal(1, 1, "put".into())];
+            let frame =
+                || Frame::Node(Message::Propose { time_ms: 5, bound_to, entries: entries() });
+            let mut out = BytesMut::new();
+            frame().encode(&mut out);
+            out.advance(8);
+            assert_eq!(out[0], kind);
+            assert!(Frame::verify(out.freeze()) == Some(frame()));
+        }
+    }
 
     #[test]
     fn a_changed_byte_is_refused() {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use etch_os::{log_error, log_warn};
 use etch_raft_node::driver::{self, Idle, TurnResult};
-use etch_raft_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
+use etch_raft_node::{Commit, Connection, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_raft_transport::Transport;
 use tokio::sync::Notify;
 
@@ -112,13 +112,15 @@ impl NodeDriver {
     /// Builds the command that lists the reachable members. A follower holds proposals back while
     /// its leader is unreachable, and timeout errors mention a lost connection.
     fn connected(&self, now_ms: u64) -> Command {
-        let since = |member: u64| {
-            let connected = self.to.transport.reached_since(member)?.elapsed().as_millis();
-            Some((member, now_ms.saturating_sub(u64::try_from(connected).unwrap_or(u64::MAX))))
+        let transport = &self.to.transport;
+        let connection = |member: u64| {
+            let age_ms = transport.reached_since(member)?.elapsed().as_millis();
+            let since_ms = now_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX));
+            Some(Connection { member, since_ms, checks_terms: transport.checks_terms(member) })
         };
         let members = self.node.state().members();
         let others = members.iter().map(|member| member.id).filter(|id| *id != self.node.id());
-        Command::Connected(others.filter_map(since).collect())
+        Command::Connected(others.filter_map(connection).collect())
     }
 
     /// Passes the turn's outputs to the other threads. Returns false if a worker thread has exited;

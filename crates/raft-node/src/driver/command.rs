@@ -10,7 +10,7 @@ use etch_state::Incoming;
 use etch_state::auth::AuthInfo;
 use etch_state::version::Version;
 
-use crate::{Caller, Done, Node, Output, RaftStatus, Refusal, replica};
+use crate::{Caller, Connection, Done, Node, Output, RaftStatus, Refusal, replica};
 
 /// A callback for a result that is known as soon as its command is handled.
 pub type Callback<T> = Box<dyn FnOnce(T) + Send>;
@@ -40,8 +40,8 @@ pub enum Command<T> {
     Status(Callback<RaftStatus>),
     /// A raft message from another member. Messages may be late, repeated or out of order.
     Step(Box<Message>),
-    /// The reachable members, each with the time at which its connection was established.
-    Connected(Vec<(u64, u64)>),
+    /// The connections to the reachable members.
+    Connected(Vec<Connection>),
     /// Raft messages to the peer with this id were dropped or could not be sent.
     Unreachable(u64),
     /// The process of the peer with this id seems to have ended. If that peer was the leader, an

@@ -1,23 +1,38 @@
 //! The members to which the transport has a connection.
 
-/// The connected members, each with the time at which it connected. Until the driver's first
-/// report, all members count as connected.
+/// The transport's connection to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// The other member's id.
+    pub member: u64,
+    /// The time at which the connection was established.
+    pub since_ms: u64,
+    /// Whether the member accepts a proposal that has a term, and appends it only in that term.
+    pub checks_terms: bool,
+}
+
+/// The connected members. Until the driver's first report, all members count as connected.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Option<Vec<(u64, u64)>>);
+pub(crate) struct Connections(Option<Vec<Connection>>);
 
 impl Connections {
-    pub fn set(&mut self, connected: Vec<(u64, u64)>) {
+    pub fn set(&mut self, connected: Vec<Connection>) {
         self.0 = Some(connected);
     }
 
     /// The time since which `member` is connected, or `None` if it is not connected.
     pub fn since_ms(&self, member: u64) -> Option<u64> {
         let Some(connected) = &self.0 else { return Some(0) };
-        connected.iter().find(|(id, _)| *id == member).map(|(_, since_ms)| *since_ms)
+        connected.iter().find(|to| to.member == member).map(|to| to.since_ms)
+    }
+
+    /// Whether `member` is known to check the terms of proposals.
+    pub fn checks_terms(&self, member: u64) -> bool {
+        self.0.iter().flatten().any(|to| to.member == member && to.checks_terms)
     }
 
     /// The connected members, each with the age of its connection.
     pub fn ages_ms(&self, now_ms: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.0.iter().flatten().map(move |(id, since_ms)| (*id, now_ms.saturating_sub(*since_ms)))
+        self.0.iter().flatten().map(move |to| (to.member, now_ms.saturating_sub(to.since_ms)))
     }
 }

@@ -15,6 +15,7 @@ mod version_publisher;
 mod wal_writes;
 
 pub(crate) use self::applier::{Applier, Backlog, FinishedJob};
+pub use self::connections::Connection;
 pub(crate) use self::connections::Connections;
 pub(crate) use self::deferred::Deferred;
 pub(crate) use self::leadership::Leadership;

@@ -25,8 +25,9 @@ pub(crate) enum Origin {
     /// This member itself. A proposal that it made as the leader is valid only while it still leads
     /// in the term `as_leader_of`.
     Node { as_leader_of: Option<u64> },
-    /// Another member or a replica, whose message arrived at this time and in this term.
-    Peer { arrived_ms: u64, term: u64 },
+    /// Another member or a replica, whose message arrived at this time and in this term. If the
+    /// sender has bound the proposal to a term, it may enter the log only in the term `bound_to`.
+    Peer { arrived_ms: u64, term: u64, bound_to: Option<u64> },
 }
 
 /// The proposals, in the order in which they are given to raft.

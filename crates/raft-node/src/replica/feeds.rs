@@ -25,9 +25,9 @@ pub(crate) struct Feeds {
     /// Entries retained for replicas that may reconnect, as pairs of first index and deadline. Both
     /// values are in ascending order.
     kept: VecDeque<(u64, u64)>,
-    /// The leader and term of the last heartbeats; `None` if heartbeats must be sent to the
-    /// replicas again.
-    announced: Option<(u64, u64)>,
+    /// The leader, term and proposal term of the last heartbeats; `None` if heartbeats must be sent
+    /// to the replicas again.
+    announced: Option<(u64, u64, Option<u64>)>,
 }
 
 #[derive(Default)]
@@ -121,7 +121,7 @@ impl<T: Caller> Node<T> {
                     None => {}
                 }
             }
-            (Message::Propose(time_ms, entries), Some(feed)) => {
+            (Message::Propose { time_ms, bound_to, entries }, Some(feed)) => {
                 let mut due_ms = feed.transit.due_ms(time_ms, now_ms);
                 let us = self.config.id;
                 mutant!(LateReplicaProposal, due_ms = now_ms);
@@ -133,8 +133,10 @@ impl<T: Caller> Node<T> {
                 let kind = Some(MessageType::MsgProp.into());
                 let from = Some(us);
                 let to = Some(us);
+                let mut term = bound_to;
+                mutant!(SourceRemovesTerm, term = None);
                 let proposal =
-                    raftpb::Message { r#type: kind, from, to, entries, ..<_>::default() };
+                    raftpb::Message { r#type: kind, from, to, term, entries, ..<_>::default() };
                 let proposal = wire::from_peer(proposal, us);
                 self.take_proposals(proposal.map_err(|why| End::Failed(why.to_string()))?, due_ms);
             }
@@ -261,7 +263,9 @@ impl<T: Caller> Node<T> {
         let is_cut_off = self.view.is_learner() && self.raft.is_leader_silent();
         let leader = if is_cut_off { 0 } else { self.raft.leader() };
         let term = self.raft.term();
-        if self.feeds.announced.replace((leader, term)) == Some((leader, term)) {
+        let proposal_term = self.proposal_term();
+        let news = (leader, term, proposal_term);
+        if self.feeds.announced.replace(news) == Some(news) {
             return None;
         }
         let mut heartbeat = self.view.source_heartbeat().unwrap_or_else(|| {
@@ -269,6 +273,6 @@ impl<T: Caller> Node<T> {
             Heartbeat { applied: self.view.applied(), connected_ms, ..Heartbeat::default() }
         });
         heartbeat.path.push(self.config.id);
-        Some(Heartbeat { leader, term, ..heartbeat })
+        Some(Heartbeat { leader, term, proposal_term, ..heartbeat })
     }
 }

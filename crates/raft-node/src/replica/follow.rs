@@ -35,6 +35,8 @@ struct SourceLink {
     has_sent_entries: bool,
     /// Bytes of proposals that were sent to the source and are not yet acknowledged.
     proposed: usize,
+    /// The `proposal_term` of this source's last heartbeat.
+    proposal_term: Option<u64>,
     acknowledged: u64,
     unacknowledged: Unacknowledged,
 }
@@ -67,6 +69,11 @@ impl Follower {
     /// too many bytes of proposals are unacknowledged.
     pub fn has_room(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
+    }
+
+    /// The term to which the current source allows proposals to be bound.
+    pub fn proposal_term(&self) -> Option<u64> {
+        self.source.as_ref()?.proposal_term
     }
 
     /// Returns the link number and the connection time, if a source has accepted this replica.
@@ -109,6 +116,7 @@ impl<T: Caller> Node<T> {
             }
             Message::Heartbeat(heartbeat) => {
                 source.stage = Stage::Follows;
+                source.proposal_term = heartbeat.proposal_term;
                 self.view.set_source_heartbeat(heartbeat);
                 self.append(leader, term, Vec::new())
             }
@@ -201,9 +209,10 @@ impl<T: Caller> Node<T> {
         let now_ms = self.now_ms;
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
+                let bound_to = Some(message.term).filter(|term| *term != 0);
                 let entries = wire::to_peer(message).entries;
                 source.proposed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
-                Some(Message::Propose(now_ms, entries))
+                Some(Message::Propose { time_ms: now_ms, bound_to, entries })
             }
             MessageType::MsgReadIndex => {
                 Some(Message::Read(u64::from_be_bytes(*wire::read_id(&message).first_chunk()?)))

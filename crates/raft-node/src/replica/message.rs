@@ -27,9 +27,17 @@ pub enum Message {
         /// The replica's latest state digests, which the source compares with its own.
         digests: Vec<Digest>,
     },
-    /// From the replica: proposals, and when they were sent.
+    /// From the replica: proposals.
     #[serde(skip)]
-    Propose(u64, Vec<Entry>),
+    Propose {
+        /// The send time, on the replica's clock.
+        time_ms: u64,
+        /// The only term in which the proposals may enter the log: the source's
+        /// [`Heartbeat::proposal_term`].
+        bound_to: Option<u64>,
+        /// The proposed entries.
+        entries: Vec<Entry>,
+    },
     /// From the source: acknowledges this many more bytes of proposals.
     Received(usize),
     /// From the replica: the id of a read-index round.
@@ -97,6 +105,9 @@ pub struct Heartbeat {
     pub leader: u64,
     /// Raft's term.
     pub term: u64,
+    /// The term to which the replica may bind its proposals. `None` unless the leader and all
+    /// sources along the replication chain check the terms of proposals.
+    pub proposal_term: Option<u64>,
     /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
     /// How often the source has found the replica's digest equal to its own.

@@ -8,6 +8,7 @@ mod changes;
 mod fast_election;
 mod group_commit;
 mod long_apply;
+mod lost_proposals;
 mod old_requests;
 mod overload;
 mod reads;

@@ -279,7 +279,7 @@ async fn receive(
             Frame::Node(Message::Partial) => {}
             // Drop the proposal if the link is no longer trusted. The next heartbeat closes the
             // link and tells the replica why.
-            Frame::Node(Message::Propose(..)) if trust.check(member).is_err() => {}
+            Frame::Node(Message::Propose { .. }) if trust.check(member).is_err() => {}
             Frame::Node(message) => link.deliver(message),
             Frame::Report(mut replicas) => {
                 // On a slow link, the replica underestimates its lag because it does not know of

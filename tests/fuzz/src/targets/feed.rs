@@ -15,7 +15,7 @@ fn run(input: &[u8]) {
     out.truncate(out.len() - 4);
     let again = Frame::decode(out.freeze().slice(8..));
     // An entry with only unknown fields decodes to an empty entry, which no node sends or accepts.
-    let has_entries = matches!(input[0], 1 | 2);
+    let has_entries = matches!(input[0], 1 | 2 | 4);
     assert!(again == decode() || has_entries && again.is_none(), "a frame changes on its way");
 }
 
@@ -28,6 +28,6 @@ fn seeds() -> Vec<Vec<u8>> {
         r#"{"node":{"end":{"failed":"why"}}}"#,
     ];
     let entry = b"\x3a\x07\x10\x02\x18\x05\x22\x01a";
-    let others = (1..=3).map(|kind| [&[kind], &entry[..]].concat());
+    let others = (1..=4).map(|kind| [&[kind], &entry[..]].concat());
     json.iter().map(|text| [b"\0", text.as_bytes()].concat()).chain(others).collect()
 }

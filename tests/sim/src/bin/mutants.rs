@@ -101,6 +101,9 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::ResumedByIndexAndTerm, "etch-raft-node", "replicas::"),
     (Mutant::LateReplicaProposal, "etch-raft-node", "replicas::"),
     (Mutant::UnboundedFeed, "etch-raft-node", "replicas::"),
+    // These only make callers wait for their timeout, which the simulator allows during faults.
+    (Mutant::LostProposalWaits, "etch-raft-node", "lost_proposals::"),
+    (Mutant::BoundForOldRelease, "etch-raft-node", "lost_proposals::"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),

@@ -1,8 +1,8 @@
 //! Cancellation of writes. A put that is still queued on its member when the client gives up must
-//! never be applied.
+//! never be applied, and a put that has left must not be proposed again afterwards.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use anyhow::bail;
@@ -17,32 +17,73 @@ use super::member::{Caller, Command};
 use super::record::Entry;
 use super::{Event, World};
 use crate::history::Request;
+use crate::stats::Stats;
 
 /// Whether the call of a write has ended.
 pub type Ended = Rc<Cell<bool>>;
 
-/// The pending writes of a process, by operation. A unique put also has its encoded request until
-/// the node logs or forwards it.
+/// The writes of a process's clients.
 #[derive(Default)]
-pub struct QueuedPuts(BTreeMap<usize, (Ended, Option<Bytes>)>);
+pub struct QueuedPuts {
+    /// The writes whose calls have not ended, by operation.
+    open: BTreeMap<usize, Write>,
+    /// The encoded requests of the unique puts whose calls have ended.
+    ended: BTreeSet<Bytes>,
+}
+
+struct Write {
+    ended: Ended,
+    /// The encoded request, if the write is a unique put.
+    put: Option<Bytes>,
+    /// Whether the node has logged or forwarded the put.
+    has_left: bool,
+}
 
 impl QueuedPuts {
     /// Marks as no longer queued each put that the node's output `out` writes to the WAL or sends to another member.
-    pub fn note_output(&mut self, out: &Output<Caller>) {
+    /// Fails if a put is forwarded with a term after its call has ended. Only a put without a term can have come back
+    /// from a former leader.
+    pub fn note_output(&mut self, out: &Output<Caller>, stats: &mut Stats) -> anyhow::Result<()> {
+        for put in bound_proposals(out).filter_map(|entry| body(entry.data.as_ref()?)) {
+            if self.ended.contains(&put) {
+                bail!("a put is proposed after its call has ended");
+            }
+            if self.open.values().any(|write| write.has_left && write.put.as_ref() == Some(&put)) {
+                stats.count("proposals: forwarded again");
+            }
+        }
         let sent = out.messages.iter().flat_map(|message| &message.entries);
         let written = out.log.iter().flat_map(|write| &write.batch.entries);
         let passed_on = out.links.iter().flat_map(|(_, message)| match message {
-            Message::Propose(_, entries) => &entries[..],
+            Message::Propose { entries, .. } => &entries[..],
             _ => &[],
         });
         sent.chain(written).chain(passed_on).for_each(|entry| self.note_entry(entry));
+        Ok(())
     }
 
     fn note_entry(&mut self, entry: &raftpb::Entry) {
-        for (_, put) in self.0.values_mut() {
-            put.take_if(|put| entry.data.as_ref().and_then(body).as_ref() == Some(put));
+        for write in self.open.values_mut().filter(|write| write.is_queued_put()) {
+            write.has_left = entry.data.as_ref().and_then(body) == write.put;
         }
     }
+}
+
+impl Write {
+    fn is_queued_put(&self) -> bool {
+        self.put.is_some() && !self.has_left
+    }
+}
+
+/// The proposals with a term that `out` sends to the leader or to a source.
+fn bound_proposals(out: &Output<Caller>) -> impl Iterator<Item = &raftpb::Entry> {
+    let is_bound =
+        |m: &&raftpb::Message| m.r#type() == raftpb::MessageType::MsgProp && m.term() != 0;
+    let to_source = out.links.iter().flat_map(|(_, message)| match message {
+        Message::Propose { bound_to: Some(_), entries, .. } => &entries[..],
+        _ => &[],
+    });
+    out.messages.iter().filter(is_bound).flat_map(|message| &message.entries).chain(to_source)
 }
 
 fn body(data: &Bytes) -> Option<Bytes> {
@@ -64,10 +105,9 @@ impl World {
         let Some(process) = &mut m.process else { return };
         let is_unique = matches!(&asked.request, Request::Put(put) if !put.value.is_empty());
         let ended = Ended::default();
-        process
-            .queued_puts
-            .0
-            .insert(operation, (Rc::clone(&ended), is_unique.then(|| body.clone())));
+        let put = is_unique.then(|| body.clone());
+        let write = Write { ended: Rc::clone(&ended), put, has_left: false };
+        process.queued_puts.open.insert(operation, write);
         let cancel = Event::Cancel { member, epoch: m.epoch, operation };
         let at = asked.sent_ns + self.params.patience + self.network.stream_delay();
         self.at(at, cancel);
@@ -83,15 +123,16 @@ impl World {
     pub(super) fn cancel(&mut self, member: usize, operation: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         let puts = &mut process.queued_puts;
-        if puts.0.get(&operation).is_some_and(|(_, put)| put.is_some()) {
+        if puts.open.get(&operation).is_some_and(Write::is_queued_put) {
             // A put no longer counts as queued once it is in the leader's log, even if that part of the log is in
             // memory only.
             let log = (process.applied + 1..).map_while(|index| process.node.entry(index));
             log.for_each(|entry| puts.note_entry(&entry));
         }
-        let Some((ended, put)) = puts.0.remove(&operation) else { return };
+        let Some(Write { ended, put, has_left }) = puts.open.remove(&operation) else { return };
         ended.set(true);
-        if let Some(put) = put {
+        puts.ended.extend(put.clone());
+        if let Some(put) = put.filter(|_| !has_left) {
             self.stats.count("puts whose calls ended before they left");
             self.withdrawn.insert(put);
         }

@@ -116,6 +116,13 @@ impl Etcd {
                     self.extra.push(answer.clone());
                 }
             }
+            Kind::MsgProp if message.term() != 0 => {
+                let RaftStatus { id, term, leader, .. } = status();
+                if term == message.term() && ![0, id].contains(&leader) {
+                    return Err("a term in a proposal that it must forward");
+                }
+                stats.count("etcd: proposals with a term");
+            }
             Kind::MsgReadIndexResp => {
                 let id = message.entries.first().map(Entry::data);
                 self.read.take_if(|read| read.entries.first().map(Entry::data) == id);
@@ -205,7 +212,7 @@ fn check(message: &Message) -> Result<(), &'static str> {
         entry.r#type() == EntryType::EntryConfChange && ConfChange::decode(entry.data()).is_err()
     };
     match message.r#type() {
-        Kind::MsgProp | Kind::MsgReadIndex | Kind::MsgTransferLeader if message.term() != 0 => {
+        Kind::MsgReadIndex | Kind::MsgTransferLeader if message.term() != 0 => {
             Err("a term in a message that followers forward")
         }
         Kind::MsgProp | Kind::MsgReadIndex if entries.is_empty() => Err("no entries"),
@@ -309,7 +316,7 @@ mod tests {
             message(Kind::MsgReadIndex, 0),
             message(Kind::MsgTransferLeader, 3),
             message(Kind::MsgVote, 0),
-            with_entry(Kind::MsgProp, 3, "a"),
+            with_entry(Kind::MsgReadIndex, 3, "a"),
             with_entry(Kind::MsgApp, 3, "a"),
             Message { entries: vec![change], ..message(Kind::MsgProp, 0) },
             Message { to: Some(1), ..message(Kind::MsgHeartbeat, 3) },

@@ -155,6 +155,8 @@ pub struct Process {
     pub node: Node<Caller>,
     /// Set if this process imitates etcd's raft messages.
     pub etcd: Option<Etcd>,
+    /// Whether this process imitates an etch before 0.3.0.
+    pub is_old_etch: bool,
     pub view: Arc<View>,
     pub inbox: Vec<Command>,
     /// When the node's thread runs next.
@@ -402,12 +404,14 @@ impl World {
         let rung = Arc::new(Rung::default());
         let origin = Origin::open(Arc::clone(&door), self.directory().member_dir());
         let snapshots = Snapshotter::new(door, SNAP_DIR.as_ref());
+        let etcd = self.draw_etcd(member);
         let process = Process {
             cluster: identity.cluster,
             id: identity.member,
             view: node.view(),
             node,
-            etcd: self.draw_etcd(member),
+            is_old_etch: etcd.is_none() && self.draw_old_etch(member),
+            etcd,
             inbox: Vec::new(),
             turn_at: None,
             idle: Idle::default(),

@@ -1,6 +1,6 @@
 //! The simulation ("world"): a virtual clock, an event queue, and the event loop. Submodules
 //! implement members (`member`, `threads`, `peers`), requests (`requests`, `leases`), watches
-//! (`streams`), the thread that serves both (`net_thread`), faults (`nemesis`, `flip`), the final checks (`healing`, `files`), the committed
+//! (`streams`), the thread that serves both (`net_thread`), faults (`nemesis`, `flip`, `failover`), the final checks (`healing`, `files`), the committed
 //! log (`record`, `eras`), `--auto-join` (`auto_join`) and read replicas (`replicas`).
 
 mod auto_join;
@@ -12,6 +12,7 @@ mod comparison;
 mod corruption;
 mod eras;
 mod etcd;
+mod failover;
 mod files;
 mod flip;
 mod healing;

@@ -165,6 +165,7 @@ impl World {
             }
             Kind::Focus(Focus::CatchUp) => self.begin_catch_up(member),
             Kind::Focus(Focus::Flood) => self.begin_flood(member),
+            Kind::Focus(Focus::Failover) => self.depose_leader(member, &mut rng),
             Kind::HungDisk if runs => self.hang_disk(member, lasts),
             Kind::ClockJump => {
                 let jump = rng.pick(&[10, 500, 3000]);
@@ -195,6 +196,10 @@ impl World {
             }
             Kind::Isolation => {
                 self.faults[number].links = self.network.isolate(member, self.members.len());
+                true
+            }
+            Kind::Deafness => {
+                self.faults[number].links = self.network.deafen(member, self.members.len());
                 true
             }
             Kind::Replica(fault) => self.replica_fault(number, fault, &mut rng),
@@ -237,7 +242,7 @@ impl World {
                 m.is_full = false;
                 m.disk.set_capacity(None);
             }
-            Kind::ClientPartition | Kind::Partition | Kind::Isolation => {
+            Kind::ClientPartition | Kind::Partition | Kind::Isolation | Kind::Deafness => {
                 for (from, to) in fault.links.clone() {
                     self.network.mend(from, to);
                 }

@@ -130,6 +130,14 @@ impl Network {
         links
     }
 
+    /// Like [`Network::isolate`], but cuts only the links that lead to `member`.
+    pub fn deafen(&mut self, member: usize, members: usize) -> Vec<(Endpoint, Endpoint)> {
+        let others = (0..members).filter(|other| *other != member).map(Endpoint::Member);
+        let links: Vec<_> = others.map(|other| (other, Endpoint::Member(member))).collect();
+        self.cut.extend(&links);
+        links
+    }
+
     /// Creates a random partition and returns the cut links. Either separates two non-empty groups
     /// in one or both directions, or cuts each link independently.
     pub fn partition(&mut self, members: &[usize], rng: &mut Rng) -> Vec<(Endpoint, Endpoint)> {

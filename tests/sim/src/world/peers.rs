@@ -4,6 +4,7 @@
 use std::iter;
 
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_raft_node::Connection;
 
 use super::member::{Command, Member, Process};
 use super::network::Endpoint;
@@ -51,8 +52,16 @@ impl World {
                 connected.remove(&row.id);
             }
         }
+        // Only etch from 0.3.0 on binds its proposals to a term.
+        let binds = process.etcd.is_none() && !process.is_old_etch;
+        let connection = |(&id, &since_ms)| {
+            let is_old = |other: usize| self.members[other].row.id == id && self.is_old_etch(other);
+            let checks_terms = binds && !(0..self.members.len()).any(is_old);
+            Connection { member: id, since_ms, checks_terms }
+        };
+        let connections = connected.iter().map(connection).collect();
         let Some(process) = &mut self.members[member].process else { return };
-        process.inbox.insert(0, Command::Connected(connected.clone().into_iter().collect()));
+        process.inbox.insert(0, Command::Connected(connections));
         if connected.len() > 1 && std::mem::take(&mut process.may_fast_forward) {
             let ticks = self.params.node.election_ms / self.params.node.heartbeat_ms;
             process.inbox.push(Command::FastForward(ticks - 2));
@@ -96,6 +105,7 @@ impl World {
             // appended twice. etcd's transport never repeats those either.
             if message.r#type() == MessageType::MsgProp {
                 copies.truncate(1);
+                copies.iter_mut().for_each(|at| *at += self.proposal_delay());
             }
             let messages = iter::repeat_n(Box::new(message), copies.len());
             for (at, message) in copies.into_iter().zip(messages) {
@@ -130,7 +140,7 @@ impl World {
     }
 
     pub(super) fn raft_arrives(&mut self, member: usize, mut message: Message) {
-        if self.is_refused(member, &message) {
+        if self.is_refused(member, &message) || self.refuses_term(member, &message) {
             return;
         }
         let m = &mut self.members[member];

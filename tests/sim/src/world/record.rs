@@ -1,7 +1,7 @@
 //! The reference copy of the committed log. Each entry is recorded when it is first applied, and
 //! compared with what other members apply and with the WAL after a crash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
@@ -62,12 +62,14 @@ pub struct Record {
     /// The index before the first entry.
     offset: u64,
     entries: Vec<(Entry, u64)>,
+    /// The data of all requests, each of which includes a unique request id.
+    requests: BTreeSet<Bytes>,
 }
 
 impl Record {
     /// A log that begins after a snapshot at this index.
     pub fn after(offset: u64) -> Self {
-        Self { offset, entries: Vec::new() }
+        Self { offset, ..Self::default() }
     }
 
     /// The last index.
@@ -75,8 +77,8 @@ impl Record {
         self.offset + self.entries.len() as u64
     }
 
-    /// Records an applied entry. Fails if it differs from the entry recorded at `index`, or leaves
-    /// a gap.
+    /// Records an applied entry. Fails if it differs from the entry recorded at `index`, leaves a
+    /// gap, or repeats a request (invariant I19).
     pub fn applied(&mut self, index: u64, entry: &Entry, now: u64) -> anyhow::Result<()> {
         let at = index
             .checked_sub(self.offset + 1)
@@ -91,6 +93,10 @@ impl Record {
                 if ours.term == entry.term { " with other content" } else { "" }
             )),
             None if at == self.entries.len() => {
+                let is_request = !entry.is_change && !entry.data.is_empty();
+                if is_request && !self.requests.insert(entry.data.clone()) {
+                    bail!("entry {index} applies a request for the second time");
+                }
                 self.entries.push((entry.clone(), now));
                 Ok(())
             }

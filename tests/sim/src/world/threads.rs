@@ -154,7 +154,9 @@ impl World {
         let m = &mut self.members[member];
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };
-        process.queued_puts.note_output(&out);
+        if let Err(why) = process.queued_puts.note_output(&out, &mut self.stats) {
+            return self.violation(format!("member {member}: {why}"));
+        }
         process.open_reads -= out.replies.iter().filter(|(caller, _)| caller.is_read()).count();
         let compacts = out.notes.iter().any(|note| matches!(note, Note::CompactionStep(_)));
         if compacts && !process.node.state().quota().allows(PROBE_COST) {

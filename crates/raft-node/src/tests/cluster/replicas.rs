@@ -53,13 +53,17 @@ impl Cluster {
     /// Delivers a put that the read replica sent `age_ms` ago, and returns whether the cluster
     /// applies the put.
     fn passes_put(&mut self, age_ms: u64) -> bool {
+        self.passes_bound_put(age_ms, None)
+    }
+
+    fn passes_bound_put(&mut self, age_ms: u64, bound_to: Option<u64>) -> bool {
         let put = PutRequest { key: "key".into(), ..PutRequest::default() }.encode_to_vec();
         let header = Header { id: 1, ..Header::default() };
         let data = etch_api::internal::encode_entry_from(&header, RequestKind::Put, &put);
         let entries = vec![raftpb::Entry { data: Some(data), ..Default::default() }];
         let before = self.members[0].revision();
         let sent_ms = self.members[2].now_ms - age_ms;
-        self.members[2].hear_replica(1, Link::Propose(sent_ms, entries));
+        self.members[2].hear_replica(1, Link::Propose { time_ms: sent_ms, bound_to, entries });
         self.wait(200, ALL);
         self.members[0].revision() > before
     }
@@ -127,6 +131,41 @@ fn a_paused_source_drops_the_proposals_that_waited_for_it() {
     assert!(cluster.passes_put(0));
     cluster.members[2].now_ms += 5000;
     assert_eq!([5000, 1500, 500].map(|age_ms| cluster.passes_put(age_ms)), [false, false, true]);
+}
+
+#[test]
+fn a_source_passes_the_term_of_a_proposal_on() {
+    let mut cluster = Cluster::checking_terms();
+    let position = cluster.members[2].position();
+    cluster.members[2].hear_replica(1, Link::Resume(position));
+    let term = cluster.members[2].node.view().term();
+    let announced = cluster.members[2].out.links.drain(..).find_map(|(_, message)| match message {
+        Link::Heartbeat(heartbeat) => heartbeat.proposal_term,
+        _ => None,
+    });
+    assert_eq!(announced, Some(term));
+    assert!(cluster.passes_bound_put(0, announced));
+    let next = cluster.id(1);
+    assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+    cluster.wait(200, ALL);
+    assert_eq!([term, term + 1].map(|to| cluster.passes_bound_put(0, Some(to))), [false, true]);
+}
+
+#[test]
+fn a_replica_binds_proposals_only_to_the_term_that_its_current_source_allows() {
+    let mut replica = World::replica();
+    for (link, term, proposal_term) in [(2, 9, Some(9)), (3, 9, None), (4, 7, Some(7))] {
+        replica.node.follow(link);
+        let heartbeat = Heartbeat { leader: 5, term, proposal_term, ..Heartbeat::default() };
+        replica.hear_replica(link, Link::Heartbeat(heartbeat));
+        replica.put("key", link as u32);
+        replica.settle();
+        let sent = replica.out.links.drain(..).find_map(|(_, message)| match message {
+            Link::Propose { bound_to, .. } => Some(bound_to),
+            _ => None,
+        });
+        assert_eq!(sent, Some(proposal_term));
+    }
 }
 
 #[test]
@@ -222,9 +261,9 @@ fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() 
         CANCELED.with_borrow_mut(|canceled| canceled.extend([199]));
         let mut bytes = 0;
         for (link, message) in replica.out.links.drain(..) {
-            let Link::Propose(_, entries) = message else { continue };
+            let Link::Propose { bound_to, entries, .. } = message else { continue };
             bytes += entries.len() * key.len();
-            source.hear_replica(link, Link::Propose(source.now_ms, entries));
+            source.hear_replica(link, Link::Propose { time_ms: source.now_ms, bound_to, entries });
         }
         assert!(bytes <= FEED_PROPOSAL_BYTES_MAX + key.len(), "{bytes} bytes in round {round}");
         source.settle();

@@ -133,7 +133,7 @@ impl World {
         let is_voters = !self.is_replica(self.replicas.links[link].ends[SOURCE].member);
         let Some(traffic) = self.replicas.traffic.as_mut().filter(|_| is_voters) else { return };
         let bytes = match message {
-            Message::Entries(entries) | Message::Propose(_, entries) => {
+            Message::Entries(entries) | Message::Propose { entries, .. } => {
                 raftpb::Message { entries: entries.clone(), ..Default::default() }.encoded_len()
             }
             other => serde_json::to_vec(other).expect("the server sends it as JSON").len(),

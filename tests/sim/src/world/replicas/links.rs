@@ -144,6 +144,7 @@ impl World {
         for (link, message) in messages {
             let link = link as usize;
             let ends = &self.replicas.links[link].ends;
+            let members = [ends[SOURCE].member, ends[REPLICA].member];
             let from = if ends[REPLICA].member == member { REPLICA } else { SOURCE };
             let Some(process) = self.running(member).filter(|_| !ends[from].is_closed) else {
                 continue;
@@ -157,7 +158,8 @@ impl World {
                     Ok(bytes) => self.send_frame(link, REPLICA, Frame::Database(bytes)),
                     Err(why) => self.close(link, from, End::Failed(why.to_string())),
                 },
-                message => {
+                mut message => {
+                    self.pass_old_etch(members, &mut message);
                     self.count_traffic(link, from, &message);
                     self.send_frame(link, 1 - from, Frame::Node(message));
                 }
