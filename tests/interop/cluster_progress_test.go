@@ -3,6 +3,7 @@ package interop
 // The same on etcd and on etch: a slow link, a cluster that grows from one voter or shrinks to one, and a burst of work.
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -27,6 +28,22 @@ type peerLinks struct {
 	rate    atomic.Int64 // bytes per second of each connection; 0 is no limit
 	// slowMember, if it is not 0, is the ID of the only member whose connections have the limit.
 	slowMember atomic.Uint64
+	stall      atomic.Pointer[linkStall]
+}
+
+// linkStall stops the first connection that carries its text, just before that text.
+type linkStall struct {
+	text     []byte
+	hasBegun atomic.Bool
+	ended    context.Context
+	end      context.CancelFunc
+}
+
+func (l *peerLinks) stallAt(t testing.TB, text string) *linkStall {
+	stall := &linkStall{text: []byte(text)}
+	stall.ended, stall.end = context.WithCancel(t.Context())
+	l.stall.Store(stall)
+	return stall
 }
 
 // relayPeers puts a relay at the peer URL of each member. Call it before they start.
@@ -67,6 +84,9 @@ func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64) {
 		}
 		if rate, slow := l.rate.Load(), l.slowMember.Load(); rate > 0 && (slow == 0 || slow == dialer.Load()) {
 			time.Sleep(time.Duration(n) * time.Second / time.Duration(rate))
+		}
+		if s := l.stall.Load(); s != nil && bytes.Contains(piece[:n], s.text) && !s.hasBegun.Swap(true) {
+			<-s.ended.Done()
 		}
 		l.carried.Add(int64(n))
 		if _, err := to.Write(piece[:n]); err != nil {
