@@ -449,13 +449,42 @@ func (w rawWatch) next() string {
 	return text(m)
 }
 
+// A client that already has its password keeps its watch when authentication is turned on. A client without a password
+// gets an error from etch, and no event.
+func TestWatchOutlastsAuthEnable(t *testing.T) {
+	t.Parallel()
+	for _, way := range []string{"etcd", "etch"} {
+		t.Run(way, func(t *testing.T) {
+			t.Parallel()
+			s := connect(t, startServer(t, way, "--bcrypt-cost=4"))
+			s.addUser(t, "", "app", [][]perm{{{readPerm, "k", ""}}})
+			endpoint := s.Endpoint()
+			watch := func(user string) clientv3.WatchChan {
+				config := clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: patience, Logger: zap.NewNop(), Username: user, Password: user}
+				w := openClient(t, config).Watch(t.Context(), "k", clientv3.WithCreatedNotify())
+				next(t, w)
+				return w
+			}
+			permitted, anonymous := watch("app"), watch("")
+			s.must(t, s.enableAuth(t), "KV/Put", put("k", "afterwards"))
+			if events := collect(t, permitted, 1); string(events[0].Kv.Value) != "afterwards" {
+				t.Errorf("the client with a password gets %v", events)
+			}
+			if r := next(t, anonymous); way != "etcd" && (len(r.Events) > 0 || r.Err() == nil) {
+				t.Errorf("the client without a password gets %+v", r)
+			}
+		})
+	}
+}
+
 // etcd looks at permissions when a watcher is made and never again; etch ends a
 // watcher whose user has lost them, before it sees anything more.
 func TestWatcherEndsWithItsPermission(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "etch", "--bcrypt-cost=4")
 	side := &Side{Server: s, Conn: dial(t, s), vars: map[string]int64{}}
-	early := newClient(t, s).Watch(t.Context(), "a")
+	early := newClient(t, s).Watch(t.Context(), "a", clientv3.WithCreatedNotify())
+	<-early
 	root := side.enableAuth(t)
 	side.addUser(t, root, "ann", [][]perm{{{bothPerm, "a", ""}}, {{readPerm, "b", ""}}})
 	c := userClient(t, s, "ann")
@@ -474,8 +503,7 @@ func TestWatcherEndsWithItsPermission(t *testing.T) {
 	side.must(t, root, "Auth/UserRevokeRole", &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "ann-0"})
 	side.must(t, root, "KV/Put", put("a", "secret"))
 	side.must(t, root, "KV/Put", put("b", "seen"))
-	// This client closes the channel of a watcher that the server has ended.
-	if r, open := <-onA; open {
+	if r := next(t, onA); len(r.Events) > 0 || !strings.Contains(fmt.Sprint(r.Err()), "permission denied") {
 		t.Errorf("after the role was revoked: %+v %v", r, r.Err())
 	}
 	if got := raw.next(); !strings.Contains(got, "permission denied") || strings.Contains(got, "events") {
@@ -484,7 +512,7 @@ func TestWatcherEndsWithItsPermission(t *testing.T) {
 	if r := <-onB; len(r.Events) != 1 || string(r.Events[0].Kv.Value) != "seen" {
 		t.Errorf("another watcher of the stream: %+v %v", r, r.Err())
 	}
-	if r, open := <-early; open {
+	if r := next(t, early); len(r.Events) > 0 || !strings.Contains(fmt.Sprint(r.Err()), "user name is empty") {
 		t.Errorf("a watcher from before auth was on: %+v %v", r, r.Err())
 	}
 	// Tokens go with their user, at once.

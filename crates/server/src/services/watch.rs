@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use etch_api::KeyRange;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::WatchRequest;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_api::{Error, KeyRange};
 use etch_member::metrics::Metrics;
 use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::stop::Stage;
@@ -145,7 +145,7 @@ async fn run(
         is_cold = polled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
         let more =
             is_cold || polled.map_err(|e| Status { code: Code::Unavailable, ..internal(&e) })?;
-        authorization.recheck(net, &call.info, &mut state, &mut out);
+        authorization.recheck(net, &call.info, &mut state, &mut out)?;
         if !out.is_empty() {
             authorization.release_canceled(&out);
             send(net, call, &state, &mut out, sender).await?;
@@ -351,30 +351,30 @@ impl Authorization {
         }
     }
 
-    /// Cancels the watchers whose user may no longer read their range. etcd checks permissions only when a watcher is
-    /// created. No event read after the change is sent, because `out` is collected before the auth generation is read.
+    /// Ends the stream if its user may no longer read the range of a watcher. On a stream of the gRPC proxy, only that
+    /// watcher ends. etcd checks permissions only when a watcher is created. No event read after the change is sent,
+    /// because `out` is collected before the auth generation is read.
     fn recheck(
         &mut self,
         net: &NetThreadState,
         call: &CallInfo,
         state: &mut StreamState,
         out: &mut Vec<OutMessage>,
-    ) {
+    ) -> Result<(), Status> {
         let generation = net.member.auth.generation();
         let before = self.generation.replace(generation);
         if before == Some(generation) {
-            return;
+            return Ok(());
         }
-        if before.is_some() {
-            self.cancel_forbidden(net, call, state, out);
+        let denial = before.and_then(|_| self.cancel_forbidden(net, call, state, out));
+        if !Metadata::of(call).by_proxy {
+            return denial.map_or(Ok(()), |error| Err(proxy_notice::permission_lost(error)));
         }
-        if Metadata::of(call).by_proxy {
-            let compact_revision = generation as i64;
-            let notice =
-                |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
-            out.insert(0, notice(proxy_notice::CHANGED));
-            out.push(notice(proxy_notice::CHECKED));
-        }
+        let compact_revision = generation as i64;
+        let notice = |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
+        out.insert(0, notice(proxy_notice::CHANGED));
+        out.push(notice(proxy_notice::CHECKED));
+        Ok(())
     }
 
     fn cancel_forbidden(
@@ -383,13 +383,13 @@ impl Authorization {
         call: &CallInfo,
         state: &mut StreamState,
         out: &mut Vec<OutMessage>,
-    ) {
+    ) -> Option<Error> {
         claim::renew(net, call, &mut self.claim);
         let may = |range: &KeyRange| {
             let (key, range_end) = range.to_parts();
             net.frontend().require(&self.claim, |view, who| view.check_watch(who, &key, &range_end))
         };
-        state.recheck(may, net.member.store.as_ref(), out);
+        state.recheck(may, net.member.store.as_ref(), out)
     }
 }
 

@@ -9,20 +9,20 @@ use super::{HistorySource, OutMessage, StreamState};
 
 impl StreamState {
     /// Cancels the watchers that have lost their permission, and drops their unsent events in `out`, because these
-    /// events may be newer than the loss of the permission.
+    /// events may be newer than the loss of the permission. Returns the error of one such watcher.
     pub fn recheck(
         &mut self,
         mut may: impl FnMut(&KeyRange) -> Result<(), Error>,
         source: &dyn HistorySource,
         out: &mut Vec<OutMessage>,
-    ) {
+    ) -> Option<Error> {
         let refused: Vec<(i64, u32, Error)> = self
             .ids
             .iter()
             .filter_map(|(&id, &at)| Some((id, at, may(&self.watcher(at).range).err()?)))
             .collect();
         let is_control = |message: &OutMessage| message.created || message.canceled;
-        for (id, at, error) in refused {
+        for &(id, at, error) in &refused {
             self.ids.remove(&id);
             self.remove(at);
             out.retain(|message| message.watch_id != id || is_control(message));
@@ -42,5 +42,6 @@ impl StreamState {
                 },
             );
         }
+        refused.first().map(|(.., error)| *error)
     }
 }
