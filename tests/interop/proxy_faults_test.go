@@ -276,6 +276,41 @@ func TestGrpcProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 	}
 }
 
+// A virtual machine can pause for a snapshot. A write has nowhere else to go, and waits as it would without the proxy.
+func TestGrpcProxyWaitsForItsOnlyMember(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	p := startGrpcProxy(t, "--endpoints", s.Endpoint(), "--threads=1")
+	client := p.client(t)
+	putValue(t, client, "k", "before")
+	s.Pause(t)
+	written := make(chan error, 1)
+	go func() {
+		_, err := client.Put(timeout(), "k", "during")
+		written <- err
+	}()
+	p.await(t, "the member has sent nothing")
+	fine(t, s.cmd.Process.Signal(syscall.SIGCONT))
+	fine(t, <-written)
+}
+
+// Behind a balancer, a new connection can work while the old one stays silent. The proxy must not wait for the old one.
+func TestGrpcProxyReplacesASilentConnection(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	c.lead(t, 1)
+	balancer := newProxy(t, c.members[0].Endpoint())
+	p := startGrpcProxy(t, "--endpoints", balancer.addr, "--threads=1")
+	client := p.client(t)
+	putValue(t, client, "k", "v")
+	balancer.to(c.members[1].Endpoint())
+	c.members[0].Pause(t)
+	// After 30 s, the proxy would close the connection in any case.
+	ctx, cancel := context.WithTimeout(t.Context(), 25*time.Second)
+	defer cancel()
+	ok[*clientv3.GetResponse](t)(client.Get(ctx, "k"))
+}
+
 // The log says why a member cannot be reached.
 func TestGrpcProxyLogsTLSErrors(t *testing.T) {
 	t.Parallel()

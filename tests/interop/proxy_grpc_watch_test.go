@@ -238,7 +238,7 @@ func TestGrpcProxyPausedServers(t *testing.T) {
 				for put() == nil {
 				}
 				if turn > 0 {
-					p.await(t, "no connection to an endpoint")
+					p.await(t, "the member has sent nothing")
 				}
 			} else {
 				puts(20)

@@ -1,8 +1,10 @@
 //! Keeps a link to each endpoint: dials, runs the health checks, replaces connections after a
 //! GOAWAY, and makes waiting calls leave a member that does not serve.
 //!
-//! A health check runs every second. A link counts as dead only if no bytes arrive on it.
+//! A health check runs every second. A link counts as dead only if no bytes arrive on it. While
+//! calls have nowhere else to go, they wait on such a link, because its member may only be paused.
 
+use std::future::pending;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, SILENCE_MAX};
+use super::connection::{Connection, SILENCE_MAX, silence};
 use super::health::{Health, Problem, identify};
 use super::link::Link;
 use super::{FAILOVER_DELAY, Upstream};
@@ -33,6 +35,9 @@ const REDIAL: Duration = Duration::from_secs(2);
 /// such a member still answers, and an interrupted write fails. Together with the 2 s needed to
 /// detect the lag, this equals a member's own request timeout.
 const LAG_PATIENCE: Duration = Duration::from_secs(5);
+/// How many health checks in a row may meet silence while no other member serves. The link is closed
+/// after the next one, about 30 s into the silence, so that clients can turn to another proxy.
+const SILENT_CHECKS_MAX: u32 = 7;
 const SILENT: &str = "the member has sent nothing for 4 s after a status request";
 
 /// Takes a link out of use when its task ends or is aborted. Its running calls go on.
@@ -152,10 +157,20 @@ impl Upstream {
     async fn check_until_silent(&self, link: &Rc<Link>, log: &Logger, was_used: &mut bool) {
         let address = &link.address.text;
         let mut logged = None;
+        let mut silent_checks = 0;
         loop {
             link.until_open().await;
-            let problem = match link.check().await {
+            let checked = tokio::select! {
+                biased;
+                checked = link.check() => checked,
+                () = self.until_bypassed(link), if silent_checks > 0 => return,
+            };
+            silent_checks =
+                if matches!(checked, Err(Problem::Silent)) { silent_checks + 1 } else { 0 };
+            let may_wait = *was_used && self.healthy() == 0 && silent_checks <= SILENT_CHECKS_MAX;
+            let problem = match checked {
                 Ok(()) => None,
+                Err(Problem::Silent) if may_wait => Some(SILENT.to_owned()),
                 Err(Problem::Silent) => return,
                 Err(Problem::NotAsked) => logged.clone(),
                 Err(Problem::Lagging) => Some("the member lags behind its leader".to_owned()),
@@ -177,7 +192,26 @@ impl Upstream {
             }
             logged = problem;
             link.retire_idle();
-            sleep(if link.health() == Health::Serving { CHECK_SERVING } else { CHECK_OTHER }).await;
+            if silent_checks == 0 {
+                let is_serving = link.health() == Health::Serving;
+                sleep(if is_serving { CHECK_SERVING } else { CHECK_OTHER }).await;
+            }
+        }
+    }
+
+    /// Completes when the calls on a silent link have a better way: another member serves, or the
+    /// same endpoint answers on a new connection while the old connection stays silent.
+    async fn until_bypassed(&self, link: &Link) {
+        let redial = async {
+            match self.dial(&link.address).await {
+                Ok(new) if new.check().await.is_ok() => silence(&link.main(), CHECK_OTHER).await,
+                _ => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.until(|| self.is_overtaken(link, Health::Busy)) => {}
+            () = redial => {}
         }
     }
 

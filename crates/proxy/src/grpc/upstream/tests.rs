@@ -303,3 +303,22 @@ fn waiting_calls_leave_a_member_that_is_cut_off_and_a_lock_is_not_sent_twice() {
         assert!(timeout(LONG, canceled).await.is_ok(), "the member would run the call later");
     });
 }
+
+#[test]
+fn a_call_waits_on_a_silent_member_until_another_member_serves() {
+    run(async |upstream| {
+        let (member, living) = connect(&upstream, 100).await;
+        member.is_silent.set(true);
+        let mut put = std::pin::pin!(call(&upstream, Method::Put, 1));
+        assert!(timeout(LONG / 3, &mut put).await.is_err(), "the member may only be paused");
+        assert_eq!(upstream.healthy(), 0);
+        member.is_silent.set(false);
+        upstream.until(|| upstream.healthy() == 1).await;
+
+        member.is_silent.set(true);
+        assert!(timeout(LONG / 3, &mut put).await.is_err(), "each pause counts from its start");
+        connect(&upstream, 100).await;
+        assert!(living.is_finished());
+        assert_eq!(put.await.unwrap_err().code, Code::Unavailable);
+    });
+}
