@@ -234,3 +234,37 @@ func TestLeaseOverCleanRestart(t *testing.T) {
 		t.Errorf("after a kill %d s are left", ttl)
 	}
 }
+
+// Renewals share a stream, and are answered in order. At etcd's 1,000 revocations per second, the renewal of the last
+// expired lease would hold up the healthy lease for twice its TTL.
+func TestExpiredLeasesDoNotEndHealthyOnes(t *testing.T) {
+	t.Parallel()
+	const writers, each, ttl = 100, 200, 8
+	s, direct := etch(t, "--unsafe-no-fsync")
+	client := startGrpcProxy(t, "--endpoints", s.Endpoint(), "--threads=1").client(t)
+	concurrently(t, writers, func(int) (err error) {
+		for i := 0; i < each && err == nil; i++ {
+			_, err = direct.Grant(timeout(), 3)
+		}
+		return err
+	})
+	late, healthy := clientv3.LeaseID(newLease(t, direct, 3)), clientv3.LeaseID(newLease(t, direct, ttl))
+	alive := ok[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(t.Context(), healthy))
+	// The remaining time is rounded down, so one more renewal of the healthy lease lets the last second pass.
+	eventually(t, "the lease expires", func() bool {
+		return ok[*clientv3.LeaseTimeToLiveResponse](t)(direct.TimeToLive(timeout(), late)).TTL <= 0
+	})
+	for range len(alive) + 1 {
+		<-alive
+	}
+	<-ok[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(t.Context(), late))
+	for range len(alive) + 1 {
+		if _, isOpen := <-alive; !isOpen {
+			t.Fatal("the healthy lease is lost")
+		}
+	}
+	eventually(t, "only the healthy lease is left", func() bool {
+		left := ok[*clientv3.LeaseLeasesResponse](t)(direct.Leases(timeout())).Leases
+		return len(left) == 1 && left[0].ID == healthy
+	})
+}

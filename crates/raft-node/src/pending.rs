@@ -78,6 +78,11 @@ impl<T> Pending<T> {
         self.own.insert(id, now_ms);
     }
 
+    /// Whether the node's own request `id` is neither applied nor timed out.
+    pub fn has_own(&self, id: u64) -> bool {
+        self.own.contains_key(&id)
+    }
+
     /// Forgets the node's own request `id`, and returns the time at which it was proposed.
     pub fn take_own(&mut self, id: u64) -> Option<u64> {
         self.own.remove(&id)

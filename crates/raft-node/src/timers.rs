@@ -14,7 +14,7 @@ use prost::Message as _;
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
-use crate::tuning::{LEASE_POLL_INTERVAL_MS, LEASES_PER_POLL_MAX, READ_INDEX_RETRY_MS};
+use crate::tuning::{LEASE_POLL_INTERVAL_MS, LEASES_PER_BATCH_MAX, READ_INDEX_RETRY_MS};
 
 impl<T: Caller> Node<T> {
     /// Sets the clock, which never goes back, and runs raft's tick and the timeouts if they are due.
@@ -109,28 +109,41 @@ impl<T: Caller> Node<T> {
         }
     }
 
+    /// Revokes expired leases in batches: one at each poll, and the next as soon as the last one is
+    /// applied. So a backlog shrinks as fast as the cluster can write, and the clients' writes go
+    /// between the batches.
     fn expire_leases(&mut self) {
         self.state.lessor().arm_step();
-        if !self.timers.poll_leases(self.now_ms) {
-            return;
+        if self.timers.poll_leases(self.now_ms) {
+            self.hold_expiry_for_renewals();
+            self.revoke(self.state.lessor().expired(self.now_ms, self.revocations_max()));
+            self.checkpoint_leases();
+        } else if self.timers.poll_revocations(|id| !self.pending.has_own(id)) {
+            self.revoke(self.state.lessor().more_expired(self.now_ms, self.revocations_max()));
         }
-        self.hold_expiry_for_renewals();
-        // Propose no revocations while those of the last poll are still queued or cannot be
+    }
+
+    /// How many revocations may be proposed now.
+    fn revocations_max(&self) -> usize {
+        // Propose no revocations while those of the last batch are still queued or cannot be
         // submitted. Otherwise the same leases would be proposed repeatedly.
         let is_blocked = self.proposals.begins_with_leaders_own()
             || self.raft.is_transferring_leadership()
             || self.disk_hangs();
-        let limit = if is_blocked { 0 } else { LEASES_PER_POLL_MAX };
+        if is_blocked { 0 } else { LEASES_PER_BATCH_MAX }
+    }
+
+    fn revoke(&mut self, leases: Vec<i64>) {
         let queued_before = self.proposals.len();
-        for id in self.state.lessor().expired(self.now_ms, limit) {
-            let revoke = LeaseRevokeRequest { id };
-            let body = revoke.encode_to_vec();
+        for id in leases {
+            let body = LeaseRevokeRequest { id }.encode_to_vec();
             let header = self.own_header();
-            self.propose_as_leader(&header, RequestKind::LeaseRevoke, &body);
+            if self.propose_as_leader(&header, RequestKind::LeaseRevoke, &body) {
+                self.timers.set_last_revocation(self.pending.last_id());
+            }
         }
         // The revocations go first, so that abandoned locks do not wait behind the clients' writes.
         self.proposals.prioritize_last(self.proposals.len() - queued_before);
-        self.checkpoint_leases();
     }
 
     /// Returns the request header for the node's own lease revocations. With auth enabled the
@@ -148,7 +161,7 @@ impl<T: Caller> Node<T> {
     /// With the feature gate `LeaseCheckpoint`, proposes the remaining time of long leases, so that a new leader does
     /// not restart them.
     fn checkpoint_leases(&mut self) {
-        let due = self.state.lessor().due_checkpoints(self.now_ms, LEASES_PER_POLL_MAX);
+        let due = self.state.lessor().due_checkpoints(self.now_ms, LEASES_PER_BATCH_MAX);
         if due.is_empty() {
             return;
         }

@@ -118,9 +118,9 @@ pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
 /// is noticed at another, so two intervals must fit in the 500 ms within which etcd revokes a
 /// lease.
 pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
-/// The maximum number of expired leases that the leader revokes in one poll, and likewise of lease
-/// checkpoints. That is a thousand per second, as in etcd.
-pub const LEASES_PER_POLL_MAX: usize = 200;
+/// The maximum number of expired leases that the leader revokes in one batch, and likewise of lease
+/// checkpoints. A client's write waits behind one such batch.
+pub const LEASES_PER_BATCH_MAX: usize = 200;
 /// How often unused tokens are removed, as in etcd.
 pub const TOKEN_POLL_INTERVAL_MS: u64 = 1000;
 /// A cluster version that was not applied is proposed again after this time.

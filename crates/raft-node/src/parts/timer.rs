@@ -42,6 +42,8 @@ pub(crate) struct Timers {
     /// The arrival time of the unconfirmed lease renewal that suspended lease expiry at the last
     /// poll.
     renewals_stalled_since: Option<u64>,
+    /// The request ID of the last revocation in the latest batch of expired leases.
+    last_revocation: Option<u64>,
     is_turn_due: bool,
 }
 
@@ -73,6 +75,16 @@ impl Timers {
     /// Returns the value of the previous poll.
     pub fn replace_stalled_renewal(&mut self, arrival_ms: Option<u64>) -> Option<u64> {
         mem::replace(&mut self.renewals_stalled_since, arrival_ms)
+    }
+
+    /// Records the request ID of a revocation that was just proposed.
+    pub fn set_last_revocation(&mut self, id: u64) {
+        self.last_revocation = Some(id);
+    }
+
+    /// Returns true once after each batch of revocations, when `is_applied` accepts its last request.
+    pub fn poll_revocations(&mut self, is_applied: impl FnOnce(u64) -> bool) -> bool {
+        self.last_revocation.take_if(|id| is_applied(*id)).is_some()
     }
 
     /// Returns whether it is time to remove expired auth tokens.

@@ -13,6 +13,7 @@ use etch_state::mvcc::Store;
 use etch_state::watch::Wake;
 
 use super::*;
+use crate::tuning::LEASES_PER_BATCH_MAX;
 
 /// Records the store's revision when it is woken.
 struct Witness {
@@ -146,4 +147,28 @@ fn a_long_heartbeat_interval_does_not_slow_the_expiry_of_leases() {
     world.now_ms += 1000;
     world.turn();
     assert_eq!(world.node.wake_at(), world.now_ms + crate::tuning::LEASE_POLL_INTERVAL_MS);
+}
+
+#[test]
+fn leases_that_expire_together_are_revoked_in_batches_without_a_pause() {
+    const COUNT: usize = 5 * LEASES_PER_BATCH_MAX;
+    let mut world = World::open(MemDisk::new());
+    world.settle();
+    for id in 1..=COUNT as i64 {
+        let grant = LeaseGrantRequest { id, ttl: 2 }.encode_to_vec();
+        world.node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
+    }
+    world.settle();
+    let lessor = Arc::clone(world.node.state().lessor());
+    assert_eq!(lessor.len(), COUNT);
+    world.now_ms += 3000;
+    world.turn();
+    // The clock stands still, so no further poll is due.
+    for _ in 0..50 {
+        let handed_out = lessor.counts().expired.load(Ordering::Relaxed) as usize;
+        assert!(handed_out <= COUNT - lessor.len() + LEASES_PER_BATCH_MAX, "one batch at a time");
+        world.sync();
+        world.turn();
+    }
+    assert_eq!(lessor.len(), 0);
 }

@@ -35,8 +35,11 @@ pub enum RenewError {
 #[derive(Default)]
 pub(super) struct Leader {
     wheel: Option<Box<Wheel>>,
-    /// Leases whose timers have fired and that are not checked yet.
+    /// Leases whose timers have fired and that are not checked yet. The leases for which a renewal
+    /// waits come first. A lease can be here twice.
     due: VecDeque<Entry>,
+    /// Expired leases that were handed out, each with the time at which its revocation is retried.
+    retries: VecDeque<(u64, Entry)>,
     /// Newly granted leases. Their TTL starts at the next check for expiry.
     pub(super) fresh: Vec<Entry>,
     checkpoints: Option<Box<Wheel>>,
@@ -62,8 +65,8 @@ impl Lessor {
     }
 
     /// Starts all deadlines, when this member becomes the leader. Each lease gets its TTL, or the rest from its last
-    /// checkpoint, plus `extend_ms` for the time without a leader. Deadlines are spread out so that revocations can
-    /// keep up.
+    /// checkpoint, plus `extend_ms` for the time without a leader. Deadlines are spread out as in etcd, which gives
+    /// a crowd of clients time to find the new leader.
     ///
     /// With many leases this is only the first step: see [`arm_step`](Self::arm_step).
     pub fn promote(&self, now_ms: u64, extend_ms: u64) {
@@ -219,19 +222,25 @@ impl Lessor {
 
     /// Registers `wake` for when the expired lease is revoked or the leadership is lost. Returns `false`, without
     /// registering, if that has already happened.
+    ///
+    /// The lease is revoked before other expired leases, because the renewals of healthy leases may wait behind the
+    /// caller in the same stream.
     pub fn wait_revoked(&self, id: i64, wake: Arc<dyn Wake>) -> bool {
         let mut ends = lock(&self.ends);
-        let there = self.exists(id) || ends.unpublished.contains(&id);
-        let waits = self.is_primary() && there;
-        if waits {
-            ends.waiters.entry(id).or_default().push(wake);
+        let lease = self.table.get(id);
+        if !self.is_primary() || lease.is_none() && !ends.unpublished.contains(&id) {
+            return false;
         }
-        waits
+        ends.waiters.entry(id).or_default().push(wake);
+        drop(ends);
+        if let Some(lease) = lease {
+            lock(&self.leader).due.push_front((id, lease.number));
+        }
+        true
     }
 
-    /// Up to `max` expired leases, whose revocations the caller proposes. A lease is returned again after the retry
-    /// interval if it still exists. The node's thread calls this regularly; a new lease's TTL starts with the first
-    /// call after its grant.
+    /// Looks for expired leases, and returns up to `max` of them, as [`more_expired`](Self::more_expired) does. The
+    /// node's thread calls this regularly; a new lease's TTL starts with the first call after its grant.
     pub fn expired(&self, now_ms: u64, max: usize) -> Vec<i64> {
         let mut guard = lock(&self.leader);
         let leader = &mut *guard;
@@ -239,8 +248,7 @@ impl Lessor {
             return Vec::new();
         };
         let due = &mut leader.due;
-        let expiry_ms = self.expiry_time(now_ms);
-        wheel.advance(expiry_ms, |entry| due.push_back(entry));
+        wheel.advance(self.expiry_time(now_ms), |entry| due.push_back(entry));
         for (id, number) in leader.fresh.drain(..) {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             let whole = now_ms.saturating_add(lease.span_ms());
@@ -250,24 +258,42 @@ impl Lessor {
             wheel.insert(whole, (id, number));
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
         }
-        let mut out = Vec::new();
-        while out.len() < max
-            && let Some((id, number)) = leader.due.pop_front()
+        drop(guard);
+        self.more_expired(now_ms, max)
+    }
+
+    /// Up to `max` of the expired leases that [`expired`](Self::expired) has found. The caller proposes their
+    /// revocations. A lease is returned again after the retry interval if it still exists.
+    pub fn more_expired(&self, now_ms: u64, max: usize) -> Vec<i64> {
+        let mut guard = lock(&self.leader);
+        let Leader { wheel: Some(wheel), due, retries, .. } = &mut *guard else {
+            return Vec::new();
+        };
+        let expiry_ms = self.expiry_time(now_ms);
+        let mut found = Vec::new();
+        while found.len() < max
+            && let Some((_, (id, number))) = retries.pop_front_if(|(at_ms, _)| *at_ms <= expiry_ms)
+        {
+            found.extend(self.table.get_exact(id, number).map(|_| (id, number)));
+        }
+        while found.len() < max
+            && let Some((id, number)) = due.pop_front()
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             // Atomic, so that a concurrent renewal either comes first or fails.
-            let give_up =
-                |deadline| if deadline <= expiry_ms { Ok(EXPIRED) } else { Err(deadline) };
+            let give_up = |deadline| {
+                let has_just_expired = deadline != EXPIRED && deadline <= expiry_ms;
+                if has_just_expired { Ok(EXPIRED) } else { Err(deadline) }
+            };
             match lease.deadline.update(&self.epoch, give_up) {
-                Ok(_) => {
-                    out.push(id);
-                    self.counts.expired.fetch_add(1, Ordering::Relaxed);
-                    wheel.insert(now_ms + self.config.retry_ms, (id, number));
-                }
+                Ok(_) => found.push((id, number)),
+                Err(EXPIRED) => {}
                 Err(deadline) => wheel.insert(deadline, (id, number)),
             }
         }
-        out
+        self.counts.expired.fetch_add(found.len() as u64, Ordering::Relaxed);
+        retries.extend(found.iter().map(|entry| (now_ms + self.config.retry_ms, *entry)));
+        found.into_iter().map(|(id, _)| id).collect()
     }
 
     /// Returns up to `max` lease checkpoints for the caller to propose, each as a lease ID and its remaining seconds.

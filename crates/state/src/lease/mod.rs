@@ -44,7 +44,7 @@ pub struct LessorConfig {
     pub min_ttl: i64,
     /// Milliseconds after which the revocation of an expired lease is retried.
     pub retry_ms: u64,
-    /// The most revocations per second. A new leader spreads deadlines to stay below it.
+    /// A new leader spreads the deadlines so that fewer leases than this expire per second.
     pub revoke_rate: u64,
     /// The time between two checkpoints of a lease's remaining TTL; `None` makes none.
     pub checkpoint_interval_ms: Option<u64>,

@@ -142,6 +142,19 @@ fn i14758_an_expired_lease_is_not_renewed_but_waited_for() {
 }
 
 #[test]
+fn a_lease_for_which_a_renewal_waits_is_revoked_first_and_once() {
+    let lessor = lessor();
+    (1..=6).for_each(|id| grant(&lessor, id, 10));
+    lessor.promote(0, 0);
+    assert_eq!(lessor.expired(20_000, 2), [1, 2]);
+    for id in [5, 5, 1] {
+        assert!(lessor.wait_revoked(id, Arc::new(Bell::default())));
+    }
+    assert_eq!(lessor.more_expired(20_000, 2), [5, 3]);
+    assert_eq!(lessor.more_expired(20_000, 9), [4, 6]);
+}
+
+#[test]
 fn a_renewal_with_an_older_clock_takes_nothing_away() {
     let lessor = lessor();
     grant(&lessor, 1, 10);
