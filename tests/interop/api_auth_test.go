@@ -453,12 +453,15 @@ func (w rawWatch) next() string {
 // gets an error from etch, and no event.
 func TestWatchOutlastsAuthEnable(t *testing.T) {
 	t.Parallel()
-	for _, way := range []string{"etcd", "etch"} {
+	for _, way := range []string{"etcd", "etch", "proxy"} {
 		t.Run(way, func(t *testing.T) {
 			t.Parallel()
-			s := connect(t, startServer(t, way, "--bcrypt-cost=4"))
+			s := connect(t, startServer(t, strings.Replace(way, "proxy", "etch", 1), "--bcrypt-cost=4"))
 			s.addUser(t, "", "app", [][]perm{{{readPerm, "k", ""}}})
 			endpoint := s.Endpoint()
+			if way == "proxy" {
+				endpoint = startGrpcProxy(t, "--endpoints", endpoint).addr
+			}
 			watch := func(user string) clientv3.WatchChan {
 				config := clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: patience, Logger: zap.NewNop(), Username: user, Password: user}
 				w := openClient(t, config).Watch(t.Context(), "k", clientv3.WithCreatedNotify())

@@ -205,9 +205,7 @@ func TestGrpcProxyDoesNotShareWatchesAcrossMembers(t *testing.T) {
 	for i, deleted := range streams {
 		s.must(t, root, "Auth/UserDelete", &pb.AuthUserDeleteRequest{Name: fmt.Sprint("user", i)})
 		s.must(t, root, "KV/Put", put("k", fmt.Sprint(i)))
-		if r := ok[*pb.WatchResponse](t)(deleted.Recv()); !strings.Contains(r.CancelReason, "permission denied") {
-			t.Fatalf("deleted user %d: %v", i, r)
-		}
+		awaitLostPermission(t, deleted)
 		for _, other := range streams[i+1:] {
 			if r := ok[*pb.WatchResponse](t)(other.Recv()); len(r.Events) != 1 || string(r.Events[0].Kv.Value) != fmt.Sprint(i) {
 				t.Fatalf("after user %d: %v", i, r)

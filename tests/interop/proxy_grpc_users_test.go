@@ -18,6 +18,8 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // rotatingTokens gives each call and stream the next token.
@@ -59,6 +61,18 @@ func TestGrpcProxyRandom(t *testing.T) {
 	})
 }
 
+// awaitLostPermission demands that a stream ends without another event, and with a status after which clients resume.
+func awaitLostPermission(t *testing.T, stream pb.Watch_WatchClient) {
+	t.Helper()
+	r, err := stream.Recv()
+	for err == nil && len(r.Events) == 0 && !r.Canceled {
+		r, err = stream.Recv()
+	}
+	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "permission denied") {
+		t.Fatalf("a watcher without permission gets %v, %v", r, err)
+	}
+}
+
 // Users share one watch, and are deleted one by one. Each gets all events before that and none after it. They need more
 // streams than the member allows on a connection.
 func TestGrpcProxyWatchersEndWithTheirUsers(t *testing.T) {
@@ -79,9 +93,7 @@ func TestGrpcProxyWatchersEndWithTheirUsers(t *testing.T) {
 	for i, deleted := range streams {
 		s.must(t, root, "Auth/UserDelete", &pb.AuthUserDeleteRequest{Name: fmt.Sprint("user", i)})
 		s.must(t, root, "KV/Put", put("k", fmt.Sprint(i)))
-		if r := ok[*pb.WatchResponse](t)(deleted.Recv()); !strings.Contains(r.CancelReason, "permission denied") {
-			t.Fatalf("deleted user %d: %v", i, r)
-		}
+		awaitLostPermission(t, deleted)
 		for _, other := range streams[i+1:] {
 			if r := ok[*pb.WatchResponse](t)(other.Recv()); len(r.Events) != 1 || string(r.Events[0].Kv.Value) != fmt.Sprint(i) {
 				t.Fatalf("after user %d: %v", i, r)

@@ -6,6 +6,7 @@ use std::task::{Poll, Waker};
 
 use etch_api::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use etch_api::{Code, Error, Status};
+use etch_rpc::proxy_notice;
 
 use super::progress::Progress;
 use super::{Caller, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
@@ -69,25 +70,30 @@ pub(super) struct Watcher {
 
 /// Why the member has ended a watch.
 pub(super) enum Verdict {
-    /// Only the watcher is canceled, with this response.
+    /// The watcher's revision is compacted. Only the watcher is canceled, with this response.
     Canceled(WatchResponse),
     /// The client's whole stream ends with this status.
     Failed(Status),
 }
 
 impl From<WatchResponse> for Verdict {
-    /// Converts the member's cancellation of a watch. If a new watch was refused for an invalid or
-    /// outdated token, the client's stream ends with `Unavailable`, so that the client resumes with
-    /// a new token. Otherwise only the watcher is canceled.
+    /// Converts the member's cancellation of a watch. Only a compaction cancels a single watcher,
+    /// because clients report no other reason. If a new login can help, the stream ends with
+    /// `Unavailable`, so that the client resumes.
     fn from(response: WatchResponse) -> Self {
-        match Error::within(&response.cancel_reason) {
-            Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision))
-                if response.created =>
-            {
-                Self::Failed(Status::new(Code::Unavailable, error.message()))
-            }
-            _ => Self::Canceled(WatchResponse { created: false, ..response }),
+        if response.compact_revision > 0 {
+            return Self::Canceled(WatchResponse { created: false, ..response });
         }
+        Self::Failed(match Error::within(&response.cancel_reason) {
+            Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision)) => {
+                Status::new(Code::Unavailable, error.message())
+            }
+            Some(error @ (Error::PermissionDenied | Error::UserEmpty)) => {
+                proxy_notice::permission_lost(error)
+            }
+            // A limit, for example, would refuse the resumed watcher again.
+            _ => Status::new(Code::Aborted, response.cancel_reason),
+        })
     }
 }
 
@@ -279,7 +285,7 @@ impl Engine {
             Verdict::Canceled(response) => {
                 self.remove(id, watcher);
                 let client = linked(&mut self.clients, id);
-                client.compacted.extend((response.compact_revision > 0).then_some(watcher));
+                client.compacted.insert(watcher);
                 client.reply(watcher, response.clone(), &mut self.wakers);
             }
         }

@@ -274,10 +274,10 @@ impl World {
         match client.writer.poll(|waker| self.engine.poll_take(id, waker)) {
             None => return false,
             Some(Err(status)) => {
-                assert!(
-                    self.cluster.expired.contains(&client.token),
-                    "a stream has ended: {status}"
-                );
+                let is_denied = self.cluster.expired.contains(&client.token)
+                    || self.cluster.revoked.contains_key(&client.token);
+                assert!(is_denied, "a stream has ended: {status}");
+                assert_eq!(status.code, etch_api::Code::Unavailable, "the client must resume");
                 self.close(id);
             }
             Some(Ok(deliveries)) => {
@@ -313,14 +313,17 @@ impl World {
             );
         }
         let watcher = response.watch_id;
-        let is_refusable =
-            revoked.is_some() || (response.created && self.cluster.expired.contains(&client.token));
         let is_negative = |place: &usize| self.history.watches[*place].request.start_revision < 0;
-        let is_refusable =
-            is_refusable || (response.created && client.creating.front().is_some_and(is_negative));
+        let is_refusable = response.created
+            && (revoked.is_some()
+                || self.cluster.expired.contains(&client.token)
+                || client.creating.front().is_some_and(is_negative));
         let may_end =
             is_refusable || response.compact_revision > 0 || client.canceled.contains(&watcher);
-        assert!(!response.canceled || may_end, "ended for another client: {response:?}");
+        assert!(
+            !response.canceled || may_end,
+            "ended silently, or for another client: {response:?}"
+        );
         let places = if response.created {
             let place = client.creating.pop_front().expect("a request");
             client.running.extend((!response.canceled).then_some((watcher, place)));
