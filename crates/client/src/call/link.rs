@@ -1,7 +1,7 @@
 //! The connection state of a bidirectional gRPC stream, shared by the watch and keep-alive tasks.
 
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use etch_api::Method;
 use prost::Message;
@@ -27,7 +27,9 @@ pub(crate) struct Opened<A> {
 pub(crate) enum Link<A> {
     /// The stream is closed, and should be opened at this time.
     Down(Instant),
-    Opening(Pin<Box<dyn Future<Output = Opened<A>> + Send>>),
+    /// The stream waits for a connection or for the server's response headers. The cell has the
+    /// endpoint as soon as one is picked.
+    Opening(Pin<Box<dyn Future<Output = Opened<A>> + Send>>, Arc<OnceLock<Weak<Endpoint>>>),
     /// The stream is open. The future completes when the endpoint is removed from the client,
     /// because the removal alone does not end the stream.
     Up(Box<Streaming<A>>, Pin<Box<dyn Future<Output = ()> + Send>>),
@@ -59,7 +61,9 @@ impl<A: Message + Default + Send + 'static> Link<A> {
     ) -> Link<A> {
         let core = core.clone();
         let options = options.clone();
-        Link::Opening(Box::pin(async move {
+        let endpoint = Arc::<OnceLock<_>>::default();
+        let chosen = endpoint.clone();
+        let opening = Box::pin(async move {
             let generation = core.tokens.generation();
             let avoid = avoid.and_then(|endpoint| endpoint.upgrade());
             let picked = match core.balancer.pick(avoid.as_ref()).await {
@@ -67,12 +71,21 @@ impl<A: Message + Default + Send + 'static> Link<A> {
                 Err(error) => return Opened { result: Err(error), endpoint: None, generation },
             };
             drop(avoid);
+            let endpoint = Some(chosen.get_or_init(|| Arc::downgrade(&picked.endpoint)).clone());
             let stream = core.stream(&picked, &options, method, Requests(requests)).await;
             let out = picked.endpoint.until_removed();
             let result = stream.map(|messages| Link::Up(Box::new(messages), Box::pin(out)));
-            let endpoint = Some(Arc::downgrade(&picked.endpoint));
             Opened { result, endpoint, generation }
-        }))
+        });
+        Link::Opening(opening, endpoint)
+    }
+
+    /// Returns the endpoint whose response headers the stream still waits for.
+    pub fn opening_on(&self) -> Option<Weak<Endpoint>> {
+        match self {
+            Link::Opening(_, endpoint) => endpoint.get().cloned(),
+            Link::Down(_) | Link::Up(..) => None,
+        }
     }
 
     /// Waits for the next event. Cancel-safe.
@@ -82,7 +95,7 @@ impl<A: Message + Default + Send + 'static> Link<A> {
                 tokio::time::sleep_until(*until).await;
                 LinkEvent::Open
             }
-            Link::Opening(opening) => LinkEvent::Opened(opening.await),
+            Link::Opening(opening, _) => LinkEvent::Opened(opening.await),
             Link::Up(messages, out) => LinkEvent::Message(tokio::select! {
                 biased;
                 message = messages.message() => match message {

@@ -157,6 +157,8 @@ impl Task {
             self.queue.extend(due.ask);
             self.ask();
             if due.stuck {
+                // A silent member sends no response headers, so a new stream never opens there.
+                self.endpoint = self.link.opening_on().or(self.endpoint.take());
                 self.down("no answer in time");
             }
         } else {
@@ -207,6 +209,10 @@ impl Task {
 
     async fn on_broken(&mut self, mut error: Error) {
         let asked = std::mem::take(&mut self.asked);
+        if error.wants_token() {
+            // The endpoint works. Avoiding it could lead back to a silent endpoint.
+            self.endpoint = None;
+        }
         self.down(&error.to_string());
         if error.wants_token() && self.renewals < RENEWALS {
             match self.renew_token().await {

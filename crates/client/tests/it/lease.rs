@@ -76,6 +76,50 @@ fn renewed(id: i64) -> pb::LeaseKeepAliveResponse {
     pb::LeaseKeepAliveResponse { header: None, id, ttl: 3 }
 }
 
+/// Other calls advance the round robin, which alone could lead each new stream to the silent
+/// endpoint.
+#[test]
+fn renewals_leave_an_endpoint_that_never_answers_their_stream() {
+    run(async {
+        let (sender, mut unanswered) = tokio::sync::mpsc::unbounded_channel();
+        let silent = Mock::start(move |call| {
+            let _ = sender.send(call);
+            async {}
+        })
+        .await;
+        let working = Mock::start(async |mut call| {
+            while let Some(request) = call.next::<pb::LeaseKeepAliveRequest>().await {
+                call.say(&renewed(request.id));
+            }
+            call.end(0, "");
+        })
+        .await;
+        let config = Config::new([silent.endpoint.as_str(), working.endpoint.as_str()]);
+        let client = Client::connect(config).await.expect("a client");
+        // Call the silent endpoint and then the other, so that the silent endpoint is next.
+        for wants_silent in [true, false] {
+            let mut was_silent = !wants_silent;
+            while was_silent != wants_silent {
+                was_silent = tokio::select! {
+                    _ = client.lease_revoke(1) => false,
+                    _ = unanswered.recv() => true,
+                };
+            }
+        }
+        let other_calls = async {
+            let mut held = Vec::new();
+            loop {
+                held.push(unanswered.recv().await);
+                client.lease_revoke(1).await.expect("the other endpoint is next");
+            }
+        };
+        tokio::select! {
+            kept = client.lease_keep_alive(7) => drop(kept.expect("kept")),
+            () = other_calls => {}
+        }
+    });
+}
+
 /// When etcd is stopped, it ends its streams over TLS without a gRPC status. The client must reopen
 /// such a stream.
 #[test]
