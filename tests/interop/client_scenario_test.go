@@ -1,8 +1,8 @@
 package interop
 
 // The same list of scenarios (testdata/scenarios.txt), gone through by Go's
-// clientv3 and by etch-client, against etch and against three members of a real
-// etcd, which are killed, paused, cut off and replaced meanwhile: both clients
+// clientv3 and by etch-client, against one member and against three members,
+// which are killed, paused, cut off and replaced meanwhile: both clients
 // must write down the same. Here: the list is read, both are run, and what they
 // wrote is compared. The steps of clientv3 are in client_scenario_go_test.go, those of
 // etch-client in crates/client/tests/scenarios; the servers and what befalls
@@ -72,11 +72,8 @@ type runner func(t testing.TB, w *world, s scenario) []string
 func TestScenarios(t *testing.T) {
 	t.Parallel()
 	rust := rustRunner(t)
-	for _, server := range []struct {
-		program string
-		members int
-	}{{"etch", 1}, {"etcd", 3}} {
-		t.Run(server.program, func(t *testing.T) {
+	for _, server := range arrangements() {
+		t.Run(server.name, func(t *testing.T) {
 			t.Parallel()
 			var list []scenario
 			for _, s := range scenarios(t) {
@@ -86,6 +83,28 @@ func TestScenarios(t *testing.T) {
 			}
 			runBoth(t, server.program, server.members, list, rust)
 		})
+	}
+}
+
+// TestSessionSurvivesASilentMember freezes each member in turn for longer than the TTL, so the leader and the member
+// that gets the renewals are among them. Only etch-client runs this: clientv3 sends no pings by default, and would
+// lose the session.
+func TestSessionSurvivesASilentMember(t *testing.T) {
+	t.Parallel()
+	steps := []string{"session s 10", "lock m s L", "grant clock 10", "keep clock"}
+	for member := range 3 {
+		steps = append(steps, fmt.Sprint("fault pause ", member), "alive clock 4", fmt.Sprint("fault resume ", member))
+	}
+	steps = append(steps, "owner m retry")
+	file := filepath.Join(t.TempDir(), "scenario.txt")
+	fine(t, os.WriteFile(file, []byte("== silent\n"+strings.Join(steps, "\n")), 0o600))
+	w := newWorld(t, "etch", 3, time.Second)
+	w.isScripted = true
+	w.reset(t)
+	lines := converse(t, w, rustProgram(t), append([]string{"run", file, "silent"}, w.endpoints()...)...)
+	hasFailed := func(line string) bool { return !strings.HasPrefix(line, "ok") }
+	if len(lines) != len(steps) || slices.ContainsFunc(lines, hasFailed) || lines[len(lines)-1] != "ok true" {
+		t.Errorf("the steps %q give %q", steps, lines)
 	}
 }
 
@@ -312,11 +331,8 @@ func shown(value []byte) string {
 func TestLinearizable(t *testing.T) {
 	t.Parallel()
 	program := rustProgram(t)
-	for _, server := range []struct {
-		program string
-		members int
-	}{{"etch", 1}, {"etcd", 3}} {
-		t.Run(server.program, func(t *testing.T) {
+	for _, server := range arrangements() {
+		t.Run(server.name, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, server.program, server.members, 500*time.Millisecond)
 			seed := *killSeed

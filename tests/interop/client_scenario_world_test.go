@@ -32,6 +32,17 @@ type world struct {
 	isScripted bool
 }
 
+// arrangement is a number of members that run one program.
+type arrangement struct {
+	name, program string
+	members       int
+}
+
+// arrangements returns the clusters on which clients and the proxy meet faults.
+func arrangements() []arrangement {
+	return plusNightly([]arrangement{{"etch", "etch", 1}, {"etches", "etch", 3}}, arrangement{"etcds", "etcd", 3})
+}
+
 // newWorld starts it. Members that hear nothing for so long elect another leader.
 func newWorld(t testing.TB, program string, members int, election time.Duration) *world {
 	t.Helper()

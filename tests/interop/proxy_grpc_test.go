@@ -31,23 +31,21 @@ func startGrpcProxy(t testing.TB, flags ...string) *frontend {
 	return startFrontend(t, "etch", proxyReady, append([]string{"grpc-proxy", "start"}, flags...)...)
 }
 
-// behindProxy runs a test before a single etch and before three real etcds. What
-// happens to the servers, happens to the first of them.
+// behindProxy runs a test before each of the arrangements. What happens to the
+// servers, happens to the first of them.
 func behindProxy(t *testing.T, test func(t *testing.T, endpoints string, servers []*Server)) {
-	t.Run("etch", func(t *testing.T) {
-		t.Parallel()
-		s := startServer(t, "etch")
-		test(t, s.Endpoint(), []*Server{s})
-	})
-	t.Run("etcds", func(t *testing.T) {
-		t.Parallel()
-		w := newWorld(t, "etcd", 3, 2*time.Second)
-		var list []string
-		for _, s := range w.members {
-			list = append(list, s.Endpoint())
-		}
-		test(t, strings.Join(list, ","), w.members)
-	})
+	for _, cluster := range arrangements() {
+		t.Run(cluster.name, func(t *testing.T) {
+			t.Parallel()
+			if cluster.members == 1 {
+				s := startServer(t, cluster.program)
+				test(t, s.Endpoint(), []*Server{s})
+				return
+			}
+			w := newWorld(t, cluster.program, cluster.members, 2*time.Second)
+			test(t, strings.Join(w.endpoints()[cluster.members:], ","), w.members)
+		})
+	}
 }
 
 func TestGrpcProxyCarriesClients(t *testing.T) {
