@@ -372,9 +372,13 @@ fn the_address_for_other_members_is_the_first_that_they_can_reach() {
 #[test]
 fn flags_have_the_effect_that_is_claimed() {
     let code = acting_code();
-    let flags =
-        [include_str!("flags.rs"), include_str!("archive.rs"), include_str!("integrity.rs")]
-            .concat();
+    let flags = [
+        include_str!("flags.rs"),
+        include_str!("archive.rs"),
+        include_str!("integrity.rs"),
+        include_str!("auto_join/flags.rs"),
+    ]
+    .concat();
     let mut wrong = Vec::new();
     // Skip the flags that the text search cannot find: those that are read while loading the
     // configuration, or by destructuring.
