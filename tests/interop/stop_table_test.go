@@ -274,23 +274,26 @@ func TestStopTable(t *testing.T) {
 			t.Parallel()
 			s, other := startStoppable(t, row.kind, row.flags...)
 			checks := map[string]func(*testing.T){}
-			for name, open := range transports {
-				// Each call has its own connection.
-				cell := func() stopCell { return stopCell{row, t, other, name, open(t, s)} }
-				checks[name+" quiet watch"] = cell().watch(false, row.notifiesUnasked)
-				checks[name+" quiet watch with progress"] = cell().watch(true, row.notifiesAsked)
+			// Each call has its own connection.
+			cell := func(name string) stopCell { return stopCell{row, t, other, name, transports[name](t, s)} }
+			for name := range transports {
+				checks[name+" quiet watch"] = cell(name).watch(false, row.notifiesUnasked)
+				checks[name+" quiet watch with progress"] = cell(name).watch(true, row.notifiesAsked)
+			}
+			// The compaction comes before the locks, because it can fail a Lock call on etcd.
+			putValue(t, other, "other", "")
+			ok[*clientv3.CompactResponse](t)(other.Compact(timeout(), putValue(t, other, "other", "")))
+			for name := range transports {
 				// etcd starts a unary call over a WebSocket only when the socket closes. It can also answer a renewal in
 				// JSON with an empty success, and leave the key of a waiting call in the queue.
 				if row.waitsForLocks && (row.kind != "etcd" || name != "WebSocket") {
-					checks[name+" freed lock"] = cell().lock(true)
+					checks[name+" freed lock"] = cell(name).lock(true)
 				}
 				if row.kind != "etcd" {
-					checks[name+" put"], checks[name+" renewal"] = cell().put(), cell().renewal()
-					checks[name+" waiting lock"] = cell().lock(false)
+					checks[name+" put"], checks[name+" renewal"] = cell(name).put(), cell(name).renewal()
+					checks[name+" waiting lock"] = cell(name).lock(false)
 				}
 			}
-			putValue(t, other, "other", "")
-			ok[*clientv3.CompactResponse](t)(other.Compact(timeout(), putValue(t, other, "other", "")))
 			// After this read, the process knows of the compaction.
 			reader := newClient(t, s)
 			readsValue(t, reader, "other", "")
