@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -155,8 +156,10 @@ func TestDrainMovesTheWatchersOfAProxyInTurn(t *testing.T) {
 	p := startGrpcProxy(t, "--endpoints", strings.Join(c.endpoints(), ","))
 	c.access.Username, c.access.Password = "root", "root"
 	var watches []clientv3.WatchChan
-	for range crowd {
-		watches = append(watches, c.clientOf(t, p.addr).Watch(t.Context(), "k", clientv3.WithCreatedNotify()))
+	for i := range crowd {
+		// The ranges differ, so that each token has its own watch on the member.
+		end := clientv3.WithRange(fmt.Sprint("k", i))
+		watches = append(watches, c.clientOf(t, p.addr).Watch(t.Context(), "k", end, clientv3.WithCreatedNotify()))
 		next(t, watches[len(watches)-1])
 	}
 	at := slices.IndexFunc(c.members, func(s *Server) bool { return s.metricSum(t, "etcd_debugging_mvcc_watcher_total") >= crowd })
@@ -170,6 +173,10 @@ func TestDrainMovesTheWatchersOfAProxyInTurn(t *testing.T) {
 		}
 		return sum
 	}
+	// The proxy asks for the progress of only a few tokens each second, so most watchers do not know this revision.
+	writer := c.clientOf(t, c.members[at].own())
+	putValue(t, writer, "other", "")
+	ok[*clientv3.CompactResponse](t)(writer.Compact(timeout(), putValue(t, writer, "other", "")))
 	before := logins()
 	fine(t, c.members[at].cmd.Process.Signal(syscall.SIGTERM))
 	eventually(t, "the first clients have logged in", func() bool { return logins() >= before+3 })

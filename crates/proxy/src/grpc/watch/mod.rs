@@ -103,14 +103,19 @@ impl Hub {
     /// Requests progress for all watches before shutdown, so that client streams can end with a
     /// recent progress notification. Waits for the responses for at most [`REFRESH_TIMEOUT`].
     pub(super) async fn prepare_stop(&self) {
-        self.with(|engine| engine.refresh_all());
+        self.refresh(Engine::refresh_all, REFRESH_TIMEOUT).await;
+    }
+
+    /// Runs `request`, and waits at most `limit` for the progress of the streams that it returns.
+    async fn refresh(&self, request: impl FnOnce(&mut Engine) -> Vec<Id>, limit: Duration) {
+        let streams = self.with(request);
         let refreshed = async {
-            while self.with(|engine| engine.is_refreshing()) {
+            while self.with(|engine| engine.is_refreshing(&streams)) {
                 sleep(REFRESH_POLL_INTERVAL).await;
             }
         };
         // After a timeout, watchers resume from the last revision that the proxy knows.
-        let _ = timeout(REFRESH_TIMEOUT, refreshed).await;
+        let _ = timeout(limit, refreshed).await;
     }
 }
 

@@ -36,6 +36,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 const FAILING_MAX: Duration = Duration::from_secs(10);
 /// The timeout for trying a token on the member that takes the watches next.
 const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the clients of a refused token wait for the draining member to report its progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Drives the watch engine, with one upstream session after another, until the proxy exits.
 pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
@@ -104,6 +106,8 @@ impl Successor {
             && let Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision)) =
                 Error::from_message(&status.message)
         {
+            // Quiet watchers resume from the revision that they learn now.
+            hub.refresh(|engine| engine.refresh_token(id), PROGRESS_TIMEOUT).await;
             hub.with(|engine| engine.refused(id, &Status::new(Code::Unavailable, error.message())));
         }
     }

@@ -201,15 +201,31 @@ impl Engine {
         waiting.into_iter().for_each(|client| self.begin_round(client));
     }
 
-    /// Requests progress on all streams of shared watches.
-    pub(crate) fn refresh_all(&mut self) {
+    /// Requests progress on all streams of shared watches, and returns those streams.
+    pub(crate) fn refresh_all(&mut self) -> Vec<Id> {
         self.ask_older_than(0);
+        let live = self.streams.iter().filter(|(_, stream)| stream.role == Role::Live);
+        live.map(|(id, _)| *id).collect()
     }
 
-    /// Whether a stream of shared watches awaits a progress response that the engine would use.
-    pub(crate) fn is_refreshing(&self) -> bool {
-        !self.distrusts_progress
-            && self.streams.values().any(|stream| stream.role == Role::Live && stream.is_asking)
+    /// Requests progress on the streams of shared watches that serve the token of the control stream
+    /// `id`, and returns those streams. With many tokens, the periodic requests are too rare.
+    pub(crate) fn refresh_token(&mut self, id: Id) -> Vec<Id> {
+        let Some(Role::Control(account)) = self.streams.get(&id).map(|stream| stream.role) else {
+            return Vec::new();
+        };
+        let clients = self.accounts[&account].clients.iter().map(|id| &self.clients[id]);
+        let watchers = clients.flat_map(|client| client.watchers.values());
+        let sources = watchers.filter_map(|watcher| self.feeds[&watcher.feed].source);
+        let streams: BTreeSet<Id> = sources.map(|(stream, _)| stream).collect();
+        streams.iter().for_each(|stream| self.ask(*stream));
+        streams.into_iter().collect()
+    }
+
+    /// Whether one of `streams` awaits a progress response that the engine would use.
+    pub(crate) fn is_refreshing(&self, streams: &[Id]) -> bool {
+        let is_asking = |id| self.streams.get(id).is_some_and(|stream| stream.is_asking);
+        !self.distrusts_progress && streams.iter().any(is_asking)
     }
 
     /// Requests progress on the streams of shared watches that were asked longest ago. The first
@@ -304,15 +320,15 @@ mod tests {
     fn a_refresh_lasts_until_each_stream_has_reported_its_progress() {
         let mut engine = Engine::default();
         let streams = [(); 2].map(|()| engine.open_stream(Role::Live, Caller::default()));
-        engine.refresh_all();
+        assert_eq!(engine.refresh_all(), streams);
         for stream in streams {
-            assert!(engine.is_refreshing());
+            assert!(engine.is_refreshing(&streams));
             engine.receive(stream, WatchResponse { watch_id: NO_WATCHER, ..<_>::default() });
         }
-        assert!(!engine.is_refreshing());
+        assert!(!engine.is_refreshing(&streams));
 
         engine.distrusts_progress = true;
         engine.refresh_all();
-        assert!(!engine.is_refreshing());
+        assert!(!engine.is_refreshing(&streams));
     }
 }
