@@ -16,6 +16,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -134,6 +135,41 @@ func TestDrainIsSkipped(t *testing.T) {
 				t.Error(log.Tail())
 			}
 		})
+	}
+}
+
+// A balancer sends no client to a draining process. So the only process behind a balancer must stop without a drain.
+func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []string{"replica", "grpc-proxy", "gateway"} {
+		for _, count := range []int{1, 2} {
+			t.Run(fmt.Sprint(kind, "/", count), func(t *testing.T) {
+				t.Parallel()
+				c := runSources(t, 1)
+				var fronts []*Server
+				for i := range count {
+					fronts = append(fronts, startFront(t, c, kind, fmt.Sprint("r", i), slowDrain))
+				}
+				s := fronts[0]
+				connectCrowd(t, s, newLease(t, c.client(t), 600))
+				// The test is the balancer, whose checks count after 4 s.
+				for range 6 {
+					for _, front := range fronts {
+						httpGet(t, "http://"+front.own()+"/readyz")
+					}
+					time.Sleep(time.Second)
+				}
+				fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+				if count == 1 {
+					logs(t, s.Log, "for the load balancer")
+					s.AwaitExit(t)
+				} else {
+					logs(t, s.Log, "still draining clients")
+					s.Stop(t, syscall.SIGTERM)
+					logs(t, s.Log, "asked to stop at once")
+				}
+			})
+		}
 	}
 }
 

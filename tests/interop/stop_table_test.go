@@ -34,13 +34,18 @@ func startStoppable(t *testing.T, kind string, flags ...string) (*Server, *clien
 		return c.members[0], c.clientOf(t, c.members[1].own())
 	}
 	c := runSources(t, 1)
+	return startFront(t, c, kind, "r", flags...), c.client(t)
+}
+
+// startFront starts a replica with this name, a gRPC proxy or a gateway in front of the first member.
+func startFront(t *testing.T, c *cluster, kind, name string, flags ...string) *Server {
 	if kind == "replica" {
-		return startReplica(t, "r", c.peers, flags...).Server, c.client(t)
+		return startReplica(t, name, c.peers, flags...).Server
 	}
 	front := fleetFront{newServer(t, "etch"), map[string]string{"gateway": gatewayReady, "grpc-proxy": proxyReady}[kind]}
 	front.Own = append([]string{kind, "start", "--listen-addr=" + front.own(), "--endpoints=" + c.members[0].own()}, flags...)
 	front.start(t)
-	return front.Server, c.client(t)
+	return front.Server
 }
 
 // apiMethod is a method of the API on all transports.

@@ -6,6 +6,7 @@ mod commands;
 mod discover;
 mod gateway;
 mod grpc;
+mod siblings;
 mod sockets;
 mod stop;
 

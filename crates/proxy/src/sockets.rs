@@ -10,6 +10,7 @@ use anyhow::anyhow;
 use etch_gotext::os_error_text;
 use etch_os::logging::Logger;
 use etch_os::{log_warn, tcp};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -47,6 +48,19 @@ pub(crate) async fn dial(
 ) -> Result<TcpStream, etch_net::Error> {
     let options = etch_net::DialOptions { local: None, timeout: Some(timeout) };
     etch_net::dial(host, port, options).await.inspect(tune)
+}
+
+/// Sends an endpoint one of the requests of [`etch_rpc::probe`], and returns the start of its answer.
+/// Returns `None` if the endpoint cannot be reached. The caller sets the timeout.
+pub(crate) async fn probe(host: &str, port: u16, request: &[u8]) -> Option<Vec<u8>> {
+    let options = etch_net::DialOptions { local: None, timeout: None };
+    let mut stream = etch_net::dial(host, port, options).await.ok()?;
+    stream.write_all(request).await.ok()?;
+    stream.shutdown().await.ok()?;
+    let mut answer = Vec::new();
+    // A server that expects TLS may reset the connection, which is an answer too.
+    let _ = stream.take(etch_rpc::probe::BYTES_MAX as u64).read_to_end(&mut answer).await;
+    Some(answer)
 }
 
 /// Sets `TCP_NODELAY` and keepalive. Errors are ignored.

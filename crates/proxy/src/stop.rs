@@ -9,6 +9,8 @@ use etch_os::{log_info, log_warn, notify};
 use etch_rpc::stop::{Clients, DEFAULT_DRAIN_TIMEOUT};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::siblings::Siblings;
+
 /// Returns the flag `--drain-timeout`.
 pub(crate) fn drain_flag() -> Flag {
     let help =
@@ -51,19 +53,28 @@ impl Signals {
 pub(crate) async fn on_signal(
     mut signals: Signals,
     clients: &Clients,
+    siblings: Siblings<impl Fn() -> Vec<(String, u16)>>,
     log: &Logger,
     prepare: impl AsyncFn(),
 ) {
-    let signal = signals.next().await;
+    let signal = tokio::select! {
+        signal = signals.next() => signal,
+        () = siblings.announce(&clients.health_checks) => unreachable!("announcements never end"),
+    };
+    let has_balancer = clients.health_checks.are_regular();
     log_info!(log, "received signal; shutting down", "signal" => signal);
     notify::stopping();
     prepare().await;
-    let second_signal = async {
-        signals.next().await;
-        "asked to stop at once"
+    let interruption = async {
+        tokio::select! {
+            _ = signals.next() => "asked to stop at once",
+            false = siblings.exist(), if has_balancer => {
+                "the members know no other process for the load balancer"
+            }
+        }
     };
     // The members behind a proxy check the passwords, and already know them.
-    clients.drain(0, log, second_signal).await;
+    clients.drain(0, log, interruption).await;
     if clients.is_stopping() {
         prepare().await;
     }

@@ -1,10 +1,74 @@
-//! The health probe with which the TCP gateway asks a member's client port whether the member is
-//! serving. The gateway has no certificates, so the member answers these exact bytes before any TLS
-//! handshake. Other servers see an ordinary HTTP request.
+//! The probes that gateways and proxies send to a member's client port. The gateway has no
+//! certificates, so the member answers these exact bytes before any TLS handshake. Other servers see
+//! an ordinary HTTP request.
 
-/// The probe request that the gateway sends.
+/// The request with which the gateway asks whether the member is serving.
 pub const REQUEST: &[u8] = b"GET /etch/serving HTTP/1.0\r\n\r\n";
 /// The response of a member that can serve clients.
 pub const SERVING: &[u8] = b"HTTP/1.0 200 Serving\r\n\r\n";
 /// The response of a member that cannot serve clients.
 pub const NOT_SERVING: &[u8] = b"HTTP/1.0 503 Not Serving\r\n\r\n";
+/// The response to a [`Front`] if another front of its kind has recently sent its request.
+pub const HAS_SIBLING: &[u8] = b"HTTP/1.0 200 Has Sibling\r\n\r\n";
+/// The other response to a [`Front`].
+pub const NO_SIBLING: &[u8] = b"HTTP/1.0 404 No Sibling\r\n\r\n";
+/// The length of the longest request or response.
+pub const BYTES_MAX: usize = 64;
+
+/// The kind of a [`Front`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FrontKind {
+    /// A TCP gateway.
+    Gateway,
+    /// A gRPC proxy.
+    Proxy,
+}
+
+impl FrontKind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Gateway => "gateway",
+            Self::Proxy => "proxy",
+        }
+    }
+}
+
+/// A gateway or proxy that announces itself, and asks for a *sibling*: another front of its kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Front {
+    /// The kind.
+    pub kind: FrontKind,
+    /// Tells the fronts at one IP address apart. A restart does not change the ID.
+    pub id: u64,
+}
+
+impl Front {
+    /// Returns the front's request.
+    pub fn request(self) -> String {
+        format!("GET /etch/siblings/{}/{:016x} HTTP/1.0\r\n\r\n", self.kind.name(), self.id)
+    }
+
+    /// Returns the front whose request is exactly `bytes`.
+    pub fn from_request(bytes: &[u8]) -> Option<Self> {
+        let (path, _) = str::from_utf8(bytes).ok()?.rsplit_once(' ')?;
+        let id = u64::from_str_radix(path.rsplit_once('/')?.1, 16).ok()?;
+        let fronts = [FrontKind::Gateway, FrontKind::Proxy].map(|kind| Self { kind, id });
+        fronts.into_iter().find(|front| front.request().as_bytes() == bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_request_names_a_front() {
+        let front = Front { kind: FrontKind::Gateway, id: u64::MAX };
+        let request = front.request();
+        assert!(request.len() <= BYTES_MAX);
+        assert_eq!(Front::from_request(request.as_bytes()), Some(front));
+        for other in [&request.as_bytes()[..request.len() - 1], REQUEST, b""] {
+            assert_eq!(Front::from_request(other), None);
+        }
+    }
+}

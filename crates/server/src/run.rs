@@ -210,9 +210,11 @@ impl Supervisor {
         let config = config.clone();
         let run_tasks = async move || {
             if !config.mode().is_member() {
-                // A replica needs no monitor: it does not poll the members' health, and it
-                // replaces damaged data by itself.
-                return tasks.run().await;
+                // A replica does not poll the members' health, and replaces damaged data by itself.
+                return tokio::select! {
+                    () = tasks.run() => {}
+                    () = stop::monitor(&shared, &config) => {}
+                };
             }
             tokio::select! {
                 () = tasks.run() => {}

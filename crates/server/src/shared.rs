@@ -120,7 +120,7 @@ pub struct Shared {
     monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Arc<Clients>,
-    /// Notified if a draining member finds that no other member can take its clients.
+    /// Notified if a draining member or replica finds that no other process can take its clients.
     pub nowhere_to_go: Notify,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
     pub removal_calls: tokio::sync::RwLock<()>,

@@ -1,11 +1,13 @@
 //! A member's part in the phases of [`etch_rpc::stop`]: the handover of leadership, and the reasons
 //! to end the drain early.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::time::Duration;
 
 use etch_auto_join::ProbeResult;
 use etch_config::Config;
+use etch_member::Member;
 use etch_member::auto_join::probe;
 use etch_member::cluster::hand_over_leadership;
 use etch_member::lifecycle::End;
@@ -24,7 +26,6 @@ pub fn end_clients(shared: &Shared, end: Option<End>) {
     let Shared { member, clients, .. } = shared;
     if end == Some(End::Stopped) {
         hand_over_leadership(member);
-        // A replica has no list of other replicas, and assumes that there is one.
         if !member.mode.is_member() || member.other_members().next().is_some() {
             let passwords = shared.guard.passwords.known();
             block_on(shared, clients.drain(passwords, &member.log, drain_interruption(shared)));
@@ -92,14 +93,46 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
     };
     tokio::select! {
         () = member.lifecycle.until(|progress| progress.skips_drain) => "asked to stop at once",
-        () = shared.nowhere_to_go.notified() => "no other member can take the clients",
+        () = shared.nowhere_to_go.notified() => match member.mode.is_member() {
+            true => "no other member can take the clients",
+            false => "the members know no other replica for the load balancer",
+        },
         () = leaderless => "no leader",
     }
 }
 
-/// Ends a drain when all other members are down or stopping too. Never returns.
+/// Ends a drain when the clients have nowhere else to go. Never returns.
 pub async fn monitor(shared: &Shared, config: &Config) {
-    let member = &shared.member;
+    shared.clients.draining().await;
+    if shared.member.mode.is_member() {
+        until_no_member_takes_clients(&shared.member, config).await;
+        shared.nowhere_to_go.notify_one();
+    } else if shared.clients.health_checks.are_regular()
+        && !has_other_replica(&shared.member, config).await
+    {
+        shared.nowhere_to_go.notify_one();
+    }
+    pending().await
+}
+
+async fn probe_members(member: &Member, config: &Config) -> Vec<ProbeResult> {
+    let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
+    probe(&member.peers.client, &urls, config).await
+}
+
+/// Whether the members know a replica besides this one.
+async fn has_other_replica(member: &Member, config: &Config) -> bool {
+    let answers = probe_members(member, config).await;
+    let checks = answers.iter().filter_map(|answer| match answer {
+        ProbeResult::Etch(status) => status.checks.as_ref(),
+        ProbeResult::Etcd(_) | ProbeResult::Silent(_) => None,
+    });
+    let replicas = checks.flat_map(|checks| &checks.replicas);
+    replicas.map(|replica| replica.id).collect::<BTreeSet<u64>>().len() > 1
+}
+
+/// Completes when all other members are down or stopping too.
+async fn until_no_member_takes_clients(member: &Member, config: &Config) {
     let takes_clients = |answer: &ProbeResult| match answer {
         ProbeResult::Silent(_) => false,
         ProbeResult::Etcd(_) => true,
@@ -108,18 +141,15 @@ pub async fn monitor(shared: &Shared, config: &Config) {
             status.member.is_some() && !vitals.is_some_and(|vitals| vitals.is_stopping)
         }
     };
-    shared.clients.draining().await;
     loop {
-        let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
-        let answers = probe(&member.peers.client, &urls, config).await;
+        let answers = probe_members(member, config).await;
         // A busy member can miss a probe. So silence counts only if raft has no connection either.
         let is_reached = |(id, _)| member.peers.transport.active_since(id).is_some();
         let is_silent = |answer: &ProbeResult| matches!(answer, ProbeResult::Silent(_));
         let answered = answers.iter().filter(|answer| !is_silent(answer)).count();
         let reached = member.other_members().map(is_reached).filter(|is| *is).count();
         if reached <= answered && !answers.iter().any(takes_clients) {
-            shared.nowhere_to_go.notify_one();
-            return pending().await;
+            return;
         }
         sleep(PROBE_INTERVAL).await;
     }

@@ -17,11 +17,13 @@ use std::time::Duration;
 use etch_cli::{Failure, Matches};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn, notify};
+use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
 use crate::discover::{Discovery, Target, discover};
+use crate::siblings::Siblings;
 use crate::sockets::{self, ConnectionLimit};
 use crate::stop::{self, Signals};
 use remotes::{RemoteId, Remotes};
@@ -77,7 +79,9 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
     let serving = Serving::new(&remotes);
     let shared = Arc::new(Shared { serving, remotes, retry, log_interval, clients, log });
-    serve(listener, files, shared).await.map_err(|error| listening(error.into()))
+    let endpoints = || targets.iter().map(|target| (target.host.clone(), target.port)).collect();
+    let siblings = Siblings::new(FrontKind::Gateway, address, endpoints);
+    serve(listener, files, shared, siblings).await.map_err(|error| listening(error.into()))
 }
 
 /// Returns the endpoints that DNS discovery finds or, if it finds none, the endpoints in
@@ -146,7 +150,12 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
 }
 
 /// Relays connections until a signal arrives. `files` is the limit of open files.
-async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std::io::Result<()> {
+async fn serve(
+    listener: TcpListener,
+    files: usize,
+    shared: Arc<Shared>,
+    siblings: Siblings<impl Fn() -> Vec<(String, u16)>>,
+) -> std::io::Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     // A proxied connection takes two file descriptors, and so does a pipe. Pipes get a sixteenth of
     // the unreserved descriptors.
@@ -165,7 +174,7 @@ async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std:
             () = monitor(&shared) => {}
         }
     };
-    tokio::join!(accepting, stop::on_signal(signals, clients, log, async || {}));
+    tokio::join!(accepting, stop::on_signal(signals, clients, siblings, log, async || {}));
     log_info!(shared.log, "all connections have ended");
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use etch_rpc::stop::{GATEWAY_IDLE_TIME, Stage, StopSignal};
+use etch_rpc::stop::{GATEWAY_IDLE_TIME, HealthChecks, Stage, StopSignal};
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
@@ -26,11 +26,18 @@ impl Relay {
         Self { client, server, up: Flow::default(), down: Flow::default(), buffers }
     }
 
-    /// Forwards bytes until the connection has ended.
-    pub(super) async fn run(mut self, stop: &StopSignal) {
+    /// Forwards bytes until the connection has ended. Each request is recorded in `checks`, because a
+    /// balancer may send all its health checks on one connection.
+    pub(super) async fn run(mut self, stop: &StopSignal, checks: Option<&HealthChecks>) {
+        let forward = poll_fn(|cx| {
+            let before = self.up.moved;
+            let polled = self.poll(cx);
+            checks.filter(|_| self.up.moved != before).inspect(|checks| checks.record());
+            polled
+        });
         tokio::select! {
             biased;
-            () = poll_fn(|cx| self.poll(cx)) => return,
+            () = forward => return,
             () = stop.reached(Stage::Dismissed) => {}
         }
         // Boxed, so that the timers take no memory in each idle connection.

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use etch_rpc::probe::{NOT_SERVING, REQUEST, SERVING};
-use futures_util::FutureExt as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -15,6 +14,8 @@ use super::remotes::{RemoteId, Remotes};
 use crate::discover::Target;
 use crate::sockets;
 
+/// How long the gateway waits for a client's first bytes, before it connects to an endpoint anyway.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a probe's result is cached.
 const ANSWER_LIFETIME: Duration = Duration::from_millis(500);
@@ -72,26 +73,22 @@ impl Serving {
 }
 
 async fn ask(target: &Target) -> Option<bool> {
-    let mut stream = sockets::dial(&target.host, target.port, 2 * PROBE_TIMEOUT).await.ok()?;
-    stream.write_all(REQUEST).await.ok()?;
-    stream.shutdown().await.ok()?;
-    let mut answer = Vec::new();
-    stream.take(NOT_SERVING.len() as u64).read_to_end(&mut answer).await.ok()?;
+    let answer = sockets::probe(&target.host, target.port, REQUEST).await?;
     (answer == SERVING || answer == NOT_SERVING).then(|| answer == SERVING)
 }
 
-/// Answers a health check without TLS with status 503, and returns `true`. On any other connection,
-/// consumes no bytes and returns `false`. A stopping gateway must not forward the check, because the
-/// member's answer would make a load balancer send more clients.
-pub(super) async fn refuse_health_check(socket: &mut TcpStream) -> bool {
+/// Returns whether a new connection begins with a health check without TLS. Consumes no bytes.
+pub(super) async fn is_health_check(socket: &TcpStream) -> bool {
     const CHECKS: [&[u8]; 3] = [b"GET /etch/serving ", b"GET /readyz", b"GET /health "];
-    let mut first = [0; 1024];
-    let len = socket.peek(&mut first).now_or_never().and_then(Result::ok).unwrap_or(0);
-    if !CHECKS.iter().any(|check| first[..len].starts_with(check)) {
-        return false;
-    }
+    let mut first = [0; 32];
+    let peeked = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await;
+    peeked.is_ok() && CHECKS.iter().any(|check| first.starts_with(check))
+}
+
+/// Answers a health check with status 503. A stopping gateway must not forward the check, because
+/// the member's answer would make a load balancer send more clients.
+pub(super) async fn refuse_health_check(mut socket: TcpStream) {
     // Unread bytes would turn the close into a reset.
-    let _ = socket.try_read(&mut first);
+    let _ = socket.try_read(&mut [0; 1024]);
     let _ = socket.write_all(NOT_SERVING).await;
-    true
 }

@@ -18,7 +18,7 @@ use tokio::task::{LocalSet, spawn_local};
 use super::flow::Buffers;
 use super::relay::Relay;
 use super::remotes::{RemoteId, Remotes};
-use super::serving::{Serving, refuse_health_check};
+use super::serving::{Serving, is_health_check, refuse_health_check};
 use crate::sockets;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,9 +116,10 @@ impl WorkerState {
                     relay = state.connect(socket, &guard.client) => relay,
                     () = guard.client.signal.reached(Stage::Finishing) => None,
                 };
-                if let Some(relay) = relay {
+                if let Some((relay, is_check)) = relay {
                     spawn_local(async move {
-                        relay.run(&guard.client.signal).await;
+                        let checks = is_check.then_some(&state.shared.clients.health_checks);
+                        relay.run(&guard.client.signal, checks).await;
                         drop(guard);
                     });
                 }
@@ -126,16 +127,19 @@ impl WorkerState {
         }
     }
 
-    /// Connects a new client with an endpoint.
-    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<Relay> {
-        let mut socket = TcpStream::from_std(socket).ok()?;
+    /// Connects a new client with an endpoint. Also returns whether the client is a health check.
+    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<(Relay, bool)> {
+        let socket = TcpStream::from_std(socket).ok()?;
         sockets::tune(&socket);
-        if self.shared.clients.is_stopping()
-            && (!client.admit(&socket).await || refuse_health_check(&mut socket).await)
-        {
+        if !client.admit(&socket).await {
             return None;
         }
-        Some(Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)))
+        let is_check = is_health_check(&socket).await;
+        if is_check && self.shared.clients.is_stopping() {
+            refuse_health_check(socket).await;
+            return None;
+        }
+        Some((Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)), is_check))
     }
 
     /// Connects to an endpoint for a new client. Tries the endpoints in turn, and marks each

@@ -164,6 +164,7 @@ fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> 
 /// Checks the proxy's health by reading a key from the cluster. A read that is denied for lack of a
 /// token or permission counts as healthy.
 async fn check_health(proxy: &Proxy) -> Result<(), Unhealthy> {
+    proxy.shared.clients.health_checks.record();
     if proxy.shared.clients.is_stopping() {
         return Err(Unhealthy::Stopping);
     }

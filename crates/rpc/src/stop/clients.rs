@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{FLUSH_TIME, Stage, StopLimits, StopSignal, newcomer};
+use super::{FLUSH_TIME, HealthChecks, Stage, StopLimits, StopSignal, newcomer};
 
 /// How often a stop checks whether calls and connections have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -31,6 +31,8 @@ pub struct Clients {
     limits: StopLimits,
     phase: watch::Sender<Phase>,
     open: Mutex<Open>,
+    /// The health checks on these ports.
+    pub health_checks: HealthChecks,
 }
 
 #[derive(Default)]
@@ -70,7 +72,12 @@ impl Drop for Client {
 impl Clients {
     /// Creates an empty list.
     pub fn new(limits: StopLimits) -> Arc<Self> {
-        Arc::new(Self { limits, phase: watch::Sender::new(Phase::Serving), open: Mutex::default() })
+        Arc::new(Self {
+            limits,
+            phase: watch::Sender::new(Phase::Serving),
+            open: Mutex::default(),
+            health_checks: HealthChecks::default(),
+        })
     }
 
     /// Adds a connection.
@@ -148,13 +155,7 @@ impl Clients {
         let turns = turn_time.mul_f64(queue.len() as f64);
         let settle_time = self.limits.settle_time(turns);
         let duration = Duration::from_millis((turns + settle_time).as_millis() as u64);
-        log_info!(
-            log,
-            "draining clients",
-            "clients" => queue.len(),
-            "duration" => duration,
-            "hint" => "if a load balancer has no other process for these clients, set --drain-timeout=0",
-        );
+        log_info!(log, "draining clients", "clients" => queue.len(), "duration" => duration);
         let began = Instant::now();
         let mut next_turn = began;
         let mut next_log = began + LOG_INTERVAL;

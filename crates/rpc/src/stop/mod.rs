@@ -14,6 +14,7 @@
 //! Each connection follows the phases through its own [`StopSignal`]. All time limits are in this file.
 
 mod clients;
+mod health_checks;
 mod newcomer;
 mod signal;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use std::time::Duration;
 use etch_api::Method;
 
 pub use clients::{Client, Clients};
+pub use health_checks::HealthChecks;
 pub use signal::{Stage, StopSignal};
 
 /// The default of `--drain-timeout`. With the other phases, a stop fits into Kubernetes' 30 s.

@@ -106,3 +106,17 @@ async fn the_ports_stay_open_while_a_call_runs() {
     assert_eq!(began.elapsed(), 7 * SECOND + FLUSH_TIME);
     assert_eq!(count(&all, Stage::Expired), 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
+    let checks = HealthChecks::default();
+    for (pause, are_regular) in [(0, false), (2, false), (2, true), (30, true), (60, false)] {
+        sleep(pause * SECOND).await;
+        checks.record();
+        assert_eq!(checks.are_regular(), are_regular, "after {pause} s");
+    }
+    sleep(10 * SECOND).await;
+    checks.record();
+    sleep(60 * SECOND).await;
+    assert!(!checks.are_regular());
+}

@@ -17,8 +17,9 @@ use http::request::Parts;
 use http_body_util::BodyExt as _;
 
 use super::accept::{Accepted, Slot};
-use super::failover::{Dismissal, answers_probe};
+use super::failover::Dismissal;
 use super::port::{Port, PortKind, Socket};
+use super::probes::answers_probe;
 use super::router::{HttpApis, HttpRouter, NetHandler};
 use super::stream::Stream;
 use crate::calls::NetThreadState;
@@ -77,7 +78,7 @@ impl Opener {
         let Ok((mut stream, peer)) = open(socket, client.signal.clone()) else { return };
         if port.kind.has_api()
             && let Stream::Tcp(socket) = &mut stream
-            && answers_probe(socket, is_serving).await
+            && answers_probe(socket, is_serving, &port.fronts).await
         {
             return;
         }

@@ -13,9 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_rpc::stop::Stage;
-use etch_rpc::{Peer, Rewind, probe};
-use tokio::io::{AsyncRead, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use etch_rpc::{Peer, Rewind};
+use tokio::io::AsyncRead;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -25,7 +24,7 @@ const GOAWAYS_PER_SECOND_MAX: u32 = 100;
 /// How long a client's address is remembered after a GOAWAY, so that its reconnect can be refused.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may take for bytes that it sends without waiting for the server.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(100);
+pub(super) const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tracks the gRPC clients that were recently sent a GOAWAY to move them to another member.
 #[derive(Default)]
@@ -131,18 +130,4 @@ impl Dismissal {
             pending::<()>().await;
         }
     }
-}
-
-/// Answers a health probe of the TCP gateway and returns `true`. On any other connection, consumes
-/// no bytes and returns `false`.
-pub(super) async fn answers_probe(socket: &mut TcpStream, is_serving: bool) -> bool {
-    let mut first = [0; probe::REQUEST.len()];
-    let _ = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await;
-    if first != probe::REQUEST {
-        return false;
-    }
-    // Unread bytes would turn the close into a reset.
-    let _ = socket.try_read(&mut first);
-    let _ = socket.write_all(if is_serving { probe::SERVING } else { probe::NOT_SERVING }).await;
-    true
 }

@@ -13,6 +13,7 @@ mod operator;
 mod peer;
 mod peer_http;
 pub mod port;
+mod probes;
 pub mod router;
 mod secure;
 mod stream;

@@ -173,6 +173,9 @@ impl HttpRouter {
         if *kind == PortKind::Peer {
             return peer::respond(net, &self.peer, head, body).await;
         }
+        if matches!(head.uri.path(), "/readyz" | "/health") {
+            net.shared.clients.health_checks.record();
+        }
         let Some(json) = &self.json else { return Err((head, body)) };
         if *kind == PortKind::Console {
             let Some(console) = &apis.console else { return Err((head, body)) };

@@ -334,6 +334,7 @@ async fn answer(
         Method::Leader => election::leader(caller(), message).await?.into(),
         Method::Resign => election::resign(caller(), message).await?.into(),
         Method::HealthCheck => {
+            net.shared.clients.health_checks.record();
             net.shared.health.check(net.member.serving(), &decode(message)?)?.into()
         }
         Method::HealthList => net.shared.health.list(net.member.serving()).into(),

@@ -1,0 +1,92 @@
+//! Answers the probes of gateways and proxies, which [`etch_rpc::probe`] defines.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use etch_rpc::probe::{self, Front, FrontKind};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::failover::FIRST_BYTES_TIMEOUT;
+
+/// How long a front counts as running after its request. A front repeats the request after a health
+/// check, and some balancers check only every 30 s.
+const FRONT_LIFETIME: Duration = Duration::from_secs(45);
+
+/// The two fronts of each kind that have announced themselves last, the later one first. Two are
+/// enough to tell each front whether there is another.
+#[derive(Debug, Default)]
+pub struct Fronts(Mutex<BTreeMap<FrontKind, Vec<Announcement>>>);
+
+#[derive(Debug)]
+struct Announcement {
+    sender: (Option<IpAddr>, u64),
+    at: Instant,
+}
+
+impl Fronts {
+    /// Records a front, and returns whether another front of its kind is running.
+    fn announce(&self, front: Front, from: Option<IpAddr>, now: Instant) -> bool {
+        let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = kinds.entry(front.kind).or_default();
+        let sender = (from, front.id);
+        known.retain(|other| other.sender != sender && now - other.at < FRONT_LIFETIME);
+        known.insert(0, Announcement { sender, at: now });
+        known.truncate(2);
+        known.len() > 1
+    }
+}
+
+/// Answers a probe and returns `true`. On any other connection, consumes no bytes and returns `false`.
+pub(super) async fn answers_probe(
+    socket: &mut TcpStream,
+    is_serving: bool,
+    fronts: &Fronts,
+) -> bool {
+    let mut first = [0; probe::BYTES_MAX];
+    let Ok(Ok(len)) = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await else {
+        return false;
+    };
+    let answer = if first[..len].starts_with(probe::REQUEST) {
+        if is_serving { probe::SERVING } else { probe::NOT_SERVING }
+    } else if let Some(front) = Front::from_request(&first[..len]) {
+        let from = socket.peer_addr().ok().map(|address| address.ip());
+        let has_sibling = fronts.announce(front, from, Instant::now());
+        if has_sibling { probe::HAS_SIBLING } else { probe::NO_SIBLING }
+    } else {
+        return false;
+    };
+    // Unread bytes would turn the close into a reset.
+    let _ = socket.try_read(&mut first);
+    let _ = socket.write_all(answer).await;
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sibling_is_another_running_front_of_the_same_kind() {
+        let (fronts, start) = (Fronts::default(), Instant::now());
+        for (second, kind, id, has_sibling) in [
+            (0, FrontKind::Gateway, 1, false),
+            (1, FrontKind::Gateway, 1, false),
+            (2, FrontKind::Proxy, 2, false),
+            (3, FrontKind::Gateway, 3, true),
+            (4, FrontKind::Gateway, 3, true),
+            (40, FrontKind::Gateway, 1, true),
+            (50, FrontKind::Gateway, 1, false),
+        ] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(
+                fronts.announce(Front { kind, id }, None, now),
+                has_sibling,
+                "at {second} s"
+            );
+        }
+    }
+}
