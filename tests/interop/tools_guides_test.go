@@ -64,15 +64,24 @@ var secureConnection = walk{parts: []string{
 	"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/developers/connecting.md#connect-to-the-secure-cluster",
 }}
 
+// hasExample reports whether a page of guideChecks has an example in a language. locks.md says why Python has none.
+func hasExample(page, language string) bool {
+	return guideChecks[page] != nil && (page != "locks" || language != "python")
+}
+
 func TestGuides(t *testing.T) {
 	t.Parallel()
-	for language, prepare := range map[string]func(*testing.T, map[string]string) exampleCommand{
-		"go": buildGoExamples, "python": writePythonExamples,
+	goCommand := buildGoExamples(t)
+	for language, prepare := range map[string]func(*testing.T) exampleCommand{
+		"go": func(*testing.T) exampleCommand { return goCommand }, "python": writePythonExamples,
 	} {
 		t.Run(language, func(t *testing.T) {
 			t.Parallel()
-			command := prepare(t, guideExamples(t, language))
+			command := prepare(t)
 			for page, check := range guideChecks {
+				if !hasExample(page, language) {
+					continue
+				}
 				t.Run(page, func(t *testing.T) {
 					t.Parallel()
 					server, client := etch(t)
@@ -81,19 +90,28 @@ func TestGuides(t *testing.T) {
 			}
 			t.Run("secure", func(t *testing.T) {
 				t.Parallel()
-				checkSecureConnection(t, command)
+				checkSecureConnection(t, language, command)
 			})
+		})
+	}
+	for _, fault := range memberFaults() {
+		t.Run(fault.name, func(t *testing.T) {
+			t.Parallel()
+			checkMemberFault(t, fault, goCommand)
 		})
 	}
 }
 
-// checkSecureConnection runs the example with the certificate alone, with a password, and with a wrong password.
-func checkSecureConnection(t *testing.T, command exampleCommand) {
+// checkSecureConnection runs the example with the certificate alone, and in Go also with a right and a wrong password.
+func checkSecureConnection(t *testing.T, language string, command exampleCommand) {
 	s := newSite(t)
 	fine(t, runCommands(t, s, secureConnection.commands(t)))
-	for login, isRefused := range map[string]bool{
-		"": false, "SHOP_USER=shop-web SHOP_PASSWORD=secret": false, "SHOP_USER=shop-web SHOP_PASSWORD=wrong": true,
-	} {
+	logins := map[string]bool{"": false}
+	if language == "go" {
+		logins["SHOP_USER=shop-web SHOP_PASSWORD=secret"] = false
+		logins["SHOP_USER=shop-web SHOP_PASSWORD=wrong"] = true
+	}
+	for login, isRefused := range logins {
 		printed, failed := s.run(workstation, login+" "+strings.Join(command("secure", s.port("2379")), " "))
 		if failed != isRefused || isRefused && !strings.Contains(printed, "authentication failed") {
 			t.Errorf("with %q (failed: %t):\n%s", login, failed, printed)
@@ -138,6 +156,7 @@ func checkWatchGuide(g *guideRun) {
 }
 
 // guideExamples returns the code of the guides in one language by page. connecting.md has "local" and "secure".
+// "secure-PAGE" is the example of a page after the connection to the secure cluster.
 func guideExamples(t *testing.T, language string) map[string]string {
 	block := regexp.MustCompile("(?ms)^```" + language + "\n(.*?)^```$")
 	examples := map[string]string{}
@@ -146,7 +165,7 @@ func guideExamples(t *testing.T, language string) map[string]string {
 		var names []string
 		if page == "connecting" {
 			names = []string{"local", "secure"}
-		} else if guideChecks[page] != nil {
+		} else if hasExample(page, language) {
 			names = []string{page}
 		}
 		blocks := block.FindAllStringSubmatch(string(ok[[]byte](t)(os.ReadFile(path))), -1)
@@ -157,11 +176,16 @@ func guideExamples(t *testing.T, language string) map[string]string {
 			examples[name] = strings.ReplaceAll(blocks[i][1], "10.0.0.", "127.0.0.")
 		}
 	}
+	for page := range guideChecks {
+		if hasExample(page, language) {
+			examples["secure-"+page] = examples["secure"] + examples[page]
+		}
+	}
 	return examples
 }
 
 // exampleCommand returns the command line that runs an example with this port in place of 2379. After its own code,
-// each example reads a key, which shows that its client works.
+// each example reads a key, which shows that its client works. The variable GUIDE_ROOT is a prefix for all keys.
 type exampleCommand func(name, port string) []string
 
 const goExamplesProgram = `package main
@@ -196,12 +220,14 @@ func run(ctx context.Context, name, port string) error {
 `
 
 // buildGoExamples builds one program with all examples, against the client of this module.
-func buildGoExamples(t *testing.T, examples map[string]string) exampleCommand {
+func buildGoExamples(t *testing.T) exampleCommand {
+	examples := guideExamples(t, "go")
 	var cases strings.Builder
 	for name, code := range examples {
 		fmt.Fprintf(&cases, "case %q:\n%s_, readErr := cli.Get(ctx, \"shop/greeting\")\nreturn readErr\n", name, code)
 	}
 	source := strings.ReplaceAll(fmt.Sprintf(goExamplesProgram, examples["local"], &cases), `:2379"`, `:"+port`)
+	source = strings.ReplaceAll(source, `"shop/`, `os.Getenv("GUIDE_ROOT")+"shop/`)
 	program := filepath.Join(t.TempDir(), "examples")
 	fine(t, os.WriteFile(program+".go", []byte(source), 0o644))
 	if output, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", program, program+".go").CombinedOutput(); err != nil {
@@ -210,11 +236,17 @@ func buildGoExamples(t *testing.T, examples map[string]string) exampleCommand {
 	return func(name, port string) []string { return []string{program, name, port} }
 }
 
-func writePythonExamples(t *testing.T, examples map[string]string) exampleCommand {
+// pythonPrelude also replaces pyetcd's random choice of its first endpoint with the lowest address.
+const pythonPrelude = `import os, random, sys
+random.choice = min
+root = os.getenv("GUIDE_ROOT", "")
+`
+
+func writePythonExamples(t *testing.T) exampleCommand {
 	python := installed(t, "python-with-pyetcd")
-	dir := t.TempDir()
+	dir, examples, key := t.TempDir(), guideExamples(t, "python"), regexp.MustCompile(`f?"shop/`)
 	for name, code := range examples {
-		source := "import sys\n" + examples["local"] + code + "client.get('shop/greeting')\n"
+		source := pythonPrelude + examples["local"] + key.ReplaceAllString(code, `f"{root}shop/`) + "client.get('shop/greeting')\n"
 		fine(t, os.WriteFile(filepath.Join(dir, name), []byte(strings.ReplaceAll(source, "2379", "int(sys.argv[1])")), 0o644))
 	}
 	return func(name, port string) []string { return []string{python, "-u", filepath.Join(dir, name), port} }
@@ -237,7 +269,7 @@ func (g *guideRun) start() {
 	process.Stdout, process.Stderr = output, errors
 	fine(g.t, process.Start())
 	go func() { ended <- process.Wait() }()
-	g.t.Cleanup(func() { g.t.Logf("the example has printed:\n%s%s", output, errors) })
+	g.t.Cleanup(func() { g.t.Logf("%s has printed:\n%s%s", g.command, output, errors) })
 	g.process, g.output, g.ended = process, output, ended
 }
 
