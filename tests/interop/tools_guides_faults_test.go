@@ -51,6 +51,10 @@ var longExamples = []longExample{
 	{program: "python", page: "leases", leased: "shop/workers/"},
 	{program: "python", page: "elections", leased: "shop/elections/mailer/", result: "shop/mailer"},
 	{program: "python", page: "elections", leased: "shop/elections/mailer/", result: "shop/mailer", waits: true},
+	{program: "rust", page: "watches"},
+	{program: "rust", page: "leases", leased: "shop/workers/"},
+	{program: "rust", page: "locks", leased: "shop/locks/report/", result: "shop/report", waits: true},
+	{program: "rust", page: "elections", leased: "shop/elections/mailer/", result: "shop/mailer", waits: true},
 	{program: "etchctl", page: "watches"},
 	{program: "etchctl", page: "locks", leased: "shop/locks/report/", waits: true},
 	{program: "etchctl", page: "elections", leased: "shop/elections/mailer/"},
@@ -64,7 +68,10 @@ func (e longExample) name() string {
 }
 
 func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand) {
-	commands := map[string]exampleCommand{"go": goCommand, "python": writePythonExamples(t)}
+	rust := rustProgram(t)
+	commands := map[string]exampleCommand{"go": goCommand, "python": writePythonExamples(t), "rust": func(name, port string) []string {
+		return []string{rust, "guide", strings.TrimPrefix(name, "secure-"), port}
+	}}
 	c := startGuideCluster(t)
 	if fault.isLeader {
 		c.lead(t, 0)
@@ -81,7 +88,7 @@ func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand)
 		} else {
 			r.command = append(r.command, etchctlExample(t, r.page, r.root, c.port)...)
 		}
-		// One example starts at a time, because twelve at once could exceed their timeouts on a slow machine.
+		// One example starts at a time, because all at once could exceed their timeouts on a slow machine.
 		r.begin()
 		if runs = append(runs, r); r.leased == "" {
 			watches = append(watches, r)

@@ -1,9 +1,9 @@
 //! Runs the Rust examples of the guides in `docs/developers`, each against an empty server.
-//! `generated/manual.rs` wraps the code of each example in a test. `TestGuides` in `tests/interop`
-//! runs the examples in Go and Python.
+//! `generated/manual.rs` has a function and a test for each example. `TestGuides` in `tests/interop`
+//! runs the examples in Go and Python, and takes the member away from all long-running examples.
 
 // Some examples only connect, and some never end.
-#![allow(unused_variables, unreachable_code)]
+#![allow(dead_code, unused_variables, unreachable_code)]
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -40,10 +40,12 @@ macro_rules! println {
     }};
 }
 
+type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
+
 include!("generated/manual.rs");
 
 /// Runs an example of a page, causes the events that the example handles, and checks the result.
-fn run(page: &str, example: impl AsyncFnOnce(Client) -> Result<(), Box<dyn Error + Send + Sync>>) {
+fn run(page: &str, example: impl AsyncFnOnce(Client) -> Outcome) {
     let cluster = Cluster::start(1).expect("a server");
     common::run(async {
         let other = cluster.client().await.expect("a client");
@@ -123,12 +125,12 @@ fn the_tests_are_the_examples_of_the_guides() {
         for (number, part) in (1..).zip(text.split("\n```rust").skip(1)) {
             let (kind, rest) = part.split_once('\n').expect("code follows the fence");
             let (code, _) = rest.split_once("\n```").expect("a closing fence");
-            let role = if kind == ",no_run" { "#[expect(dead_code)]" } else { "#[test]" };
-            let name = page.replace('-', "_");
-            let _ = writeln!(
-                tests,
-                "{role} fn {name}_{number}() {{ run({page:?}, async |client| {{\n{code}\nOk(()) }}); }}"
-            );
+            let name = format!("{}_{number}", page.replace('-', "_"));
+            let _ =
+                writeln!(tests, "async fn {name}(client: Client) -> Outcome {{\n{code}\nOk(()) }}");
+            if kind != ",no_run" {
+                let _ = writeln!(tests, "#[test] fn runs_{name}() {{ run({page:?}, {name}); }}");
+            }
         }
     }
     if std::env::var_os("ETCH_GENERATE").is_some() {

@@ -11,7 +11,10 @@
 //! and until ANSWERS requests have succeeded.
 //!
 //! `scenarios tls DIRECTORY ENDPOINTS...` tries several TLS configurations.
+//!
+//! `scenarios guide PAGE PORT` runs an example of the guides.
 
+mod guides;
 mod keys;
 mod load;
 mod streams;
@@ -37,6 +40,7 @@ async fn main() {
     match (next().as_str(), next(), next()) {
         ("run", file, name) => run(&file, &name, args.collect()).await,
         ("tls", dir, first) => tls(&dir, std::iter::once(first).chain(args).collect()).await,
+        ("guide", page, port) => guides::run_example(&page, &port).await.expect("it succeeds"),
         ("load", length, seed) => {
             let length = Duration::from_millis(length.parse().unwrap_or(1000));
             let answers = args.next().and_then(|n| n.parse().ok()).unwrap_or_default();

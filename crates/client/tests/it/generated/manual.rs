@@ -1,8 +1,8 @@
 // Generated from docs/developers by `cargo xtask generate`.
-#[expect(dead_code)] fn connecting_1() { run("connecting", async |client| {
+async fn connecting_1(client: Client) -> Outcome {
 let client = etch_client::Client::connect(["127.0.0.1:2379"]).await?;
-Ok(()) }); }
-#[expect(dead_code)] fn connecting_2() { run("connecting", async |client| {
+Ok(()) }
+async fn connecting_2(client: Client) -> Outcome {
 use etch_client::{Client, Config, Tls};
 
 let tls = Tls::new()
@@ -10,14 +10,15 @@ let tls = Tls::new()
     .identity_files("certs/shop/user.crt", "certs/shop/user.key");
 let endpoints = ["https://10.0.0.11:2379", "https://10.0.0.12:2379", "https://10.0.0.13:2379"];
 let client = Client::connect(Config::new(endpoints).tls(tls)).await?;
-Ok(()) }); }
-#[test] fn keys_1() { run("keys", async |client| {
+Ok(()) }
+async fn keys_1(client: Client) -> Outcome {
 client.put("shop/cart/7", "apples").await?;
 let carts = client.get("shop/cart/").prefix().await?;
 assert_eq!(carts.kvs[0].value, "apples");
 client.delete("shop/cart/7").await?;
-Ok(()) }); }
-#[test] fn transactions_1() { run("transactions", async |client| {
+Ok(()) }
+#[test] fn runs_keys_1() { run("keys", keys_1); }
+async fn transactions_1(client: Client) -> Outcome {
 use etch_client::{Compare, put};
 
 loop {
@@ -31,8 +32,9 @@ loop {
         break;
     }
 }
-Ok(()) }); }
-#[test] fn watches_1() { run("watches", async |client| {
+Ok(()) }
+#[test] fn runs_transactions_1() { run("transactions", transactions_1); }
+async fn watches_1(client: Client) -> Outcome {
 use etch_client::{Error, EventType, HasHeader};
 use std::collections::BTreeMap;
 
@@ -57,13 +59,15 @@ loop {
         }
     }
 }
-Ok(()) }); }
-#[test] fn leases_1() { run("leases", async |client| {
+Ok(()) }
+#[test] fn runs_watches_1() { run("watches", watches_1); }
+async fn leases_1(client: Client) -> Outcome {
 let session = etch_client::concurrency::Session::new(&client).ttl(10).await?;
 client.put("shop/workers/7", "ready").lease(session.lease()).await?;
 println!("the lease is lost: {}", session.lost().await);
-Ok(()) }); }
-#[test] fn locks_1() { run("locks", async |client| {
+Ok(()) }
+#[test] fn runs_leases_1() { run("leases", leases_1); }
+async fn locks_1(client: Client) -> Outcome {
 use etch_client::concurrency::{Mutex, Session};
 use etch_client::put;
 
@@ -72,8 +76,9 @@ let guard = Mutex::new(&session, "shop/locks/report").lock().await?;
 let result = client.txn().when(guard.is_owner()).then(put("shop/report", "done")).await?;
 println!("written: {}", result.succeeded);
 guard.unlock().await?;
-Ok(()) }); }
-#[test] fn elections_1() { run("elections", async |client| {
+Ok(()) }
+#[test] fn runs_locks_1() { run("locks", locks_1); }
+async fn elections_1(client: Client) -> Outcome {
 use etch_client::concurrency::{Election, Session};
 use etch_client::put;
 
@@ -81,8 +86,9 @@ let session = Session::new(&client).ttl(10).await?;
 let leadership = Election::new(&session, "shop/elections/mailer").campaign("worker-7").await?;
 client.txn().when(leadership.is_leader()).then(put("shop/mailer", "worker-7")).await?;
 println!("the lease is lost: {}", session.lost().await);
-Ok(()) }); }
-#[test] fn service_discovery_1() { run("service-discovery", async |client| {
+Ok(()) }
+#[test] fn runs_elections_1() { run("elections", elections_1); }
+async fn service_discovery_1(client: Client) -> Outcome {
 use etch_client::concurrency::Session;
 use etch_client::naming::{Endpoint, Manager};
 
@@ -90,8 +96,9 @@ let session = Session::new(&client).ttl(10).await?;
 let service = Manager::new(&client, "shop/services/cart")?;
 service.add("shop/services/cart/2", Endpoint::new("cart-2:8080"), session.lease()).await?;
 assert_eq!(service.list().await?["shop/services/cart/2"].addr, "cart-2:8080");
-Ok(()) }); }
-#[test] fn rust_client_1() { run("rust-client", async |client| {
+Ok(()) }
+#[test] fn runs_service_discovery_1() { run("service-discovery", service_discovery_1); }
+async fn rust_client_1(client: Client) -> Outcome {
 use etch_client::{Error, EtcdError};
 use std::time::Duration;
 
@@ -102,8 +109,9 @@ match client.put("shop/color", "red").timeout(Duration::from_secs(2)).await {
     Err(error) if error.may_have_happened() => println!("read the key before you write again"),
     Err(error) => return Err(error.into()),
 }
-Ok(()) }); }
-#[test] fn rust_client_2() { run("rust-client", async |client| {
+Ok(()) }
+#[test] fn runs_rust_client_1() { run("rust-client", rust_client_1); }
+async fn rust_client_2(client: Client) -> Outcome {
 client.put("shop/cart/7", "apples").await?;
 client
     .stm()
@@ -115,4 +123,5 @@ client
     })
     .await?;
 assert_eq!(client.get("shop/order/7").await?.kvs[0].value, "apples");
-Ok(()) }); }
+Ok(()) }
+#[test] fn runs_rust_client_2() { run("rust-client", rust_client_2); }
