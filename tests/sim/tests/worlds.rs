@@ -57,6 +57,8 @@ fn mixed_worlds_show_each_difference_of_etcd() {
 #[test]
 fn worlds_send_every_command_of_the_server() {
     let clusters = (1..100).map(|seed| Options { members: Some(3), ..short(seed) });
+    // Seed 7 hands the leadership over, which is rare in other worlds.
+    let clusters = [short(7)].into_iter().chain(clusters);
     run_until_counted(clusters, &[COMMANDS, &["commands without a wake-up"]].concat());
 }
 

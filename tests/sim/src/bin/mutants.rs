@@ -104,6 +104,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     // These only make callers wait for their timeout, which the simulator allows during faults.
     (Mutant::LostProposalWaits, "etch-raft-node", "lost_proposals::"),
     (Mutant::BoundForOldRelease, "etch-raft-node", "lost_proposals::"),
+    // Needs a call that ends between an election and the first entry of the new term.
+    (Mutant::EndedProposalRepeated, "etch-raft-node", "lost_proposals::"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
