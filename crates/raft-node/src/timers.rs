@@ -111,14 +111,17 @@ impl<T: Caller> Node<T> {
 
     /// Revokes expired leases in batches: one at each poll, and the next as soon as the last one is
     /// applied. So a backlog shrinks as fast as the cluster can write, and the clients' writes go
-    /// between the batches.
+    /// between the batches. Beside etcd there is only the batch of each poll: etcd applies revocations
+    /// slowly, and refuses all writes while it is 5,000 entries behind.
     fn expire_leases(&mut self) {
         self.state.lessor().arm_step();
         if self.timers.poll_leases(self.now_ms) {
             self.hold_expiry_for_renewals();
             self.revoke(self.state.lessor().expired(self.now_ms, self.revocations_max()));
             self.checkpoint_leases();
-        } else if self.timers.poll_revocations(|id| !self.pending.has_own(id)) {
+        } else if self.timers.poll_revocations(|id| !self.pending.has_own(id))
+            && !self.connections.has_etcd()
+        {
             self.revoke(self.state.lessor().more_expired(self.now_ms, self.revocations_max()));
         }
     }

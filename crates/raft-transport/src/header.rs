@@ -44,10 +44,14 @@ pub(crate) fn own(settings: &Settings) -> HeaderMap {
 }
 
 /// Whether the sender of a request or response is known to check the terms of proposals. etcd does
-/// so without announcing it. Its requests have Go's `User-Agent`, whereas no etch sends that header
-/// to a peer.
+/// so without announcing it.
 pub(crate) fn checks_terms(headers: &HeaderMap) -> bool {
-    headers.contains_key(CHECKS_TERMS) || text(headers, USER_AGENT).starts_with("Go-http-client/")
+    headers.contains_key(CHECKS_TERMS) || is_from_etcd(headers)
+}
+
+/// Whether a request is from etcd. It has Go's `User-Agent`, whereas no etch sends that header to a peer.
+pub(crate) fn is_from_etcd(headers: &HeaderMap) -> bool {
+    text(headers, USER_AGENT).starts_with("Go-http-client/")
 }
 
 /// Returns a header's value, or an empty string if the header is missing or not ASCII.

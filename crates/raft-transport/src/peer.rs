@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_net::Address;
+use http::HeaderMap;
 use tokio::sync::Notify;
 
+use crate::header;
 use crate::lock;
 use crate::queue::{Bounds, Queue};
 use crate::stats::Counters;
@@ -64,6 +66,8 @@ struct Attached {
     serial: u64,
     /// Whether the request for this stream shows that the peer checks the terms of proposals.
     checks_terms: bool,
+    /// Whether that request is from etcd.
+    is_etcd: bool,
     channel: Channel,
     /// The waker of the task that writes the stream, while that task waits for messages.
     writer: Option<Waker>,
@@ -223,6 +227,11 @@ impl Peer {
         }
     }
 
+    /// Whether the peer's `message` stream was opened by etcd.
+    pub(crate) fn is_etcd(&self) -> bool {
+        lock(&self.channels).messages.as_ref().is_some_and(|stream| stream.is_etcd)
+    }
+
     /// Queues each message on a suitable open stream, or else for a POST request. Returns a summary
     /// of the messages that were dropped because a queue is full.
     pub(crate) fn push(
@@ -269,14 +278,20 @@ impl Peer {
 
     /// Registers a stream that the peer has opened. Returns its serial number and whether it replaces another; `None`
     /// if the peer is closed.
-    pub(crate) fn attach(&self, kind: StreamKind, checks_terms: bool) -> Option<(u64, bool)> {
+    pub(crate) fn attach(&self, kind: StreamKind, request: &HeaderMap) -> Option<(u64, bool)> {
         let mut channels = lock(&self.channels);
         if channels.is_closed {
             return None;
         }
         channels.serials += 1;
         let serial = channels.serials;
-        let attached = Attached { serial, checks_terms, channel: Channel::default(), writer: None };
+        let attached = Attached {
+            serial,
+            checks_terms: header::checks_terms(request),
+            is_etcd: header::is_from_etcd(request),
+            channel: Channel::default(),
+            writer: None,
+        };
         let old = channels.stream(kind).replace(attached);
         drop(channels);
         Some((serial, old.is_some()))

@@ -141,8 +141,7 @@ impl Transport {
             return precondition("to field mismatch");
         }
         // `attach` fails if the peer was removed concurrently.
-        let Some((serial, is_replaced)) = peer.attach(kind, header::checks_terms(&head.headers))
-        else {
+        let Some((serial, is_replaced)) = peer.attach(kind, &head.headers) else {
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
         let stream = kind.name();

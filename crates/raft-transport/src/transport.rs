@@ -284,6 +284,11 @@ impl Transport {
         self.peer(member).is_some_and(|peer| peer.checks_terms())
     }
 
+    /// Whether `member` is known to run etcd.
+    pub fn is_etcd(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.is_etcd())
+    }
+
     /// The write timeout for [`Deadline`](crate::Deadline) on the peer port.
     pub fn write_timeout(&self) -> Duration {
         self.settings.write_timeout

@@ -116,7 +116,12 @@ impl NodeDriver {
         let connection = |member: u64| {
             let age_ms = transport.reached_since(member)?.elapsed().as_millis();
             let since_ms = now_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX));
-            Some(Connection { member, since_ms, checks_terms: transport.checks_terms(member) })
+            Some(Connection {
+                member,
+                since_ms,
+                checks_terms: transport.checks_terms(member),
+                is_etcd: transport.is_etcd(member),
+            })
         };
         let members = self.node.state().members();
         let others = members.iter().map(|member| member.id).filter(|id| *id != self.node.id());

@@ -9,6 +9,8 @@ pub struct Connection {
     pub since_ms: u64,
     /// Whether the member accepts a proposal that has a term, and appends it only in that term.
     pub checks_terms: bool,
+    /// Whether the member runs etcd.
+    pub is_etcd: bool,
 }
 
 /// The connected members. Until the driver's first report, all members count as connected.
@@ -29,6 +31,11 @@ impl Connections {
     /// Whether `member` is known to check the terms of proposals.
     pub fn checks_terms(&self, member: u64) -> bool {
         self.0.iter().flatten().any(|to| to.member == member && to.checks_terms)
+    }
+
+    /// Whether a connected member runs etcd.
+    pub fn has_etcd(&self) -> bool {
+        self.0.iter().flatten().any(|to| to.is_etcd)
     }
 
     /// The connected members, each with the age of its connection.

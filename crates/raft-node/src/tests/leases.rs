@@ -13,6 +13,7 @@ use etch_state::mvcc::Store;
 use etch_state::watch::Wake;
 
 use super::*;
+use crate::Connection;
 use crate::tuning::LEASES_PER_BATCH_MAX;
 
 /// Records the store's revision when it is woken.
@@ -149,11 +150,12 @@ fn a_long_heartbeat_interval_does_not_slow_the_expiry_of_leases() {
     assert_eq!(world.node.wake_at(), world.now_ms + crate::tuning::LEASE_POLL_INTERVAL_MS);
 }
 
-#[test]
-fn leases_that_expire_together_are_revoked_in_batches_without_a_pause() {
+/// Lets five batches of leases expire, and returns how many leases remain before the next poll.
+fn remaining_after_one_poll(connections: Vec<Connection>) -> usize {
     const COUNT: usize = 5 * LEASES_PER_BATCH_MAX;
     let mut world = World::open(MemDisk::new());
     world.settle();
+    world.node.set_connected(connections);
     for id in 1..=COUNT as i64 {
         let grant = LeaseGrantRequest { id, ttl: 2 }.encode_to_vec();
         world.node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
@@ -170,5 +172,12 @@ fn leases_that_expire_together_are_revoked_in_batches_without_a_pause() {
         world.sync();
         world.turn();
     }
-    assert_eq!(lessor.len(), 0);
+    lessor.len()
+}
+
+#[test]
+fn leases_that_expire_together_are_revoked_without_a_pause_unless_a_member_runs_etcd() {
+    assert_eq!(remaining_after_one_poll(Vec::new()), 0);
+    let etcd = Connection { member: 7, since_ms: 0, checks_terms: true, is_etcd: true };
+    assert_eq!(remaining_after_one_poll(vec![etcd]), 4 * LEASES_PER_BATCH_MAX);
 }

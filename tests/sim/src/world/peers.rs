@@ -57,7 +57,15 @@ impl World {
         let connection = |(&id, &since_ms)| {
             let is_old = |other: usize| self.members[other].row.id == id && self.is_old_etch(other);
             let checks_terms = binds && !(0..self.members.len()).any(is_old);
-            Connection { member: id, since_ms, checks_terms }
+            let runs_etcd = |other: &Member| {
+                other.row.id == id && other.process.as_ref().is_some_and(|p| p.etcd.is_some())
+            };
+            Connection {
+                member: id,
+                since_ms,
+                checks_terms,
+                is_etcd: self.members.iter().any(runs_etcd),
+            }
         };
         let connections = connected.iter().map(connection).collect();
         let Some(process) = &mut self.members[member].process else { return };

@@ -13,7 +13,12 @@ impl Cluster {
 
     fn connect(&mut self, member: usize, checks_terms: bool) {
         let others = ALL.iter().filter(|other| **other != member);
-        let to = |other: &usize| Connection { member: self.id(*other), since_ms: 0, checks_terms };
+        let to = |other: &usize| Connection {
+            member: self.id(*other),
+            since_ms: 0,
+            checks_terms,
+            is_etcd: false,
+        };
         let connections = others.map(to).collect();
         self.members[member].node.set_connected(connections);
     }
