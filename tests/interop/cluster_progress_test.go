@@ -28,7 +28,14 @@ type peerLinks struct {
 	rate    atomic.Int64 // bytes per second of each connection; 0 is no limit
 	// slowMember, if it is not 0, is the ID of the only member whose connections have the limit.
 	slowMember atomic.Uint64
+	deaf       atomic.Pointer[deafMember]
 	stall      atomic.Pointer[linkStall]
+}
+
+// deafMember is a member that receives nothing from the other members. Its own messages arrive.
+type deafMember struct {
+	place int
+	id    uint64
 }
 
 // linkStall stops the first connection that carries its text, just before that text.
@@ -60,8 +67,8 @@ func (c *cluster) relayPeers(t testing.TB) *peerLinks {
 					client.Close()
 				} else {
 					var dialer atomic.Uint64
-					go links.forward(server, client, &dialer)
-					go links.forward(client, server, &dialer)
+					go links.forward(server, client, &dialer, func(m *deafMember) bool { return m.place == i })
+					go links.forward(client, server, &dialer, func(m *deafMember) bool { return m.id == dialer.Load() })
 				}
 			}
 		}()
@@ -71,7 +78,7 @@ func (c *cluster) relayPeers(t testing.TB) *peerLinks {
 
 var dialerHeader = regexp.MustCompile(`(?i)x-server-from: (\w+)`)
 
-func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64) {
+func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64, leadsTo func(*deafMember) bool) {
 	defer to.Close()
 	for piece := make([]byte, 256<<10); ; {
 		n, err := from.Read(piece)
@@ -88,6 +95,10 @@ func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64) {
 		if s := l.stall.Load(); s != nil && bytes.Contains(piece[:n], s.text) && !s.hasBegun.Swap(true) {
 			<-s.ended.Done()
 		}
+		holdsWithin(patience, func() bool {
+			deaf := l.deaf.Load()
+			return deaf == nil || !leadsTo(deaf)
+		})
 		l.carried.Add(int64(n))
 		if _, err := to.Write(piece[:n]); err != nil {
 			return

@@ -30,13 +30,26 @@ pub enum Caller {
     },
     /// A waiting task, and whether the client's call that it serves has ended.
     Task(oneshot::Sender<Outcome>, Option<Arc<CallEnded>>),
+    /// A waiting task. After a timeout, the second channel gets the outcome if the proposal is
+    /// applied after all.
+    Persistent(oneshot::Sender<Outcome>, Option<oneshot::Sender<Outcome>>),
 }
 
 impl etch_raft_node::Caller for Caller {
     fn has_ended(&self) -> bool {
-        let (Caller::Net { ended, .. } | Caller::Task(_, ended)) = self;
-        ended.as_ref().is_some_and(|ended| ended.0.load(Ordering::Acquire))
-            || matches!(self, Caller::Task(answer, _) if answer.is_closed())
+        let is_set = |ended: &Option<Arc<CallEnded>>| {
+            ended.as_ref().is_some_and(|ended| ended.0.load(Ordering::Acquire))
+        };
+        match self {
+            Caller::Net { ended, .. } => is_set(ended),
+            Caller::Task(answer, ended) => is_set(ended) || answer.is_closed(),
+            Caller::Persistent(answer, _) => answer.is_closed(),
+        }
+    }
+
+    fn late_caller(&mut self) -> Option<Self> {
+        let Caller::Persistent(_, late) = self else { return None };
+        Some(Caller::Task(late.take()?, None))
     }
 }
 

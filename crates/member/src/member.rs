@@ -128,13 +128,38 @@ impl Member {
         kind: RequestKind,
         body: Bytes,
     ) -> Outcome {
+        let (sender, receiver) = oneshot::channel();
+        let caller = Caller::Task(sender, CALL.try_with(Arc::clone).ok());
+        self.propose_with(user, kind, body, caller, receiver).await
+    }
+
+    /// Like [`Member::propose_for`]. If the proposal times out and is applied later, `late` gets its
+    /// outcome.
+    pub async fn propose_persistently(
+        &self,
+        user: Option<AuthInfo>,
+        kind: RequestKind,
+        body: Bytes,
+        late: oneshot::Sender<Outcome>,
+    ) -> Outcome {
+        let (sender, receiver) = oneshot::channel();
+        self.propose_with(user, kind, body, Caller::Persistent(sender, Some(late)), receiver).await
+    }
+
+    async fn propose_with(
+        &self,
+        user: Option<AuthInfo>,
+        kind: RequestKind,
+        body: Bytes,
+        caller: Caller,
+        receiver: oneshot::Receiver<Outcome>,
+    ) -> Outcome {
         let began = Instant::now();
-        let outcome = self
-            .ask(|caller| match user {
-                None => Command::Propose(kind, body, caller),
-                Some(user) => Command::ProposeAs(user, kind, body, caller),
-            })
-            .await;
+        self.inbox.push(match user {
+            None => Command::Propose(kind, body, caller),
+            Some(user) => Command::ProposeAs(user, kind, body, caller),
+        });
+        let outcome = receiver.await.unwrap_or(Err(Error::Stopped));
         self.metrics.ops.proposed(kind, outcome.as_ref().err().copied(), began.elapsed());
         outcome
     }

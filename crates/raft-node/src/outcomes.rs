@@ -39,7 +39,7 @@ impl<T: Caller> Node<T> {
             if let (Some(since_ms), Some(kind)) = (self.pending.take_own(id), kind) {
                 out.own.push((kind, self.now_ms.saturating_sub(since_ms)));
             }
-            let caller = self.pending.take(id);
+            let caller = self.pending.take(id).or_else(|| self.pending.take_late(id));
             let is_physical = self.deferred.remove_physical(id);
             match effect {
                 // As in etcd, the caller waits for the running compaction: a client that retries

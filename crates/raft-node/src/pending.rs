@@ -8,6 +8,7 @@ use etch_mutant::mutant;
 use etch_state::auth::SORTS_LIKE_ETCD;
 
 use crate::seed::mix;
+use crate::tuning::LATE_CALLERS_MAX;
 
 /// Generates the request ids that match an applied entry with its caller: two bytes of the member's
 /// id, and a counter that starts at a random value. The clock alone would not do as a start value,
@@ -56,6 +57,8 @@ pub struct Pending<T> {
     own: BTreeMap<u64, u64>,
     /// The highest term that was given to [`Pending::unbind_before`].
     unbound_before: u64,
+    /// The callers that want the result of a request that has timed out, each with its deadline.
+    late: BTreeMap<u64, (T, u64)>,
 }
 
 impl<T> Pending<T> {
@@ -70,6 +73,7 @@ impl<T> Pending<T> {
             bytes: 0,
             own: BTreeMap::new(),
             unbound_before: 0,
+            late: BTreeMap::new(),
         }
     }
 
@@ -124,7 +128,22 @@ impl<T> Pending<T> {
     /// The ids of the requests that may have a caller.
     pub fn ids(&self) -> Range<u64> {
         let first = self.ids.at(self.base);
-        first..first.saturating_add(self.slots.len() as u64)
+        let end = first.saturating_add(self.slots.len() as u64);
+        self.late.keys().next().map_or(first, |late| first.min(*late))..end
+    }
+
+    /// Keeps a caller for the result of the request `id`, which has timed out. Beyond
+    /// [`LATE_CALLERS_MAX`], the oldest such caller is dropped.
+    pub fn register_late(&mut self, id: u64, caller: T, deadline_ms: u64) {
+        self.late.insert(id, (caller, deadline_ms));
+        if self.late.len() > LATE_CALLERS_MAX {
+            self.late.pop_first();
+        }
+    }
+
+    /// Removes the caller that [`Pending::register_late`] has kept for this id.
+    pub fn take_late(&mut self, id: u64) -> Option<T> {
+        self.late.remove(&id).map(|(caller, _)| caller)
     }
 
     fn position(&self, id: u64) -> Option<usize> {
@@ -178,6 +197,7 @@ impl<T> Pending<T> {
     /// Removes the callers that have timed out, and passes each with its id and deadline to `gone`. Their entries may
     /// still be applied.
     pub fn expire(&mut self, now_ms: u64, mut gone: impl FnMut(u64, u64, T)) {
+        self.late.retain(|_, (_, deadline_ms)| *deadline_ms > now_ms);
         // All proposals have the same timeout, so the deadlines are sorted.
         for (at, slot) in self.slots.iter_mut().enumerate() {
             match slot {

@@ -21,7 +21,8 @@ use crate::node::Node;
 use crate::observer;
 use crate::parts::{Backlog, Origin, Queued};
 use crate::tuning::{
-    BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+    BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX,
+    UNCOMMITTED_BYTES_MAX,
 };
 
 impl<T: Caller> Node<T> {
@@ -237,7 +238,10 @@ impl<T: Caller> Node<T> {
         let mut due_ms = now;
         mutant!(NoProposalTimeout, due_ms = 0);
         self.pending.expire(due_ms, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
-        for (id, deadline_ms, caller) in late {
+        for (id, deadline_ms, mut caller) in late {
+            if let Some(second) = caller.late_caller() {
+                self.pending.register_late(id, second, now + LATE_RESULT_TIMEOUT_MS);
+            }
             self.fail(id, caller, self.timeout_error(deadline_ms));
         }
         self.pending.expire_own(now, timeout_ms);

@@ -121,6 +121,11 @@ pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
 /// The maximum number of expired leases that the leader revokes in one batch, and likewise of lease
 /// checkpoints. A client's write waits behind one such batch.
 pub const LEASES_PER_BATCH_MAX: usize = 200;
+/// How long the node keeps a caller for the result of a proposal that has timed out. After a longer
+/// outage, a member usually catches up with a snapshot, which hides the result.
+pub const LATE_RESULT_TIMEOUT_MS: u64 = 3_600_000;
+/// The maximum number of such callers.
+pub const LATE_CALLERS_MAX: usize = 4096;
 /// How often unused tokens are removed, as in etcd.
 pub const TOKEN_POLL_INTERVAL_MS: u64 = 1000;
 /// A cluster version that was not applied is proposed again after this time.

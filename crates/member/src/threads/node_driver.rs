@@ -147,7 +147,9 @@ impl NodeDriver {
         for (caller, outcome) in out.replies.drain(..) {
             match caller {
                 Caller::Net { thread, slot, .. } => batches[thread].push((slot, outcome)),
-                Caller::Task(answer, _) => drop(answer.send(outcome)),
+                Caller::Task(answer, _) | Caller::Persistent(answer, _) => {
+                    drop(answer.send(outcome))
+                }
             }
         }
         to.mailboxes.iter().zip(batches).for_each(|(mailbox, batch)| mailbox.deliver(batch));

@@ -17,11 +17,12 @@ use etch_api::{Code, Error, KeyRange, Method, Status};
 use etch_raft_node::requests::{Claim, Step, Subject};
 use etch_rpc::CallInfo;
 use etch_state::Reply;
-use etch_state::auth::{View, Who};
+use etch_state::auth::{AuthInfo, ROOT, View, Who};
 use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
+use tokio::sync::oneshot;
 
-use self::protocol::{Candidate, Grant, Store};
+use self::protocol::{Candidate, Grant, Store, Unanswered};
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
 use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{self, PermitKind};
@@ -106,13 +107,13 @@ impl Caller {
 
     /// Proposes a transaction.
     pub async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        self.write(&self.claim(), Method::Txn, request).await
+        self.write(Method::Txn, request).await
     }
 
     /// Deletes a key.
     pub async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Status> {
         let request = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
-        self.write(&self.claim(), Method::DeleteRange, &request).await
+        self.write(Method::DeleteRange, &request).await
     }
 
     /// Returns the given lease, or grants a new one if that is 0.
@@ -121,37 +122,45 @@ impl Caller {
             return Ok(asked);
         }
         let request = pb::LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL_SECONDS };
-        let granted: pb::LeaseGrantResponse =
-            self.write(&self.claim(), Method::LeaseGrant, &request).await?;
+        let granted: pb::LeaseGrantResponse = self.write(Method::LeaseGrant, &request).await?;
         Ok(granted.id)
     }
 
     /// Runs a write through the same path as a client's request.
-    async fn write<A>(
-        &self,
-        claim: &Claim,
-        method: Method,
-        request: &impl Message,
-    ) -> Result<A, Status>
+    async fn write<A>(&self, method: Method, request: &impl Message) -> Result<A, Status>
     where
         A: Message + Default,
     {
-        let member = &self.net.member;
+        let (user, kind, body) = self.admit(method, request).await?;
+        self.response(&self.net.member.propose_for(user, kind, body).await?)
+    }
+
+    /// Checks a write as that of a client, and returns what to propose.
+    async fn admit(
+        &self,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<(Option<AuthInfo>, RequestKind, Bytes), Status> {
+        let claim = &self.claim();
         let message = request.encode_to_vec().into();
-        let done = match self.net.frontend().begin(method, claim, message, None)? {
+        match self.net.frontend().begin(method, claim, message, None)? {
             Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body) => {
                 super::confirm_beside_old_etcd(&self.net, claim, &body).await?;
-                member.propose_for(user, RequestKind::Txn, body).await?
+                Ok((user, RequestKind::Txn, body))
             }
-            Step::Propose(user, kind, body) => member.propose_for(user, kind, body).await?,
+            Step::Propose(user, kind, body) => Ok((user, kind, body)),
             Step::NoSpace => {
-                member.raise_no_space().await;
-                return Err(Error::NoSpace.into());
+                self.net.member.raise_no_space().await;
+                Err(Error::NoSpace.into())
             }
             other => unreachable!("{method:?} of the server's own is no write but {other:?}"),
-        };
+        }
+    }
+
+    /// Converts a reply to the response that a client would receive.
+    fn response<A: Message + Default>(&self, reply: &Reply) -> Result<A, Status> {
         let mut out = BytesMut::new();
-        self.net.shared.encode(&done, &mut out);
+        self.net.shared.encode(reply, &mut out);
         decoded(out.freeze())
     }
 
@@ -176,9 +185,7 @@ impl Caller {
         let found = net.frontend().range(&self.claim(), request)?;
         let revision = found.revision;
         let body = found.into_bytes().map_err(|error| internal(&error))?;
-        let mut out = BytesMut::new();
-        net.shared.encode(&Reply { revision, body }, &mut out);
-        decoded(out.freeze())
+        self.response(&Reply { revision, body })
     }
 }
 
@@ -244,8 +251,17 @@ impl Caller {
 }
 
 impl Store for Caller {
-    async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        self.txn(request).await
+    async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Unanswered> {
+        let (sender, receiver) = oneshot::channel();
+        let written = async {
+            let (user, kind, body) = self.admit(Method::Txn, request).await?;
+            self.response(&self.net.member.propose_persistently(user, kind, body, sender).await?)
+        };
+        written.await.map_err(|error| {
+            let caller = self.clone();
+            let late = async move { caller.response(&receiver.await.ok()?.ok()?).ok() };
+            Unanswered { error, late: Box::pin(late) }
+        })
     }
 
     async fn wait(
@@ -261,8 +277,13 @@ impl Store for Caller {
     }
 
     async fn leave(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        // Delete the key even if the token was revoked, or the key would block the queue.
-        self.write(&self.renewed(), Method::Txn, request).await
+        // The server deletes the key as root. The client may have lost its token or its permission, and
+        // its key would then block the queue.
+        let member = &self.net.member;
+        let root = AuthInfo { username: ROOT.into(), revision: member.auth.revision() };
+        let user = member.auth.is_enabled().then_some(root);
+        let body = request.encode_to_vec().into();
+        self.response(&member.propose_for(user, RequestKind::Txn, body).await?)
     }
 }
 

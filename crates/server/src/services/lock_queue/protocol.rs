@@ -9,15 +9,16 @@
 //! - A call that finds an existing key takes the key over by writing it again.
 //! - Only the owner is granted the lock. A waiter that has lost the key takes the key over again
 //!   when the key is first.
-//! - Only the owner deletes the key when it stops waiting, and it retries until it has an answer.
+//! - Only the owner deletes the key when it stops waiting, and it retries until it has an answer. A
+//!   call whose write has timed out becomes the owner if that write is applied later.
 //! - A call that takes over a key that is already first never deletes the key, because an earlier
 //!   call may have been granted the lock.
 //!
 //! A key that is first stays first. So after a grant, each later owner of the key is of the last
 //! kind, and the deletion of each earlier owner fails its comparison.
 //!
-//! A key can outlive a call that its client saw fail in three cases: the member's process ends, the
-//! member never learns the outcome of the call's write, or the client gives up while the lock is
+//! A key can outlive a call that its client saw fail in three cases: the member's process ends, a
+//! snapshot hides the outcome of the call's write, or the client gives up while the lock is
 //! being granted. No member can tell such a key from the key of a holder.
 
 use std::time::Duration;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::{Error, Status, lock_queue};
+use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
 
 use super::{Failure, revision};
@@ -36,7 +38,7 @@ const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The store, as one call sees it. A transaction that returns an error may still be applied later.
 pub trait Store {
     /// Runs a transaction that writes the call's key.
-    async fn enter(&self, request: &TxnRequest) -> Result<TxnResponse, Status>;
+    async fn enter(&self, request: &TxnRequest) -> Result<TxnResponse, Unanswered>;
 
     /// Waits until the key with the create revision `created` is first or gone, and then reads the
     /// key.
@@ -44,6 +46,14 @@ pub trait Store {
 
     /// Runs a transaction that deletes the call's key.
     async fn leave(&self, request: &TxnRequest) -> Result<TxnResponse, Status>;
+}
+
+/// A write that has failed.
+pub struct Unanswered {
+    /// The error for the client.
+    pub error: Status,
+    /// The response, if the write is applied after all.
+    pub late: LocalBoxFuture<'static, Option<TxnResponse>>,
 }
 
 /// A lease that wants a lock or a leadership.
@@ -86,7 +96,9 @@ pub async fn acquire(
 ) -> Outcome {
     let (reply, outcome) = oneshot::channel();
     // A task of its own outlives a canceled call, and learns the result of a write in flight.
-    tokio::task::spawn_local(Call { store, candidate, deletable: None }.run(value, reply));
+    tokio::task::spawn_local(
+        Call { store, candidate, deletable: None, unanswered: None }.run(value, reply),
+    );
     outcome.await.unwrap_or(Err(Failure::Stopped))
 }
 
@@ -95,6 +107,8 @@ struct Call<S> {
     candidate: Candidate,
     /// The revision of the call's last write, if the call must delete the key unless it is granted.
     deletable: Option<i64>,
+    /// The key as the call's failed write has expected it, and the late response to that write.
+    unanswered: Option<(Option<KeyValue>, LocalBoxFuture<'static, Option<TxnResponse>>)>,
 }
 
 /// A successful write of the call's key.
@@ -122,6 +136,17 @@ impl<S: Store> Call<S> {
         if reply.send(outcome).is_ok() && is_granted {
             return;
         }
+        self.leave().await;
+        if let Some((seen, late)) = self.unanswered.take()
+            && let Some(answer) = late.await
+        {
+            self.record(seen.as_ref(), &answer);
+            self.leave().await;
+        }
+    }
+
+    /// Deletes the key if the call owns it, with as many attempts as that takes.
+    async fn leave(&mut self) {
         while !self.try_leave().await {
             tokio::time::sleep(LEAVE_RETRY_DELAY).await;
         }
@@ -178,16 +203,27 @@ impl<S: Store> Call<S> {
             None => lock_queue::join(prefix, key, value, *lease),
             Some(seen) => lock_queue::take_over(prefix, key, seen.mod_revision, value, *lease),
         };
-        let answer = self.store.enter(&request).await?;
+        match self.store.enter(&request).await {
+            Ok(answer) => Ok(self.record(seen, &answer)),
+            Err(Unanswered { error, late }) => {
+                self.unanswered = Some((seen.cloned(), late));
+                Err(error)
+            }
+        }
+    }
+
+    /// Handles the response to a write that has expected the key to be as `seen`.
+    fn record(&mut self, seen: Option<&KeyValue>, answer: &TxnResponse) -> Attempt {
         if !answer.succeeded {
-            return Ok(Attempt::Found(lock_queue::existing(&answer).cloned()));
+            return Attempt::Found(lock_queue::existing(answer).cloned());
         }
         let written = revision(answer.header.as_ref());
         let created = seen.map_or(written, |seen| seen.create_revision);
-        let is_first = lock_queue::first(&answer).is_some_and(|first| first.key == *key);
+        let is_first =
+            lock_queue::first(answer).is_some_and(|first| first.key == self.candidate.key);
         let may_be_held = is_first && seen.is_some();
         self.deletable = (!may_be_held).then_some(written);
-        Ok(Attempt::Written(Written { created, is_first, header: answer.header }))
+        Attempt::Written(Written { created, is_first, header: answer.header })
     }
 
     fn grant(&self, own: &Written, granted: Option<ResponseHeader>) -> Grant {
@@ -217,6 +253,7 @@ fn is_temporary(status: &Status) -> bool {
         Error::LeaderChanged,
         Error::TooManyRequests,
         Error::AuthOldRevision,
+        Error::UserEmpty,
     ]
     .into_iter()
     .any(|error| *status == error.into())

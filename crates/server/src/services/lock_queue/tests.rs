@@ -10,7 +10,7 @@ use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::response_op::Response;
 use etch_api::pb::mvccpb::KeyValue;
 use fastrand::Rng;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -121,18 +121,24 @@ impl World {
 }
 
 impl Store for Rc<World> {
-    async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+    async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Unanswered> {
         sleep(self.delay()).await;
         if self.one_in(12) {
             // The proposal times out, and is lost or applied later.
             let (world, request) = (Rc::clone(self), request.clone());
-            spawn_local(async move {
+            let late = spawn_local(async move {
                 sleep(world.delay()).await;
-                if world.one_in(2) && world.apply(&request).succeeded {
+                let answer = world.one_in(2).then(|| world.apply(&request))?;
+                if answer.succeeded && world.one_in(4) {
+                    // A snapshot hides the result.
                     world.excused.borrow_mut().insert(world.revision.get());
+                    return None;
                 }
+                sleep(world.delay()).await;
+                Some(answer)
             });
-            return Err(Error::Timeout.into());
+            let late = Box::pin(async { late.await.unwrap() });
+            return Err(Unanswered { error: Error::Timeout.into(), late });
         }
         let answer = self.apply(request);
         sleep(self.delay()).await;
