@@ -469,7 +469,19 @@ func TestWatchOutlastsAuthEnable(t *testing.T) {
 				return w
 			}
 			permitted, anonymous := watch("app"), watch("")
-			s.must(t, s.enableAuth(t), "KV/Put", put("k", "afterwards"))
+			// The watches cannot resume from their start after this compaction. The proxy would learn the revision too late.
+			if client := newClient(t, s.Server); way != "proxy" {
+				putValue(t, client, "other", "")
+				ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, "other", "")))
+			}
+			root := s.enableAuth(t)
+			if way == "etch" {
+				if r := next(t, permitted); !r.IsProgressNotify() {
+					t.Errorf("the quiet watcher has not learned its revision: %+v", r)
+				}
+				next(t, anonymous)
+			}
+			s.must(t, root, "KV/Put", put("k", "afterwards"))
 			if events := collect(t, permitted, 1); string(events[0].Kv.Value) != "afterwards" {
 				t.Errorf("the client with a password gets %v", events)
 			}

@@ -334,10 +334,16 @@ impl NetThreadState {
         }
     }
 
-    /// The task that checks for a leader once per election timeout.
+    /// The task that checks for a leader once per election timeout. After a change of permissions, it
+    /// also wakes the watch streams, so that quiet watchers learn of a lost permission.
     pub async fn leader_check_task(&self) {
+        let mut permissions = self.member.auth.generation();
         loop {
             tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
+            let generation = self.member.auth.generation();
+            if std::mem::replace(&mut permissions, generation) != generation {
+                self.streams.borrow().values().for_each(|stream| stream.notify_one());
+            }
             let leaderless_checks =
                 if self.member.view.leader() == 0 { self.leaderless_checks.get() + 1 } else { 0 };
             self.leaderless_checks.set(leaderless_checks);

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Watch`: one stream with many watchers. The stream's task handles requests, sends
 //! what the stream's state has ready, and sleeps until there is more.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
@@ -128,10 +128,7 @@ async fn run(
         state.tick(net.member.clock.now_ms());
         if !is_dismissed && stop.has_reached(Stage::Dismissed) {
             is_dismissed = true;
-            // Some clients of the JSON API fail on a response that has no events.
-            let includes_all =
-                net.shared.limits.notifies_on_stop && !Metadata::of(&call.info).by_gateway;
-            state.notify_quiet_watchers(net.member.store.compact_revision(), includes_all);
+            notify_quiet_watchers(net, call, &mut state);
         }
         let polled;
         if is_cold {
@@ -145,7 +142,11 @@ async fn run(
         is_cold = polled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
         let more =
             is_cold || polled.map_err(|e| Status { code: Code::Unavailable, ..internal(&e) })?;
-        authorization.recheck(net, &call.info, &mut state, &mut out)?;
+        if let Some(denial) = authorization.recheck(net, &call.info, &mut state, &mut out) {
+            // Boxed, so that the rare case takes no memory in each stream.
+            Box::pin(send_last_progress(net, call, &mut state, out, sender)).await?;
+            return Err(proxy_notice::permission_lost(denial));
+        }
         if !out.is_empty() {
             authorization.release_canceled(&out);
             send(net, call, &state, &mut out, sender).await?;
@@ -178,6 +179,34 @@ async fn run(
             () = sleep(timeout_ms) => {}
         }
     }
+}
+
+/// Makes a progress notification due for the watchers that could otherwise not resume on a new stream.
+fn notify_quiet_watchers(net: &NetThreadState, call: &StreamCall, state: &mut StreamState) {
+    // Some clients of the JSON API fail on a response that has no events.
+    let includes_all = net.shared.limits.notifies_on_stop && !Metadata::of(&call.info).by_gateway;
+    state.notify_quiet_watchers(net.member.store.compact_revision(), includes_all);
+}
+
+/// Tells the quiet watchers of a denied stream their revision. Drops all other responses in `out`, which
+/// may have forbidden events. A watcher that loses a response in this way gets no notification.
+async fn send_last_progress(
+    net: &NetThreadState,
+    call: &StreamCall,
+    state: &mut StreamState,
+    mut out: Vec<OutMessage>,
+    sender: &StreamSender,
+) -> Result<(), Status> {
+    notify_quiet_watchers(net, call, state);
+    // After an error, some watchers only lack their notification.
+    let _ = state.poll_with(&CachedOnly(&net.member.store), POLL_BYTES_MAX, false, &mut out);
+    let is_progress =
+        |message: &&OutMessage| message.events.is_none() && !message.created && !message.canceled;
+    let others = out.iter().filter(|message| !is_progress(message));
+    let incomplete: HashSet<i64> = others.map(|message| message.watch_id).collect();
+    // A notification for the whole stream has a negative ID.
+    out.retain(|message| message.watch_id >= 0 && !incomplete.contains(&message.watch_id));
+    send(net, call, state, &mut out, sender).await
 }
 
 /// Polls on a blocking thread, which may wait for the disk. Returns the state, the messages and the poll's result.
@@ -351,45 +380,42 @@ impl Authorization {
         }
     }
 
-    /// Ends the stream if its user may no longer read the range of a watcher. On a stream of the gRPC proxy, only that
-    /// watcher ends. etcd checks permissions only when a watcher is created. No event read after the change is sent,
-    /// because `out` is collected before the auth generation is read.
+    /// Returns an error if the stream must end, because its user may no longer read the range of a watcher. On a stream
+    /// of the gRPC proxy, only that watcher ends. etcd checks permissions only when a watcher is created. No event read
+    /// after the change is sent, because `out` is collected before the auth generation is read.
     fn recheck(
         &mut self,
         net: &NetThreadState,
         call: &CallInfo,
         state: &mut StreamState,
         out: &mut Vec<OutMessage>,
-    ) -> Result<(), Status> {
+    ) -> Option<Error> {
         let generation = net.member.auth.generation();
         let before = self.generation.replace(generation);
         if before == Some(generation) {
-            return Ok(());
+            return None;
         }
-        let denial = before.and_then(|_| self.cancel_forbidden(net, call, state, out));
-        if !Metadata::of(call).by_proxy {
-            return denial.map_or(Ok(()), |error| Err(proxy_notice::permission_lost(error)));
+        let by_proxy = Metadata::of(call).by_proxy;
+        if before.is_some() {
+            claim::renew(net, call, &mut self.claim);
+            let may = |range: &KeyRange| {
+                let (key, range_end) = range.to_parts();
+                net.frontend()
+                    .require(&self.claim, |view, who| view.check_watch(who, &key, &range_end))
+            };
+            if !by_proxy {
+                return state.denial(may);
+            }
+            state.recheck(may, net.member.store.as_ref(), out);
         }
-        let compact_revision = generation as i64;
-        let notice = |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
-        out.insert(0, notice(proxy_notice::CHANGED));
-        out.push(notice(proxy_notice::CHECKED));
-        Ok(())
-    }
-
-    fn cancel_forbidden(
-        &mut self,
-        net: &NetThreadState,
-        call: &CallInfo,
-        state: &mut StreamState,
-        out: &mut Vec<OutMessage>,
-    ) -> Option<Error> {
-        claim::renew(net, call, &mut self.claim);
-        let may = |range: &KeyRange| {
-            let (key, range_end) = range.to_parts();
-            net.frontend().require(&self.claim, |view, who| view.check_watch(who, &key, &range_end))
-        };
-        state.recheck(may, net.member.store.as_ref(), out)
+        if by_proxy {
+            let compact_revision = generation as i64;
+            let notice =
+                |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
+            out.insert(0, notice(proxy_notice::CHANGED));
+            out.push(notice(proxy_notice::CHECKED));
+        }
+        None
     }
 }
 

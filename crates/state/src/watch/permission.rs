@@ -8,21 +8,26 @@ use super::stream::NO_WATCHER;
 use super::{HistorySource, OutMessage, StreamState};
 
 impl StreamState {
+    /// Returns the error of a watcher that has lost its permission, if there is one.
+    pub fn denial(&self, mut may: impl FnMut(&KeyRange) -> Result<(), Error>) -> Option<Error> {
+        self.ids.values().find_map(|&at| may(&self.watcher(at).range).err())
+    }
+
     /// Cancels the watchers that have lost their permission, and drops their unsent events in `out`, because these
-    /// events may be newer than the loss of the permission. Returns the error of one such watcher.
+    /// events may be newer than the loss of the permission.
     pub fn recheck(
         &mut self,
         mut may: impl FnMut(&KeyRange) -> Result<(), Error>,
         source: &dyn HistorySource,
         out: &mut Vec<OutMessage>,
-    ) -> Option<Error> {
+    ) {
         let refused: Vec<(i64, u32, Error)> = self
             .ids
             .iter()
             .filter_map(|(&id, &at)| Some((id, at, may(&self.watcher(at).range).err()?)))
             .collect();
         let is_control = |message: &OutMessage| message.created || message.canceled;
-        for &(id, at, error) in &refused {
+        for (id, at, error) in refused {
             self.ids.remove(&id);
             self.remove(at);
             out.retain(|message| message.watch_id != id || is_control(message));
@@ -42,6 +47,5 @@ impl StreamState {
                 },
             );
         }
-        refused.first().map(|(.., error)| *error)
     }
 }

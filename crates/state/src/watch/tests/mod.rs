@@ -197,7 +197,8 @@ fn a_watcher_that_is_no_longer_allowed_ends_with_what_waits_for_it() {
         KeyRange::Single(_) => Err(Error::PermissionDenied),
         _ => Ok(()),
     };
-    assert_eq!(b.stream.recheck(only_b, &b.world, &mut out), Some(Error::PermissionDenied));
+    assert_eq!(b.stream.denial(only_b), Some(Error::PermissionDenied));
+    b.stream.recheck(only_b, &b.world, &mut out);
     let shown: Vec<_> = out.iter().map(|m| (m.watch_id, m.canceled, m.events.is_some())).collect();
     assert_eq!(shown, [(1, false, true), (0, true, false)]);
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
