@@ -23,12 +23,12 @@ import (
 type memberFault struct {
 	name     string
 	isLeader bool
-	signal   syscall.Signal // After SIGSTOP the member stays frozen. After another signal it starts again.
+	signal   syscall.Signal // After SIGSTOP the member stays frozen. After another signal it starts again. 0 cuts it off from its peers.
 }
 
 func memberFaults() []memberFault {
 	return plusNightly(
-		[]memberFault{{"frozen follower", false, syscall.SIGSTOP}, {"restarted follower", false, syscall.SIGTERM}},
+		[]memberFault{{"frozen follower", false, syscall.SIGSTOP}, {"restarted follower", false, syscall.SIGTERM}, {"follower that is cut off", false, 0}},
 		memberFault{"frozen leader", true, syscall.SIGSTOP}, memberFault{"killed leader", true, syscall.SIGKILL},
 	)
 }
@@ -72,7 +72,7 @@ func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand)
 	commands := map[string]exampleCommand{"go": goCommand, "python": writePythonExamples(t), "rust": func(name, port string) []string {
 		return []string{rust, "guide", strings.TrimPrefix(name, "secure-"), port}
 	}}
-	c := startGuideCluster(t)
+	c := startGuideCluster(t, fault.signal == 0)
 	if fault.isLeader {
 		c.lead(t, 0)
 	} else {
@@ -81,6 +81,9 @@ func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand)
 	client := c.clientExcept(t, 0)
 	var runs, watches []*longRun
 	for _, example := range longExamples {
+		if fault.signal == 0 && example.name() == "etchctl-watches" {
+			continue // watches.md says that this command exits.
+		}
 		r := &longRun{longExample: example, root: example.name() + "/", guideRun: guideRun{t: t, client: client}}
 		r.command = []string{"env", "-C", c.dir, "GUIDE_ROOT=" + r.root}
 		if command := commands[r.program]; command != nil {
@@ -103,16 +106,19 @@ func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand)
 	}
 
 	member := c.members[0]
-	if fault.signal == syscall.SIGSTOP {
+	switch fault.signal {
+	case 0:
+		c.relays.cutOff(0, c.id(t, 0))
+	case syscall.SIGSTOP:
 		member.Pause(t)
-	} else {
+	default:
 		member.Stop(t, fault.signal)
 	}
 	c.openOtherMembers()
 	for _, r := range watches {
 		r.setConfig("after")
 	}
-	if fault.signal != syscall.SIGSTOP {
+	if fault.signal != 0 && fault.signal != syscall.SIGSTOP {
 		member.Start(t)
 	}
 	since := &leaseEpoch{start: time.Now(), term: runs[0].get("other").Header.RaftTerm}
@@ -145,9 +151,10 @@ type guideCluster struct {
 	*cluster
 	dir, port        string // dir contains the directory certs
 	openOtherMembers func()
+	relays           *peerRelays
 }
 
-func startGuideCluster(t *testing.T) guideCluster {
+func startGuideCluster(t *testing.T, hasRelays bool) guideCluster {
 	opened := make(chan struct{})
 	c := guideCluster{
 		cluster: newCluster(t, []string{"etch", "etch", "etch"}), dir: t.TempDir(), port: fmt.Sprint(freePort(t)),
@@ -184,6 +191,9 @@ func startGuideCluster(t *testing.T) guideCluster {
 		certs := filepath.Join(c.dir, "certs", c.name(i))
 		member.Own = append(member.Own,
 			"--cert-file="+certs+"/member.crt", "--key-file="+certs+"/member.key", "--trusted-ca-file="+certs+"/ca.crt")
+	}
+	if hasRelays {
+		c.relays = startPeerRelays(t, c.cluster)
 	}
 	c.start(t)
 	return c

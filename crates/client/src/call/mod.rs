@@ -48,6 +48,8 @@ pub struct CallOptions {
     /// A token to send instead of the client's own.
     pub token: Option<Arc<str>>,
     pub(crate) skip_damaged: bool,
+    /// Whether a watch leaves a member without a leader, and resumes on another member.
+    pub(crate) seeks_leader: bool,
     /// A limit for the size of a unary response, in addition to the limit in the configuration.
     pub(crate) max_response_bytes: Option<usize>,
 }
@@ -135,7 +137,7 @@ impl Core {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert("client-api-version", MetadataValue::from_static(API_VERSION));
-        if options.require_leader {
+        if options.require_leader || options.seeks_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
         if options.skip_damaged {

@@ -260,9 +260,11 @@ impl Observer {
         let read = client.get(&self.election.prefix).first(SortTarget::Create).await?;
         let from = read.revision() + 1;
         self.state = match read.kvs.into_iter().next() {
-            None => Observing::Empty(client.watch(&self.election.prefix).prefix().rev(from).await?),
+            None => Observing::Empty(
+                client.watch(&self.election.prefix).prefix().rev(from).seek_leader().await?,
+            ),
             Some(leader) => {
-                let watch = client.watch(&leader.key).rev(from).await?;
+                let watch = client.watch(&leader.key).rev(from).seek_leader().await?;
                 self.ready.push_back(leader);
                 Observing::Leader(watch)
             }

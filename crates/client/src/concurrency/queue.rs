@@ -17,6 +17,9 @@ use crate::kv::{Compare, Comparison, delete};
 
 /// The timeout for deleting a key in the background.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often that deletion is tried. The key would otherwise hold the lock for as long as its session lasts.
+const CLEANUP_ATTEMPTS: u32 = 30;
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the request that creates a session's key in a wait queue. If the future is dropped, the
 /// request completes in the background and its result is dropped. Dropping a `T` must therefore
@@ -235,8 +238,13 @@ impl Drop for Cleanup {
                 return;
             }
             let client = client.with_timeout(CLEANUP_TIMEOUT);
-            if let Err(error) = Cleanup::delete(&client, &key, ours).await {
-                tracing::warn!(?key, %error, "a key was left behind; it goes with its lease");
+            for remaining in (0..CLEANUP_ATTEMPTS).rev() {
+                let Err(error) = Cleanup::delete(&client, &key, ours.clone()).await else { break };
+                if remaining == 0 || !error.is_transient() && !error.may_have_happened() {
+                    tracing::warn!(?key, %error, "a key was left behind; it goes with its lease");
+                    break;
+                }
+                tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
             }
             drop(leaving);
         });

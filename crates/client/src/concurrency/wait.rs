@@ -32,7 +32,7 @@ pub(crate) async fn wait_for_older(session: &Session, prefix: &Bytes, created: i
 
 /// Waits until the key is deleted, at this revision or later.
 pub(crate) async fn wait_for_delete(client: &Client, key: &Bytes, from: i64) -> Result<()> {
-    let mut watch = client.watch(key).rev(from).no_put().await?;
+    let mut watch = client.watch(key).rev(from).no_put().seek_leader().await?;
     while let Some(response) = watch.next().await {
         if response?.events.iter().any(|event| event.r#type() == EventType::Delete) {
             return Ok(());

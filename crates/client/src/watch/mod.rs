@@ -235,6 +235,12 @@ impl Watch {
         self.options.require_leader = true;
         self
     }
+
+    /// Moves the watch away from a member that is cut off from the cluster, and so gets no events.
+    pub(crate) fn seek_leader(mut self) -> Watch {
+        self.options.seeks_leader = true;
+        self
+    }
 }
 
 impl IntoFuture for Watch {

@@ -199,6 +199,8 @@ fn who_gives_up_while_it_asks_is_not_left_in_line() {
             assert!(asking.await.is_err_and(|error| error.is_cancelled()));
             proxy.set(Mode::Pass);
             in_line(0).await;
+            // The deletion must have its response before responses are held again.
+            far.get("l/").await.expect("a get");
             // The connection breaks before the response arrives.
             proxy.set(Mode::HoldReplies);
             let asking = tokio::spawn(stand(session.clone(), campaigns));
@@ -207,6 +209,7 @@ fn who_gives_up_while_it_asks_is_not_left_in_line() {
             let error = asking.await.expect("the task").expect_err("no answer");
             assert!(error.may_have_happened(), "{error:?}");
             in_line(0).await;
+            far.get("l/").await.expect("a get");
         }
     });
 }

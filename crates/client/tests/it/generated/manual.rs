@@ -35,20 +35,20 @@ loop {
 Ok(()) }
 #[test] fn runs_transactions_1() { run("transactions", transactions_1); }
 async fn watches_1(client: Client) -> Outcome {
-use etch_client::{Error, EventType, HasHeader};
+use etch_client::{EventType, HasHeader};
 use std::collections::BTreeMap;
 
 loop {
-    let list = client.get("shop/config/").prefix().await?;
-    let mut watch = client.watch("shop/config/").prefix().rev(list.revision() + 1).await?;
+    tokio::time::sleep(std::time::Duration::from_millis(100)).await; // limits the retries
+    let Ok(list) = client.get("shop/config/").prefix().await else { continue };
+    let watch = client.watch("shop/config/").prefix().rev(list.revision() + 1);
     let mut config: BTreeMap<_, _> = list.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
     println!("{config:?}");
 
-    while let Some(response) = watch.next().await {
-        if matches!(response, Err(Error::Compacted { .. })) {
-            break;
-        }
-        for event in response?.events {
+    // After an error, such as a compaction, start over.
+    let Ok(mut watch) = watch.require_leader().await else { continue };
+    while let Some(Ok(response)) = watch.next().await {
+        for event in response.events {
             let kind = event.r#type();
             let kv = event.kv.unwrap_or_default();
             match kind {
