@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -138,39 +139,53 @@ func TestDrainIsSkipped(t *testing.T) {
 	}
 }
 
-// A balancer sends no client to a draining process. So the only process behind a balancer must stop without a drain.
+// A balancer sends no client to a draining process. So a drain ends when the balancer has no other process.
 func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"replica", "grpc-proxy", "gateway"} {
-		for _, count := range []int{1, 2} {
-			t.Run(fmt.Sprint(kind, "/", count), func(t *testing.T) {
-				t.Parallel()
-				c := runSources(t, 1)
-				var fronts []*Server
-				for i := range count {
-					fronts = append(fronts, startFront(t, c, kind, fmt.Sprint("r", i), slowDrain))
-				}
-				s := fronts[0]
-				connectCrowd(t, s, newLease(t, c.client(t), 600))
-				// The test is the balancer, whose checks count after 4 s.
-				for range 6 {
-					for _, front := range fronts {
-						httpGet(t, "http://"+front.own()+"/readyz")
-					}
-					time.Sleep(time.Second)
-				}
-				fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
-				if count == 1 {
-					logs(t, s.Log, "for the load balancer")
-					s.AwaitExit(t)
-				} else {
-					logs(t, s.Log, "still draining clients")
-					s.Stop(t, syscall.SIGTERM)
-					logs(t, s.Log, "asked to stop at once")
-				}
-			})
-		}
+		t.Run(kind, func(t *testing.T) {
+			t.Parallel()
+			c := runSources(t, 1)
+			s, sibling := startFront(t, c, kind, "r0", slowDrain), startFront(t, c, kind, "r1", slowDrain)
+			lease := newLease(t, c.client(t), 600)
+			connectCrowd(t, s, lease)
+			connectCrowd(t, sibling, lease)
+			checkHealthRegularly(t, s, sibling)
+			fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+			logs(t, s.Log, "still draining clients")
+			fine(t, sibling.cmd.Process.Signal(syscall.SIGTERM))
+			for _, front := range []*Server{s, sibling} {
+				logs(t, front.Log, "for the load balancer")
+				front.AwaitExit(t)
+			}
+		})
 	}
+	t.Run("member", func(t *testing.T) {
+		t.Parallel()
+		c := runCluster(t, []string{"etch", "etch", "etch"}, slowDrain)
+		s := c.members[0]
+		connectCrowd(t, s, newLease(t, c.client(t), 600))
+		checkHealthRegularly(t, s)
+		s.Stop(t, syscall.SIGTERM)
+		logs(t, s.Log, "no other member can take the clients")
+	})
+}
+
+// checkHealthRegularly acts as a balancer until the test ends. It returns when its checks have lasted for more than 4 s.
+func checkHealthRegularly(t *testing.T, servers ...*Server) {
+	var rounds atomic.Int64
+	go func() {
+		for ; t.Context().Err() == nil; sleepWhileActive(t.Context(), time.Second) {
+			for _, s := range servers {
+				if response, err := http.Get("http://" + s.own() + "/readyz"); err == nil {
+					io.Copy(io.Discard, response.Body)
+					response.Body.Close()
+				}
+			}
+			rounds.Add(1)
+		}
+	}()
+	eventually(t, "six rounds of health checks", func() bool { return rounds.Load() >= 6 })
 }
 
 // startedCalls returns how many calls of a method a member has received.

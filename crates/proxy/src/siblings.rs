@@ -14,15 +14,19 @@ use tokio::time::{sleep, timeout};
 
 use crate::sockets;
 
-/// The shortest time between two announcements.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two announcements.
+const INTERVAL: Duration = Duration::from_secs(3);
 /// The same time if no endpoint knows the request. etcd logs each such request on a TLS port.
 const UNSUPPORTED_INTERVAL: Duration = Duration::from_secs(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a draining process asks whether a sibling is left.
+const DRAINING_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stop waits for the members to learn of it.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// This process as a [`Front`], with a function that returns the hosts and ports of its endpoints.
 pub(crate) struct Siblings<E> {
-    request: String,
+    front: Front,
     endpoints: E,
 }
 
@@ -32,29 +36,40 @@ impl<E: Fn() -> Vec<(String, u16)>> Siblings<E> {
         let system = rustix::system::uname();
         let id =
             BuildHasherDefault::<DefaultHasher>::default().hash_one((system.nodename(), listen));
-        Self { request: Front { kind, id }.request(), endpoints }
+        Self { front: Front { kind, id, is_stopping: false }, endpoints }
     }
 
     /// Announces this process for as long as its health is checked. Never returns.
     pub(crate) async fn announce(&self, checks: &HealthChecks) {
         loop {
-            checks.next().await;
+            while !checks.is_recent() {
+                checks.next().await;
+            }
             let is_known = |answer: &[u8]| answer == HAS_SIBLING || answer == NO_SIBLING;
-            let answers = self.ask().await;
+            let answers = self.ask(false).await;
             let is_unsupported = !answers.is_empty() && !answers.iter().any(|a| is_known(a));
             sleep(if is_unsupported { UNSUPPORTED_INTERVAL } else { INTERVAL }).await;
         }
     }
 
-    /// Whether a member knows another process of this kind.
-    pub(crate) async fn exist(&self) -> bool {
-        self.ask().await.iter().any(|answer| answer == HAS_SIBLING)
+    /// Tells the members that this process is stopping.
+    pub(crate) async fn withdraw(&self) {
+        // After a timeout, the announcement expires by itself.
+        let _ = timeout(WITHDRAWAL_TIMEOUT, self.ask(true)).await;
+    }
+
+    /// Completes when no member knows another running process of this kind.
+    pub(crate) async fn until_none_is_left(&self) {
+        while self.ask(true).await.iter().any(|answer| answer == HAS_SIBLING) {
+            sleep(DRAINING_INTERVAL).await;
+        }
     }
 
     /// Returns the answers that arrive in time.
-    async fn ask(&self) -> Vec<Vec<u8>> {
+    async fn ask(&self, is_stopping: bool) -> Vec<Vec<u8>> {
+        let request = Front { is_stopping, ..self.front }.request();
         let ask = async |(host, port): (String, u16)| {
-            let answer = sockets::probe(&host, port, self.request.as_bytes());
+            let answer = sockets::probe(&host, port, request.as_bytes());
             timeout(ANSWER_TIMEOUT, answer).await.ok()?
         };
         join_all((self.endpoints)().into_iter().map(ask)).await.into_iter().flatten().collect()

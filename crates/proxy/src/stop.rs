@@ -64,11 +64,14 @@ pub(crate) async fn on_signal(
     let has_balancer = clients.health_checks.are_regular();
     log_info!(log, "received signal; shutting down", "signal" => signal);
     notify::stopping();
+    if clients.health_checks.is_recent() {
+        siblings.withdraw().await;
+    }
     prepare().await;
     let interruption = async {
         tokio::select! {
             _ = signals.next() => "asked to stop at once",
-            false = siblings.exist(), if has_balancer => {
+            () = siblings.until_none_is_left(), if has_balancer => {
                 "the members know no other process for the load balancer"
             }
         }

@@ -40,20 +40,24 @@ pub struct Front {
     pub kind: FrontKind,
     /// Tells the fronts at one IP address apart. A restart does not change the ID.
     pub id: u64,
+    /// Whether the front is stopping, and so no longer counts as a sibling of other fronts.
+    pub is_stopping: bool,
 }
 
 impl Front {
     /// Returns the front's request.
     pub fn request(self) -> String {
-        format!("GET /etch/siblings/{}/{:016x} HTTP/1.0\r\n\r\n", self.kind.name(), self.id)
+        let state = if self.is_stopping { "down" } else { "up" };
+        format!("GET /etch/siblings/{}/{state}/{:016x} HTTP/1.0\r\n\r\n", self.kind.name(), self.id)
     }
 
     /// Returns the front whose request is exactly `bytes`.
     pub fn from_request(bytes: &[u8]) -> Option<Self> {
         let (path, _) = str::from_utf8(bytes).ok()?.rsplit_once(' ')?;
         let id = u64::from_str_radix(path.rsplit_once('/')?.1, 16).ok()?;
-        let fronts = [FrontKind::Gateway, FrontKind::Proxy].map(|kind| Self { kind, id });
-        fronts.into_iter().find(|front| front.request().as_bytes() == bytes)
+        let of_kind = |kind| [false, true].map(|is_stopping| Self { kind, id, is_stopping });
+        let mut fronts = [FrontKind::Gateway, FrontKind::Proxy].into_iter().flat_map(of_kind);
+        fronts.find(|front| front.request().as_bytes() == bytes)
     }
 }
 
@@ -63,7 +67,7 @@ mod tests {
 
     #[test]
     fn only_a_whole_request_names_a_front() {
-        let front = Front { kind: FrontKind::Gateway, id: u64::MAX };
+        let front = Front { kind: FrontKind::Gateway, id: u64::MAX, is_stopping: true };
         let request = front.request();
         assert!(request.len() <= BYTES_MAX);
         assert_eq!(Front::from_request(request.as_bytes()), Some(front));

@@ -173,7 +173,8 @@ impl Shared {
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        self.vitals.read(&self.member, &self.memory, self.quota(), read_ms)
+        let vitals = self.vitals.read(&self.member, &self.memory, self.quota(), read_ms);
+        Vitals { is_unchecked: !self.clients.health_checks.is_recent(), ..vitals }
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.

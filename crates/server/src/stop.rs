@@ -1,11 +1,11 @@
 //! A member's part in the phases of [`etch_rpc::stop`]: the handover of leadership, and the reasons
 //! to end the drain early.
 
-use std::collections::BTreeSet;
 use std::future::pending;
 use std::time::Duration;
 
 use etch_auto_join::ProbeResult;
+use etch_auto_join::health::Vitals;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::probe;
@@ -104,53 +104,55 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
 /// Ends a drain when the clients have nowhere else to go. Never returns.
 pub async fn monitor(shared: &Shared, config: &Config) {
     shared.clients.draining().await;
-    if shared.member.mode.is_member() {
-        until_no_member_takes_clients(&shared.member, config).await;
-        shared.nowhere_to_go.notify_one();
-    } else if shared.clients.health_checks.are_regular()
-        && !has_other_replica(&shared.member, config).await
-    {
-        shared.nowhere_to_go.notify_one();
+    let has_balancer = shared.clients.health_checks.are_regular();
+    loop {
+        let has_other = match shared.member.mode.is_member() {
+            true => has_other_voter(&shared.member, config, has_balancer).await,
+            false => !has_balancer || has_other_replica(shared, config).await,
+        };
+        if !has_other {
+            shared.nowhere_to_go.notify_one();
+            return pending().await;
+        }
+        sleep(PROBE_INTERVAL).await;
     }
-    pending().await
 }
 
-async fn probe_members(member: &Member, config: &Config) -> Vec<ProbeResult> {
+/// Whether the members know another replica that is not stopping.
+async fn has_other_replica(shared: &Shared, config: &Config) -> bool {
+    let member = &shared.member;
+    let us = shared.join.as_ref().map(|join| join.replicas()[0].id);
     let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
-    probe(&member.peers.client, &urls, config).await
-}
-
-/// Whether the members know a replica besides this one.
-async fn has_other_replica(member: &Member, config: &Config) -> bool {
-    let answers = probe_members(member, config).await;
+    let answers = probe(&member.peers.client, &urls, config).await;
     let checks = answers.iter().filter_map(|answer| match answer {
         ProbeResult::Etch(status) => status.checks.as_ref(),
         ProbeResult::Etcd(_) | ProbeResult::Silent(_) => None,
     });
-    let replicas = checks.flat_map(|checks| &checks.replicas);
-    replicas.map(|replica| replica.id).collect::<BTreeSet<u64>>().len() > 1
+    let mut replicas = checks.flat_map(|checks| &checks.replicas);
+    replicas.any(|replica| Some(replica.id) != us && !replica.is_stopping)
 }
 
-/// Completes when all other members are down or stopping too.
-async fn until_no_member_takes_clients(member: &Member, config: &Config) {
+/// Whether another voter runs, and is not stopping. If a load balancer checks this member, it must
+/// check that voter too.
+async fn has_other_voter(member: &Member, config: &Config, has_balancer: bool) -> bool {
+    let is_voter =
+        |(id, _): &(u64, _)| member.members().get(*id).is_some_and(|row| !row.is_learner);
+    let (ids, urls): (Vec<u64>, Vec<Vec<String>>) = member.other_members().filter(is_voter).unzip();
     let takes_clients = |answer: &ProbeResult| match answer {
         ProbeResult::Silent(_) => false,
         ProbeResult::Etcd(_) => true,
         ProbeResult::Etch(status) => {
             let vitals = status.checks.as_ref().and_then(|checks| checks.vitals.as_ref());
-            status.member.is_some() && !vitals.is_some_and(|vitals| vitals.is_stopping)
+            let is_out =
+                |vitals: &Vitals| vitals.is_stopping || has_balancer && vitals.is_unchecked;
+            status.member.is_some() && !vitals.is_some_and(is_out)
         }
     };
-    loop {
-        let answers = probe_members(member, config).await;
-        // A busy member can miss a probe. So silence counts only if raft has no connection either.
-        let is_reached = |(id, _)| member.peers.transport.active_since(id).is_some();
-        let is_silent = |answer: &ProbeResult| matches!(answer, ProbeResult::Silent(_));
-        let answered = answers.iter().filter(|answer| !is_silent(answer)).count();
-        let reached = member.other_members().map(is_reached).filter(|is| *is).count();
-        if reached <= answered && !answers.iter().any(takes_clients) {
-            return;
-        }
-        sleep(PROBE_INTERVAL).await;
-    }
+    let answers = probe(&member.peers.client, &urls.concat(), config).await;
+    // A busy member can miss a probe. So silence counts only if raft has no connection either.
+    let answered =
+        answers.iter().filter(|answer| !matches!(answer, ProbeResult::Silent(_))).count();
+    let reached =
+        ids.iter().filter(|id| member.peers.transport.active_since(**id).is_some()).count();
+    reached > answered || answers.iter().any(takes_clients)
 }

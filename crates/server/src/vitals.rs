@@ -57,6 +57,7 @@ impl VitalsInputs {
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             is_stopping: member.lifecycle.progress().is_ending(),
+            is_unchecked: false,
         }
     }
 }

@@ -76,6 +76,9 @@ pub struct Replica {
     /// The paths of the snapshot files in which the replica keeps discarded databases.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kept_files: Vec<String>,
+    /// Whether the replica is stopping. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
 }
 
 /// A replica's consecutive attempts to copy the database and catch up, which have all failed.
@@ -132,6 +135,9 @@ pub struct Vitals {
     /// Whether the member is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
+    /// Whether the member has had no health check recently. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
 }
 
 /// A certificate in use.

@@ -56,6 +56,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// Records that this client is a health check.
+    pub fn record_health_check(&self) {
+        self.clients.health_checks.record();
+    }
+
     /// Delays a new gRPC connection if the process is stopping. Returns `false` if the client has
     /// left meanwhile. Consumes no input.
     pub async fn admit(&self, socket: &TcpStream) -> bool {

@@ -1,8 +1,8 @@
 //! Notices that a load balancer checks the health of this process.
 //!
 //! Such a balancer sends no client to a draining process. If the balancer has no other process, the
-//! dismissed clients cannot come back until the restart, and lose their leases. So a gateway, proxy or
-//! replica whose health is checked drains only if the members know another process of its kind.
+//! dismissed clients cannot come back until the restart, and lose their leases. So a process whose
+//! health is checked drains only while another process of its kind is checked too, and is not stopping.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -38,6 +38,11 @@ impl HealthChecks {
         self.series().is_some_and(|(first, last)| {
             last - first >= DURATION_MIN && last.elapsed() <= INTERVAL_MAX
         })
+    }
+
+    /// Returns whether a check has arrived recently.
+    pub fn is_recent(&self) -> bool {
+        self.series().is_some_and(|(_, last)| last.elapsed() <= INTERVAL_MAX)
     }
 
     /// Completes when a check has arrived since the previous call.

@@ -45,7 +45,7 @@ const NEWCOMER_DELAY: Duration = Duration::from_millis(800);
 /// How long a drain goes on after the last turn. A client that has no other endpoint comes back and
 /// renews its lease in this time. Otherwise its two interruptions would add up. The circuit breaker
 /// of Node.js's client waits 5 s before that client connects again.
-const SETTLE_TIME: Duration = Duration::from_millis(6500);
+const SETTLE_TIME: Duration = Duration::from_secs(8);
 /// The part of [`SETTLE_TIME`] that remains if the turns need the rest. Go's client needs this time.
 const MIN_SETTLE_TIME: Duration = Duration::from_millis(2500);
 /// The time for sending the last responses of a connection.

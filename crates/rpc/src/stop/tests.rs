@@ -44,10 +44,10 @@ async fn drain(clients: &Clients, all: &[Client], passwords: usize) -> (Duration
 #[tokio::test(start_paused = true)]
 async fn a_drain_has_a_steady_rate_and_a_time_limit() {
     for (timeout, connections, passwords, rate, seconds) in [
-        (20, 1000, 0, 100, 16.5),
+        (20, 1000, 0, 100, 18.0),
         (20, 7000, 0, 400, 20.0),
-        (20, 40, 500, 9, 10.9),
-        (120, 1000, 0, 17, 66.5),
+        (20, 40, 500, 9, 12.4),
+        (120, 1000, 0, 17, 68.0),
         (120, 7050, 0, 60, 120.0),
         (10, 500, 0, 100, 10.0),
     ] {

@@ -6,18 +6,19 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_rpc::probe::{self, Front, FrontKind};
+use etch_rpc::stop::Client;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::failover::FIRST_BYTES_TIMEOUT;
 
-/// How long a front counts as running after its request. A front repeats the request after a health
-/// check, and some balancers check only every 30 s.
-const FRONT_LIFETIME: Duration = Duration::from_secs(45);
+/// How long a front counts as running after its request, which it repeats every 3 s.
+const FRONT_LIFETIME: Duration = Duration::from_secs(8);
+/// The most fronts of one kind that a member remembers. It only has to know whether any are left.
+const FRONTS_MAX: usize = 16;
 
-/// The two fronts of each kind that have announced themselves last, the later one first. Two are
-/// enough to tell each front whether there is another.
+/// The running fronts of each kind, beginning with the front that has announced itself last.
 #[derive(Debug, Default)]
 pub struct Fronts(Mutex<BTreeMap<FrontKind, Vec<Announcement>>>);
 
@@ -34,15 +35,19 @@ impl Fronts {
         let known = kinds.entry(front.kind).or_default();
         let sender = (from, front.id);
         known.retain(|other| other.sender != sender && now - other.at < FRONT_LIFETIME);
-        known.insert(0, Announcement { sender, at: now });
-        known.truncate(2);
-        known.len() > 1
+        let has_sibling = !known.is_empty();
+        if !front.is_stopping {
+            known.insert(0, Announcement { sender, at: now });
+            known.truncate(FRONTS_MAX);
+        }
+        has_sibling
     }
 }
 
 /// Answers a probe and returns `true`. On any other connection, consumes no bytes and returns `false`.
 pub(super) async fn answers_probe(
     socket: &mut TcpStream,
+    client: &Client,
     is_serving: bool,
     fronts: &Fronts,
 ) -> bool {
@@ -51,6 +56,7 @@ pub(super) async fn answers_probe(
         return false;
     };
     let answer = if first[..len].starts_with(probe::REQUEST) {
+        client.record_health_check();
         if is_serving { probe::SERVING } else { probe::NOT_SERVING }
     } else if let Some(front) = Front::from_request(&first[..len]) {
         let from = socket.peer_addr().ok().map(|address| address.ip());
@@ -72,21 +78,20 @@ mod tests {
     #[test]
     fn a_sibling_is_another_running_front_of_the_same_kind() {
         let (fronts, start) = (Fronts::default(), Instant::now());
-        for (second, kind, id, has_sibling) in [
-            (0, FrontKind::Gateway, 1, false),
-            (1, FrontKind::Gateway, 1, false),
-            (2, FrontKind::Proxy, 2, false),
-            (3, FrontKind::Gateway, 3, true),
-            (4, FrontKind::Gateway, 3, true),
-            (40, FrontKind::Gateway, 1, true),
-            (50, FrontKind::Gateway, 1, false),
+        for (second, kind, id, is_stopping, has_sibling) in [
+            (0, FrontKind::Gateway, 1, false, false),
+            (1, FrontKind::Gateway, 1, false, false),
+            (2, FrontKind::Proxy, 2, false, false),
+            (3, FrontKind::Gateway, 3, false, true),
+            (10, FrontKind::Gateway, 1, false, true),
+            (12, FrontKind::Gateway, 1, false, false),
+            (13, FrontKind::Gateway, 3, false, true),
+            (14, FrontKind::Gateway, 1, true, true),
+            (15, FrontKind::Gateway, 3, true, false),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(
-                fronts.announce(Front { kind, id }, None, now),
-                has_sibling,
-                "at {second} s"
-            );
+            let front = Front { kind, id, is_stopping };
+            assert_eq!(fronts.announce(front, None, now), has_sibling, "at {second} s");
         }
     }
 }

@@ -373,6 +373,7 @@ impl JoinState {
         let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
         us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());
         us.revision = member.store.revision();
+        us.is_stopping = member.lifecycle.progress().is_ending();
         [us].into_iter().chain(member.peers.links.replicas()).collect()
     }
 
