@@ -1,6 +1,7 @@
 //! The list of a process's clients, and the phases that end their connections.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{FLUSH_TIME, HealthChecks, Stage, StopLimits, StopSignal, newcomer};
+use super::{FLUSH_TIME, HealthChecks, REDIAL_TIME, Stage, StopLimits, StopSignal, newcomer};
 
 /// How often a stop checks whether calls and connections have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -40,11 +41,14 @@ struct Open {
     /// The clients by their number, and therefore from the oldest to the newest.
     entries: BTreeMap<u64, Entry>,
     last_number: u64,
+    /// The time of the last turn in the drain, for each address of a client.
+    last_turns: BTreeMap<IpAddr, Instant>,
 }
 
 struct Entry {
     signal: StopSignal,
     is_connection: bool,
+    address: Option<IpAddr>,
 }
 
 /// One entry of [`Clients`], which is removed on drop.
@@ -61,10 +65,22 @@ impl Client {
         self.clients.health_checks.record();
     }
 
-    /// Delays a new gRPC connection if the process is stopping. Returns `false` if the client has
-    /// left meanwhile. Consumes no input.
+    /// Delays a new gRPC connection if a stop may just have sent its client away. Returns `false` if the
+    /// client has left meanwhile. Consumes no input.
     pub async fn admit(&self, socket: &TcpStream) -> bool {
-        !self.clients.is_stopping() || Box::pin(newcomer::delay(socket)).await
+        let address = socket.peer_addr().ok().map(|address| address.ip());
+        !self.arrives_from(address) || Box::pin(newcomer::delay(socket)).await
+    }
+
+    /// Records the client's address, and returns whether the client must wait.
+    pub(super) fn arrives_from(&self, address: Option<IpAddr>) -> bool {
+        let mut open = self.clients.open();
+        if let Some(entry) = open.entries.get_mut(&self.number) {
+            entry.address = address;
+        }
+        let turn = address.and_then(|address| open.last_turns.get(&address));
+        turn.is_some_and(|at| at.elapsed() < REDIAL_TIME)
+            || *self.clients.phase.borrow() > Phase::Draining
     }
 }
 
@@ -106,7 +122,7 @@ impl Clients {
         }
         open.last_number += 1;
         let number = open.last_number;
-        open.entries.insert(number, Entry { signal: signal.clone(), is_connection });
+        open.entries.insert(number, Entry { signal: signal.clone(), is_connection, address: None });
         Client { clients: Arc::clone(self), number, signal }
     }
 
@@ -166,7 +182,7 @@ impl Clients {
         let mut next_log = began + LOG_INTERVAL;
         for (position, number) in queue.iter().enumerate() {
             // A client that has left needs no turn.
-            let Some(signal) = self.signal(*number) else { continue };
+            let Some(signal) = self.begin_turn(*number) else { continue };
             signal.advance(Stage::Dismissed);
             next_turn += turn_time;
             sleep_until(next_turn).await;
@@ -224,6 +240,13 @@ impl Clients {
 
     fn numbers(&self, keep: impl Fn(&Entry) -> bool) -> Vec<u64> {
         self.open().entries.iter().filter(|(_, entry)| keep(entry)).map(|(n, _)| *n).collect()
+    }
+
+    fn begin_turn(&self, number: u64) -> Option<StopSignal> {
+        let Open { entries, last_turns, .. } = &mut *self.open();
+        let entry = entries.get(&number)?;
+        last_turns.extend(entry.address.map(|address| (address, Instant::now())));
+        Some(entry.signal.clone())
     }
 
     fn signal(&self, number: u64) -> Option<StopSignal> {

@@ -42,6 +42,9 @@ const FEW_PASSWORDS: usize = 30;
 /// How long a new gRPC connection waits at a stopping process. gRPC also tries its next endpoint
 /// after 250 ms. A call with a deadline of 1 s still succeeds on a new connection.
 const NEWCOMER_DELAY: Duration = Duration::from_millis(800);
+/// How long after a client's turn the connections from its address are delayed. A client that comes
+/// back later has no other endpoint, and has no time to lose.
+const REDIAL_TIME: Duration = Duration::from_secs(2);
 /// How long a drain goes on after the last turn. A client that has no other endpoint comes back and
 /// renews its lease in this time. Otherwise its two interruptions would add up. The circuit breaker
 /// of Node.js's client waits 5 s before that client connects again.

@@ -1,4 +1,4 @@
-//! Delays the gRPC connections that arrive at a stopping process.
+//! Delays the gRPC connections of clients that a stopping process has just sent away.
 //!
 //! A dismissed gRPC client first dials the same address again. If the connection is not ready soon, the
 //! client takes another endpoint. A client without another endpoint waits, and is then served. Refusing

@@ -120,3 +120,20 @@ async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
     sleep(60 * SECOND).await;
     assert!(!checks.are_regular());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_delays_only_the_address_of_a_recent_turn() {
+    let (clients, all) = connect(20, 1000);
+    let [dismissed, other] = [1, 2].map(|host| Some([10, 0, 0, host].into()));
+    assert!(!all[0].arrives_from(dismissed));
+    let redials = async {
+        sleep(SECOND).await;
+        assert!(clients.add().arrives_from(dismissed) && !clients.add().arrives_from(other));
+        sleep(REDIAL_TIME).await;
+        assert!(!clients.add().arrives_from(dismissed));
+        "done"
+    };
+    clients.drain(0, &Logger::discard(), redials).await;
+    clients.finish(&Logger::discard()).await;
+    assert!(clients.add().arrives_from(other));
+}
