@@ -93,7 +93,7 @@ async fn hold(
     let mutex = Mutex::new(session, words::bytes(name));
     let guard = unless_told(signals, async { mutex.lock().await.map_err(lost) }).await?;
     if !command.is_empty() {
-        return run_under(ctl, guard, command).await;
+        return run_under(ctl, session, guard, command).await;
     }
     let held = async { ctl.client.get(guard.key()).await.map_err(failed) };
     let held = unless_told(signals, held).await?;
@@ -105,7 +105,15 @@ async fn hold(
         () = signals.wait() => {}
         _ = session.lost() => return Err(Failure::new(exit::ERROR, "session expired")),
     }
-    leave(ctl, guard.unlock()).await
+    release(ctl, session, guard).await
+}
+
+/// Releases the lock. If the member does not answer, revokes the lease, which the client sends to its
+/// next endpoint.
+async fn release(ctl: &Ctl, session: &Session, guard: Guard) -> Result<(), Failure> {
+    let Err(failure) = leave(ctl, guard.unlock()).await else { return Ok(()) };
+    let revoke = async { ctl.client.lease_revoke(session.lease()).await.map(drop) };
+    leave(ctl, revoke).await.map_err(|_| failure)
 }
 
 fn lost(error: Error) -> Failure {
@@ -116,12 +124,17 @@ fn lost(error: Error) -> Failure {
 }
 
 /// Runs a command while the lock is held.
-async fn run_under(ctl: &Ctl, guard: Guard, command: &[String]) -> Result<(), Failure> {
+async fn run_under(
+    ctl: &Ctl,
+    session: &Session,
+    guard: Guard,
+    command: &[String],
+) -> Result<(), Failure> {
     let key = OsString::from_vec(guard.key().to_vec());
     let revision = guard.header().revision.to_string();
     let variables = vec![("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.into())];
     let ended = exec::run(command, variables).await;
-    let unlocked = leave(ctl, guard.unlock()).await;
+    let unlocked = release(ctl, session, guard).await;
     ended.map_err(|ended| Failure::new(ended.code, ended.why))?;
     unlocked
 }
