@@ -204,7 +204,11 @@ impl Cleanup {
         let created = this.leave();
         this.changes
             .update(&this.key, |used| used.kept = used.kept.filter(|kept| Some(*kept) != created));
-        let done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
+        let mut done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
+        // The comparison makes the deletion safe to repeat, and the next call goes to another member.
+        if done.as_ref().is_err_and(Error::is_transient) && this.client.endpoints().len() > 1 {
+            done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
+        }
         this.armed = done.is_err() && this.armed;
         done
     }

@@ -73,8 +73,13 @@ use etch_client::put;
 
 let session = Session::new(&client).ttl(10).await?;
 let guard = Mutex::new(&session, "shop/locks/report").lock().await?;
-let result = client.txn().when(guard.is_owner()).then(put("shop/report", "done")).await?;
-println!("written: {}", result.succeeded);
+while !session.is_lost() {
+    if let Ok(result) = client.txn().when(guard.is_owner()).then(put("shop/report", "done")).await {
+        println!("written: {}", result.succeeded);
+        break;
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await; // a call fails if its member fails
+}
 guard.unlock().await?;
 Ok(()) }
 #[test] fn runs_locks_1() { run("locks", locks_1); }
@@ -84,8 +89,13 @@ use etch_client::put;
 
 let session = Session::new(&client).ttl(10).await?;
 let leadership = Election::new(&session, "shop/elections/mailer").campaign("worker-7").await?;
-client.txn().when(leadership.is_leader()).then(put("shop/mailer", "worker-7")).await?;
-println!("the lease is lost: {}", session.lost().await);
+while !session.is_lost() {
+    if let Err(error) = client.txn().when(leadership.is_leader()).then(put("shop/mailer", "worker-7")).await {
+        eprintln!("{error}");
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+}
+println!("the lease is lost");
 Ok(()) }
 #[test] fn runs_elections_1() { run("elections", elections_1); }
 async fn service_discovery_1(client: Client) -> Outcome {
