@@ -160,6 +160,16 @@ func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
 			}
 		})
 	}
+	t.Run("replica beside an unchecked replica", func(t *testing.T) {
+		t.Parallel()
+		c := runSources(t, 1)
+		s := startFront(t, c, "replica", "r0", slowDrain)
+		startFront(t, c, "replica", "r1")
+		connectCrowd(t, s, newLease(t, c.client(t), 600))
+		checkHealthRegularly(t, s)
+		s.Stop(t, syscall.SIGTERM)
+		logs(t, s.Log, "for the load balancer")
+	})
 	t.Run("member", func(t *testing.T) {
 		t.Parallel()
 		c := runCluster(t, []string{"etch", "etch", "etch"}, slowDrain)

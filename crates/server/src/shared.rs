@@ -140,6 +140,10 @@ impl Shared {
         let pool = |name| BackgroundPool::new(name, threads);
         let reading = pool("snapshot");
         let copying = pool("snapshot-copy");
+        let clients = Clients::new(stop_limits(config));
+        if let Some(join) = &join {
+            join.current().clients = Arc::downgrade(&clients);
+        }
         Ok(Self {
             member: Arc::clone(member),
             join,
@@ -158,7 +162,7 @@ impl Shared {
             slow: RecentSlowRequests::default(),
             vitals: vitals::VitalsInputs::default(),
             monitored: Mutex::default(),
-            clients: Clients::new(stop_limits(config)),
+            clients,
             nowhere_to_go: Notify::new(),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),

@@ -19,6 +19,8 @@ use crate::shared::Shared;
 
 /// How often a draining member asks whether another member can take its clients.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A replica that lags by more cannot take the clients of another replica. Silence counts as lag.
+const SIBLING_LAG_MAX_MS: u64 = 3000;
 
 /// Ends the connections of all clients. `end` is `None` after a halt. Blocks until the connections
 /// have ended, or the member is halted.
@@ -118,7 +120,7 @@ pub async fn monitor(shared: &Shared, config: &Config) {
     }
 }
 
-/// Whether the members know another replica that is not stopping.
+/// Whether the members know another replica that is behind a load balancer, and can serve clients.
 async fn has_other_replica(shared: &Shared, config: &Config) -> bool {
     let member = &shared.member;
     let us = shared.join.as_ref().map(|join| join.replicas()[0].id);
@@ -129,7 +131,11 @@ async fn has_other_replica(shared: &Shared, config: &Config) -> bool {
         ProbeResult::Etcd(_) | ProbeResult::Silent(_) => None,
     });
     let mut replicas = checks.flat_map(|checks| &checks.replicas);
-    replicas.any(|replica| Some(replica.id) != us && !replica.is_stopping)
+    replicas.any(|replica| {
+        let is_out =
+            replica.is_stopping || replica.is_unchecked || replica.lag_ms > SIBLING_LAG_MAX_MS;
+        Some(replica.id) != us && !is_out
+    })
 }
 
 /// Whether another voter runs, and is not stopping. If a load balancer checks this member, it must

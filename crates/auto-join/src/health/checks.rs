@@ -79,6 +79,9 @@ pub struct Replica {
     /// Whether the replica is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
+    /// Whether the replica has had no health check recently. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
 }
 
 /// A replica's consecutive attempts to copy the database and catch up, which have all failed.
