@@ -139,6 +139,17 @@ func TestDrainIsSkipped(t *testing.T) {
 	}
 }
 
+func TestDrainEndsWithTheRemovalOfItsMember(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"}, slowDrain, "--strict-reconfig-check=false")
+	s, id, other := c.members[0], c.id(t, 0), c.clientExcept(t, 0)
+	connectCrowd(t, s, newLease(t, other, 600))
+	fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+	logs(t, s.Log, "still draining clients")
+	ok[*clientv3.MemberRemoveResponse](t)(other.MemberRemove(timeout(), id))
+	s.AwaitExit(t)
+}
+
 // A balancer sends no client to a draining process. So a drain ends when the balancer has no other process.
 func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
 	t.Parallel()

@@ -138,7 +138,11 @@ impl Lifecycle {
 
     /// Asks for a graceful stop.
     pub fn request_end(&self, end: End) {
-        self.update(|progress| progress.end = progress.end.or(Some(end)));
+        self.update(|progress| {
+            progress.end = progress.end.or(Some(end));
+            // A removed member cannot serve the clients that wait for their turn.
+            progress.skips_drain |= end == End::Removed;
+        });
     }
 
     /// Ends the drain phase of a stop, or skips it if it has not begun.
