@@ -93,6 +93,7 @@ impl Handler for Front {
         let method = Method::from_number(method);
         Box::pin(async move {
             let counted = Counted::new(&proxy, method);
+            call.peer().stop.note_user_agent(call.metadata_str("user-agent"));
             let deadline = call.deadline();
             let serving = async {
                 Forwarded::of(&call).check()?;

@@ -11,7 +11,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{FLUSH_TIME, HealthChecks, REDIAL_TIME, Stage, StopLimits, StopSignal, newcomer};
+use super::{
+    FLUSH_TIME, HealthChecks, REDIAL_TIME, SETTLE_TIME, Stage, StopLimits, StopSignal, newcomer,
+};
 
 /// How often a stop checks whether calls and connections have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -178,12 +180,15 @@ impl Clients {
         let duration = Duration::from_millis((turns + settle_time).as_millis() as u64);
         log_info!(log, "draining clients", "clients" => queue.len(), "duration" => duration);
         let began = Instant::now();
+        let end = began + turns + settle_time;
         let mut next_turn = began;
         let mut next_log = began + LOG_INTERVAL;
         for (position, number) in queue.iter().enumerate() {
             // A client that has left needs no turn.
             let Some(signal) = self.begin_turn(*number) else { continue };
-            signal.advance(Stage::Dismissed);
+            if !signal.returns_slowly() || next_turn + SETTLE_TIME <= end {
+                signal.advance(Stage::Dismissed);
+            }
             next_turn += turn_time;
             sleep_until(next_turn).await;
             if next_turn >= next_log {

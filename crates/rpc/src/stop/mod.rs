@@ -49,7 +49,7 @@ const REDIAL_TIME: Duration = Duration::from_secs(2);
 /// renews its lease in this time. Otherwise its two interruptions would add up. The circuit breaker
 /// of Node.js's client waits 5 s before that client connects again.
 const SETTLE_TIME: Duration = Duration::from_secs(8);
-/// The part of [`SETTLE_TIME`] that remains if the turns need the rest. Go's client needs this time.
+/// The part of [`SETTLE_TIME`] that Go's client needs.
 const MIN_SETTLE_TIME: Duration = Duration::from_millis(2500);
 /// The time for sending the last responses of a connection.
 pub(crate) const FLUSH_TIME: Duration = Duration::from_millis(100);
@@ -61,6 +61,8 @@ pub const GATEWAY_IDLE_TIME: Duration = Duration::from_millis(250);
 pub struct StopLimits {
     /// The longest time of the drain phase (`--drain-timeout`).
     drain: Duration,
+    /// The part of [`SETTLE_TIME`] that remains if the turns need the rest.
+    min_settle: Duration,
     /// How long the ports stay open for running calls to finish.
     finish: Duration,
     /// How long the remaining calls may run after the ports have closed. A client with one endpoint
@@ -81,7 +83,14 @@ impl StopLimits {
     pub fn member(drain: Duration, request_timeout: Duration) -> Self {
         let close = Duration::from_secs(1);
         let finish = request_timeout.saturating_sub(close);
-        Self { drain, finish, close, streams: Duration::from_millis(200), queue: None }
+        Self {
+            drain,
+            min_settle: MIN_SETTLE_TIME,
+            finish,
+            close,
+            streams: Duration::from_millis(200),
+            queue: None,
+        }
     }
 
     /// The limits of a replica, whose stop does not wait long for a lock.
@@ -94,6 +103,7 @@ impl StopLimits {
         let close = Duration::from_millis(500);
         Self {
             drain,
+            min_settle: MIN_SETTLE_TIME,
             finish: Duration::ZERO,
             close,
             streams: Duration::from_millis(100),
@@ -107,6 +117,8 @@ impl StopLimits {
         let close = Duration::from_millis(850);
         Self {
             drain,
+            // The gateway cannot see which of its clients return slowly.
+            min_settle: SETTLE_TIME,
             finish: Duration::ZERO,
             close,
             streams: Duration::from_millis(500),
@@ -124,7 +136,7 @@ impl StopLimits {
         let needed = TURN_TIME.mul_f64(clients as f64) + PASSWORD_TIME.mul_f64(passwords as f64);
         // An operator raises the timeout because the default rate is too high for the machines.
         let slowdown = self.drain.div_duration_f64(DEFAULT_DRAIN_TIMEOUT).max(1.0);
-        let available = self.drain - MIN_SETTLE_TIME.min(self.drain / 2);
+        let available = self.drain - self.min_settle.min(self.drain / 2);
         let seconds = available.as_secs_f64().min(needed.as_secs_f64() * slowdown);
         Some(Duration::from_secs_f64(seconds / clients as f64))
     }

@@ -41,6 +41,7 @@ struct State {
     /// How many of `requests` only wait.
     waiting_requests: AtomicU32,
     skips_drain: AtomicBool,
+    returns_slowly: AtomicBool,
 }
 
 impl Default for StopSignal {
@@ -61,6 +62,7 @@ impl StopSignal {
             requests: AtomicU32::new(1),
             waiting_requests: AtomicU32::new(0),
             skips_drain: AtomicBool::new(false),
+            returns_slowly: AtomicBool::new(false),
         }))
     }
 
@@ -126,6 +128,18 @@ impl StopSignal {
     /// Keeps the connection during the drain phase, because it carries the streams of many clients.
     pub fn skip_drain(&self) {
         self.0.skips_drain.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the `user-agent` of a stream on this connection. Node.js's client waits 5 s before it
+    /// connects again, so it gets its turn in a drain only if there is time for its return.
+    pub fn note_user_agent(&self, user_agent: Option<&str>) {
+        if user_agent.is_some_and(|name| name.contains("grpc-node")) {
+            self.0.returns_slowly.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn returns_slowly(&self) -> bool {
+        self.0.returns_slowly.load(Ordering::Relaxed)
     }
 
     /// Marks one HTTP request of the connection as only waiting, until the result is dropped. A stop

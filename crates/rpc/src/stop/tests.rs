@@ -137,3 +137,12 @@ async fn a_drain_delays_only_the_address_of_a_recent_turn() {
     clients.finish(&Logger::discard()).await;
     assert!(clients.add().arrives_from(other));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_returns_slowly_gets_no_late_turn() {
+    let (clients, all) = connect(20, 1750);
+    all.iter().for_each(|client| client.signal.note_user_agent(Some("grpc-node-js/1.14.0")));
+    drain(&clients, &all, 0).await;
+    // The turns take 17.5 s, of which those in the first 12 s leave enough time.
+    assert!(count(&all, Stage::Dismissed).abs_diff(1200) <= 1);
+}

@@ -354,6 +354,7 @@ pub async fn stream(
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
     net.count_version(&Metadata::of(&call.info).version, CallKind::Stream);
+    call.info.peer().stop.note_user_agent(call.info.metadata_str("user-agent"));
     if Metadata::of(&call.info).by_proxy {
         // The streams of the proxy get their own turns.
         call.info.peer().stop.skip_drain();
