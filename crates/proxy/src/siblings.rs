@@ -1,4 +1,4 @@
-//! Finds out whether a load balancer can have another gateway or proxy for the clients of this one.
+//! Finds out whether a load balancer can have another gateway or proxy for this process's clients.
 //! [`etch_rpc::stop::HealthChecks`] has the reason.
 //!
 //! A process whose health is checked announces itself to the members. Each member answers whether
@@ -16,12 +16,13 @@ use crate::sockets;
 
 /// The time between two announcements.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The same time if no endpoint knows the request. etcd logs each such request on a TLS port.
+/// The time between two announcements if no endpoint supports them. etcd logs each announcement on a
+/// TLS port.
 const UNSUPPORTED_INTERVAL: Duration = Duration::from_secs(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a draining process asks whether a sibling is left.
 const DRAINING_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a stop waits for the members to learn of it.
+/// How long a stop waits for the members to answer the withdrawal of its announcement.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// This process as a [`Front`], with a function that returns the hosts and ports of its endpoints.

@@ -17,7 +17,8 @@ use crate::kv::{Compare, Comparison, delete};
 
 /// The timeout for deleting a key in the background.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often that deletion is tried. The key would otherwise hold the lock for as long as its session lasts.
+/// The number of attempts to delete a key in the background. A key that stays holds the lock for as
+/// long as its session lasts.
 const CLEANUP_ATTEMPTS: u32 = 30;
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 

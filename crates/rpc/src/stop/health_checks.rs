@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The longest time between two checks of one balancer. Cloud balancers check every 30 s.
 const INTERVAL_MAX: Duration = Duration::from_secs(35);
-/// Checks that have ended sooner than this are taken for a script that waits for the start.
+/// A shorter series of checks is probably from a script that waits for the process to start.
 const DURATION_MIN: Duration = Duration::from_secs(4);
 
 /// The health checks that a process receives.

@@ -11,7 +11,7 @@
 //! The ports stay open during the first two phases, so that a client without another endpoint can
 //! come back. A new gRPC connection must wait first, so that other clients go elsewhere (`newcomer`).
 //!
-//! Each connection follows the phases through its own [`StopSignal`]. All time limits are in this file.
+//! Each connection follows the phases through its own [`StopSignal`]. The phases' time limits are in this file.
 
 mod clients;
 mod health_checks;
