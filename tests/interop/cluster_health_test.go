@@ -7,10 +7,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 func TestHealthShowsWhatWillFailLater(t *testing.T) {
@@ -96,4 +100,41 @@ func TestObserverOverItsQuotaAsksForNoHash(t *testing.T) {
 	o.observe(t, "--quota-backend-bytes=500000")
 	o.us.says(t, "cannot compare this member's data")
 	metricIs(t, o.members[0], hashes, before[hashes])
+}
+
+func TestHealthShowsAClientPortThatDoesNotAnswer(t *testing.T) {
+	limited := withFewFiles(t, "etch")
+	t.Parallel()
+	for name, stall := range map[string]func(*testing.T, *Server) (resume func()){
+		"no room for connections": func(t *testing.T, s *Server) func() {
+			return leaveIdle(t, s.own(), versionRequest, fewFiles)
+		},
+		"one thread is stuck": func(t *testing.T, s *Server) func() {
+			thread := awaitThreads(t, s.cmd.Process.Pid, "net-1", 1)[0]
+			// Only the attaching thread can detach.
+			runtime.LockOSThread()
+			if err := unix.PtraceSeize(thread); err != nil {
+				t.Skip("ptrace is not allowed: ", err)
+			}
+			fine(t, unix.PtraceInterrupt(thread))
+			return func() {
+				fine(t, unix.PtraceDetach(thread))
+				runtime.UnlockOSThread()
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(t, []string{limited})
+			c.members[0].Env = []string{"ETCD_THREADS=2"}
+			c.start(t)
+			peer := "--peer-url=" + c.peers[0]
+			clusterPrints(t, c, 0, "leader", "status", peer)
+			resume := sync.OnceFunc(stall(t, c.members[0]))
+			defer resume()
+			clusterPrints(t, c, 1, "m0: the client port has not answered", "status", peer)
+			resume()
+			clusterPrints(t, c, 0, "leader", "status", peer)
+		})
+	}
 }

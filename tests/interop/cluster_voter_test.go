@@ -235,9 +235,7 @@ func TestVoterThatNeverComes(t *testing.T) {
 	if a, b := open["etcd"].out, open["etch"].out; a != b || !strings.Contains(a, "no leader") {
 		t.Errorf("a watch that was open\n--- etcd\n%s\n--- etch\n%s", a, b)
 	}
-	if !strings.Contains(p.B.Log.String(), "has two voting members now") {
-		t.Errorf("no warning\n%s", p.B.Log.Tail())
-	}
+	logs(t, p.B.Log, "has two voting members now")
 	compareAtOnce(t, p, withoutMajority())
 	// Each goes on where the other has stopped: the state stays, and the way
 	// out is the same.

@@ -31,9 +31,13 @@ type Log struct {
 	mu    sync.Mutex
 	text  bytes.Buffer
 	waits map[string]chan struct{}
+	// reading is held by a test that imitates a reader that has stopped.
+	reading sync.Mutex
 }
 
 func (l *Log) Write(p []byte) (int, error) {
+	l.reading.Lock()
+	defer l.reading.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.text.Write(p)
@@ -143,6 +147,15 @@ func (s *Server) flags() []string {
 	return slices.Concat(args, s.Member, s.Args)
 }
 
+// threadsEnv returns the variable that gives etch the number of threads in INTEROP_THREADS. Setting GOMAXPROCS for
+// the tests themselves would also change how many tests run at a time.
+func threadsEnv(program string) []string {
+	if count := os.Getenv("INTEROP_THREADS"); count != "" && strings.HasPrefix(program, "etch") {
+		return []string{"GOMAXPROCS=" + count}
+	}
+	return nil
+}
+
 // Launch starts the process without waiting for it to be ready.
 func (s *Server) Launch(t testing.TB) {
 	t.Helper()
@@ -153,7 +166,7 @@ func (s *Server) Launch(t testing.TB) {
 	s.Log = &Log{waits: map[string]chan struct{}{}}
 	command := slices.Concat(s.Wrapper, []string{programs[s.Program]}, s.flags())
 	s.cmd = exec.Command(command[0], command[1:]...)
-	s.cmd.Env = append([]string{"PATH=" + os.Getenv("PATH")}, s.Env...)
+	s.cmd.Env = slices.Concat([]string{"PATH=" + os.Getenv("PATH")}, threadsEnv(s.Program), s.Env)
 	s.cmd.Stdout, s.cmd.Stderr = s.Log, s.Log
 	// A server must not outlive a test run that was itself killed.
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}

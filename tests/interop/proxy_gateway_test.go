@@ -45,6 +45,7 @@ func startFrontend(t testing.TB, program, ready string, words ...string) *fronte
 	f.addr = fmt.Sprintf("127.0.0.1:%d", freePort(t))
 	f.cmd = exec.Command(programs[program], append(words, "--listen-addr", f.addr)...)
 	f.cmd.Dir = t.TempDir()
+	f.cmd.Env = append(f.cmd.Environ(), threadsEnv(program)...)
 	f.cmd.Stdout, f.cmd.Stderr = f.log, f.log
 	fine(t, f.cmd.Start())
 	t.Cleanup(func() {
@@ -271,9 +272,9 @@ func spoken(t testing.TB, program string, words ...string) string {
 	out, _ := cmd.CombinedOutput()
 	var kept []string
 	for _, line := range strings.Split(strings.TrimSpace(string(out)), "\n") {
-		// etch has a further flag, and retries sooner.
+		// etch has further flags, and retries sooner.
 		line = strings.Replace(line, "failed endpoints (default 1s)", "failed endpoints (default 1m0s)", 1)
-		if !strings.HasPrefix(line, "{\"level\"") && !strings.Contains(line, "--drain-timeout") {
+		if !strings.HasPrefix(line, "{\"level\"") && !strings.Contains(line, "--drain-timeout") && !strings.Contains(line, "--threads") {
 			kept = append(kept, strings.ReplaceAll(line, "  etcd ", "  etch "))
 		}
 	}

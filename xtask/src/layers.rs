@@ -11,7 +11,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth usage repair_log replica_state join_state http slow_requests vitals shared stop judgment limits_thread calls services console ports \
+        "memory health auth usage repair_log replica_state join_state http slow_requests vitals watchdog shared stop judgment limits_thread calls services console ports \
          gauges archive run host room auto_join replica features server cluster",
     ),
 ];

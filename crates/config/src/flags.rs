@@ -129,6 +129,11 @@ static MEMBER: &[Flag] = &[
         Size(|c| &mut c.memory_limit),
         "Refuse large requests when the process uses almost this much memory, such as 512MiB. 0 selects the limit of the cgroup, if there is one.",
     ),
+    own(
+        "threads",
+        Unsigned32(|c| &mut c.threads),
+        "The number of threads that serve clients, up to 1024. 0 selects one thread for each core, up to 8. If GOMAXPROCS is set, 0 selects its value, up to 16.",
+    ),
     flag(
         "max-concurrent-streams",
         Unsigned32(|c| &mut c.max_concurrent_streams),

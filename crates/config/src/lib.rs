@@ -109,6 +109,8 @@ pub struct Config {
     /// The memory limit in bytes. Large requests are refused when memory use is near this limit. 0 means the
     /// cgroup's limit.
     pub memory_limit: u64,
+    /// The number of threads that serve clients. 0 selects the default.
+    pub threads: u32,
     /// The maximum number of concurrent streams on one connection.
     pub max_concurrent_streams: u32,
     /// A client that pings more often than this is disconnected.
@@ -362,6 +364,7 @@ impl Default for Config {
             max_request_bytes: 3 << 19,
             limits_file: String::new(),
             memory_limit: 0,
+            threads: 0,
             max_concurrent_streams: u32::MAX,
             grpc_keepalive_min_time: secs(5),
             grpc_keepalive_interval: secs(7_200),

@@ -1,11 +1,10 @@
 //! Logs all effective settings at startup in one line, with etcd's field names.
 
-use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
-use etch_os::log_info;
 use etch_os::logging::Logger;
+use etch_os::{log_info, threads};
 
 use crate::help::{git_sha, go_arch, go_os};
 use crate::{AutoCompaction, Config, ETCD_VERSION, urls};
@@ -20,7 +19,6 @@ pub fn release() -> &'static str {
 /// Logs `starting an etcd server` with the effective configuration. `initialized` says whether there was
 /// data already.
 pub fn log_starting(config: &Config, log: &Logger, initialized: bool) {
-    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     let compaction = config.auto_compaction().unwrap_or(AutoCompaction::Off);
     let retention = match compaction {
         AutoCompaction::Off => Duration::ZERO,
@@ -42,8 +40,8 @@ pub fn log_starting(config: &Config, log: &Logger, initialized: bool) {
         "go-version" => "none",
         "go-os" => go_os(),
         "go-arch" => go_arch(),
-        "max-cpu-set" => cpus,
-        "max-cpu-available" => cpus,
+        "max-cpu-set" => threads::configured_cores(),
+        "max-cpu-available" => threads::available_cores(),
         "member-initialized" => initialized,
         "name" => config.name,
         "data-dir" => config.data_dir,

@@ -521,6 +521,7 @@ fn the_start_line_has_the_effective_values() {
     let args = [out.as_str(), "--snapshot-catchup-entries=1000", "--election-timeout=2000"];
     let Loaded::Serve(config, log) = run(&args, &[]).0 else { panic!("refused") };
     log_starting(&config, &log, true);
+    log.flush();
     let text = std::fs::read_to_string(&path).expect("logged");
     for part in [
         "\"msg\":\"starting an etcd server\"",

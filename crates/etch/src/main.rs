@@ -5,6 +5,7 @@ mod ctl;
 mod demo;
 mod hints;
 mod memory;
+mod panics;
 #[cfg(test)]
 mod reference;
 mod server;
@@ -41,22 +42,28 @@ fn main() -> ExitCode {
             ));
         }
         Component::Proxy(name, words) => {
-            signals::reap();
-            memory::give_back();
+            prepare_service();
             return ExitCode::from(etch_proxy::run(name, words));
         }
         Component::Help => args[1] = "--help".to_owned(),
-        Component::Server => {
-            signals::reap();
-            memory::give_back();
-        }
+        Component::Server => prepare_service(),
     }
     let env: Vec<(String, String)> = std::env::vars_os()
         .map(|(key, value)| {
             (key.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         })
         .collect();
-    server::run(&args, &env)
+    let code = server::run(&args, &env);
+    etch_os::logging::flush();
+    code
+}
+
+/// Prepares the process for running the server or a proxy.
+fn prepare_service() {
+    panics::install_hook();
+    signals::reap();
+    memory::give_back();
+    etch_os::threads::read_environment();
 }
 
 /// The component that the program name and the first argument select.

@@ -1,5 +1,8 @@
 //! Returns freed memory to the system when a burst is over. The allocator does so only during later
 //! allocations, so an idle server would keep the memory of its busiest second.
+//!
+//! Each thread releases its own free pages to the allocator's shared pool (`etch_os::allocator`).
+//! The purge thread returns that pool to the system.
 
 use std::ffi::c_long;
 use std::thread;
@@ -16,10 +19,11 @@ const PURGE_DELAY: (i32, c_long) = (15, 100);
 /// start it is ignored.
 pub fn give_back() {
     lower_purge_delay();
+    etch_os::allocator::set_release(|| collect(false));
     let _ = thread::Builder::new().name("memory".into()).spawn(|| {
         loop {
             thread::sleep(PURGE_INTERVAL);
-            collect();
+            collect(true);
         }
     });
 }
@@ -32,10 +36,11 @@ fn lower_purge_delay() {
     unsafe { libmimalloc_sys::mi_option_set(option, ms) };
 }
 
+/// Releases the calling thread's free pages. With `purges`, also purges the shared pool at once.
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
-fn collect() {
+fn collect(purges: bool) {
     // SAFETY: `mi_collect` may be called by any thread at any time. Blocks in use are not touched.
-    unsafe { libmimalloc_sys::mi_collect(true) };
+    unsafe { libmimalloc_sys::mi_collect(purges) };
 }
 
 #[cfg(test)]

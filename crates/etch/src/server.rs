@@ -56,7 +56,10 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     if lifecycle.wait(Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
         let _ = notify::ready();
     }
-    match lifecycle.wait_for_end() {
+    let end = lifecycle.wait_for_end();
+    // A signal or an abort ends the process without returning to `main`.
+    log.flush();
+    match end {
         Ok(_) => STOPPED_BY.get().copied().map_or(ExitCode::SUCCESS, signals::end_by),
         Err(Fatal::Panicked(_)) => process::abort(),
         Err(ended @ Fatal::ThreadEnded(_)) => {

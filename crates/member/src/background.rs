@@ -1,8 +1,8 @@
-//! A thread pool for slow work that no write waits for, with one job for each core at a time. Its
+//! A thread pool for slow work that no write waits for, with a limit on concurrent jobs. Its
 //! threads keep the process's priority, since a client waits for each job.
 
+use std::io;
 use std::sync::Arc;
-use std::{io, thread};
 
 use tokio::sync::{Semaphore, oneshot};
 
@@ -12,15 +12,19 @@ use crate::thread_group::ThreadGroup;
 pub struct BackgroundPool {
     name: &'static str,
     threads: ThreadGroup,
-    /// Limits the running jobs to one per CPU core.
+    /// Limits the running jobs.
     permits: Arc<Semaphore>,
 }
 
 impl BackgroundPool {
     /// A pool whose threads have this name.
     pub fn new(name: &'static str, threads: &ThreadGroup) -> Self {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        Self { name, threads: threads.clone(), permits: Arc::new(Semaphore::new(cores)) }
+        Self::with_limit(name, threads, etch_os::threads::background())
+    }
+
+    /// A pool that runs at most `jobs` jobs at a time.
+    pub fn with_limit(name: &'static str, threads: &ThreadGroup, jobs: usize) -> Self {
+        Self { name, threads: threads.clone(), permits: Arc::new(Semaphore::new(jobs)) }
     }
 
     /// Runs a job when a permit is free. The job is completed even if the caller has stopped

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use etch_cli::{Command, Flag, Program, Streams};
+use etch_os::logging;
 
 use crate::{gateway, grpc};
 
@@ -11,6 +12,7 @@ pub fn run(name: &'static str, words: &[String]) -> u8 {
     let mut out = io::stdout();
     let mut err = RecordedStderr::default();
     let code = etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err });
+    logging::flush();
     if code != 0 {
         err.repeat();
     }
@@ -49,7 +51,15 @@ fn gateway_flags() -> Vec<Flag> {
             "duration of delay before retrying failed endpoints",
         ),
         crate::stop::drain_flag(),
+        threads_flag().own(),
     ]
+}
+
+/// Returns the flag `--threads`.
+pub(crate) fn threads_flag() -> Flag {
+    let help =
+        "threads that serve clients (default one for each core up to 8, or GOMAXPROCS up to 16)";
+    Flag::uint("threads", 0, help)
 }
 
 /// A writer to standard error that keeps a copy of the first line. The copy is needed because etcd
@@ -76,6 +86,7 @@ impl Write for RecordedStderr {
             self.first.extend_from_slice(line);
             self.whole = line.len() < bytes.len();
         }
+        logging::flush();
         io::stderr().write_all(bytes)?;
         Ok(bytes.len())
     }

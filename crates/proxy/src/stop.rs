@@ -88,7 +88,10 @@ pub(crate) async fn on_signal(
     tokio::select! {
         () = closing => {}
         // A further signal exits at once.
-        signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
+        signal = signals.next() => {
+            log.flush();
+            std::process::exit(if signal == "terminated" { 143 } else { 130 });
+        }
     }
     if let connections @ 1.. = clients.connections() {
         log_warn!(log, "connections did not end in time", "connections" => connections);

@@ -38,6 +38,7 @@ pub fn status(shared: &Shared) -> Status {
     let is_published = member.lifecycle.progress().is_published;
     let checks = Checks {
         read_age_ms: is_published.then(|| member.clock.now_ms().saturating_sub(last.read_ms)),
+        client_stall_ms: shared.watchdog.longest_stall().as_millis() as u64,
         failed_snapshots: member.peers.failed_snapshots.list(),
         observers: last.observers,
         unconnected: member

@@ -43,6 +43,7 @@ mod slow_requests;
 mod stop;
 mod usage;
 mod vitals;
+mod watchdog;
 
 pub use cluster::Cluster;
 pub use etch_client as client;

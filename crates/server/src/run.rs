@@ -22,7 +22,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_config::{Config, Mode};
@@ -133,8 +132,8 @@ pub fn serve(
     }
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
-        Deployment::General => thread::available_parallelism().map_or(1, usize::from),
-        Deployment::Temporary => 1,
+        Deployment::Temporary if config.threads == 0 => 1,
+        _ => etch_os::threads::network(config.threads.into()),
     };
     // One mailbox per client thread, plus one for the peer thread.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
@@ -224,7 +223,7 @@ impl Supervisor {
             }
         };
         self.network.push(lifecycle.spawn("peers", || thread.run(run_tasks()))?);
-        Ok(NetThreads { clients, peers })
+        Ok(NetThreads { clients, peers, watchdog: self.shared.watchdog.clone() })
     }
 
     /// Starts the accept threads. The peer and metrics ports open immediately. The client ports

@@ -22,6 +22,7 @@ pub fn start(
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), Cause> {
+    crate::ports::accept::check_threads(config.threads)?;
     if config.mode().is_member() {
         replica::check_unused(config.data_dir.as_ref())?;
     }
@@ -42,6 +43,7 @@ pub fn start(
 pub struct Server {
     threads: Threads,
     client_urls: Vec<String>,
+    log: Logger,
 }
 
 /// Why a server has not started, or has not become ready.
@@ -129,12 +131,13 @@ impl Builder {
         // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
         let builder =
             thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
-        let starting = builder.spawn(move || start(&config, &log, deployment, |_| {}));
+        let start_log = log.clone();
+        let starting = builder.spawn(move || start(&config, &start_log, deployment, |_| {}));
         let starting =
             starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
         let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
         let (threads, client_urls) = started.map_err(to_error)?;
-        Ok(Server { threads, client_urls })
+        Ok(Server { threads, client_urls, log })
     }
 }
 
@@ -211,7 +214,10 @@ impl Server {
     /// # Errors
     /// Returns the fatal error if the member has failed. A failed member answers no more requests.
     pub fn wait(&self) -> Result<End, Fatal> {
-        self.threads.0.wait_for_end()
+        let end = self.threads.0.wait_for_end();
+        // The caller may exit the process next.
+        self.log.flush();
+        end
     }
 
     /// Stops as the program does on SIGTERM: hands over leadership, lets running calls finish, and commits the

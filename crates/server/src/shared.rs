@@ -24,6 +24,7 @@ use crate::process::replica_state::ReplicaFeedState;
 use crate::slow_requests::RecentSlowRequests;
 use crate::usage::UsageTracker;
 use crate::vitals;
+use crate::watchdog::Watchdog;
 
 /// The limits and thresholds of requests, from the flags.
 #[derive(Clone, Debug)]
@@ -117,6 +118,8 @@ pub struct Shared {
     pub slow: RecentSlowRequests,
     /// The sources of `/etch/vitals`.
     pub vitals: vitals::VitalsInputs,
+    /// Detects that the client ports do not answer.
+    pub watchdog: Watchdog,
     monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Arc<Clients>,
@@ -161,6 +164,7 @@ impl Shared {
             usage: UsageTracker::new(config, &member.metrics, log, threads)?,
             slow: RecentSlowRequests::default(),
             vitals: vitals::VitalsInputs::default(),
+            watchdog: Watchdog::default(),
             monitored: Mutex::default(),
             clients,
             nowhere_to_go: Notify::new(),

@@ -1,6 +1,6 @@
 //! How gets scale from one network thread to two.
 //!
-//! etch starts one network thread for each core that it may use at its start. So the servers of this
+//! By default, etch starts one network thread for each core that it may use, up to 8. So the servers of this
 //! benchmark start on one core and on two cores, and may then use all cores. If the load generator
 //! shares two cores with the server, the rate cannot double. The CPU time of a get still shows what
 //! the threads lose to each other.

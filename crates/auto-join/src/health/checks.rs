@@ -25,6 +25,9 @@ pub struct Checks {
     /// The time since the member's last linearizable read. `None` until the member has begun to
     /// serve.
     pub read_age_ms: Option<u64>,
+    /// How long a network thread has been stuck, or a client port has been unable to accept
+    /// connections. Older releases do not tell, and count as 0.
+    pub client_stall_ms: u64,
     /// The receiver's ID and the error of each failed snapshot transfer, unless a later transfer
     /// has succeeded.
     pub failed_snapshots: Vec<(u64, String)>,

@@ -9,6 +9,10 @@ use crate::{Integrity, Mode, ProbeResult, ReasonKind, State, Status};
 const READ_AGE_MAX_MS: u64 = 20_000;
 /// The maximum age of a self-repair test result. The test takes this long only if the disk hangs.
 const REPAIR_TEST_AGE_MAX_MS: u64 = 120_000;
+/// After this time without an answer, a client port no longer counts as healthy.
+const CLIENT_STALL_UNKNOWN_MS: u64 = 3_000;
+/// After this time, the stall of a client port is a problem, and no longer a busy moment.
+const CLIENT_STALL_PROBLEM_MS: u64 = 10_000;
 const MINUTE_MS: u64 = 60_000;
 /// For how long a repair is reported, as by the alert `EtchDataRepaired`.
 const REPAIR_WARNING_SECONDS: u64 = 86_400;
@@ -39,6 +43,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
                 integrity(view, status, data, out);
             }
             if let Some(checks) = &status.checks {
+                client_port(checks, out);
                 self_repair(view, status, checks, out);
                 recent_repairs(checks, view.evidence.now_ms / 1000, out);
             }
@@ -173,6 +178,19 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
     if !data.is_on {
         out.add(Level::Warning, "the member does not check its data (--integrity-checks=off)");
     }
+}
+
+fn client_port(checks: &Checks, out: &mut Judgment) {
+    let level = match checks.client_stall_ms {
+        // A stopping member closes its client ports on purpose.
+        _ if checks.vitals.as_ref().is_some_and(|vitals| vitals.is_stopping) => return,
+        ..CLIENT_STALL_UNKNOWN_MS => return,
+        CLIENT_STALL_UNKNOWN_MS..CLIENT_STALL_PROBLEM_MS => Level::Unknown,
+        _ => Level::Problem,
+    };
+    let seconds = checks.client_stall_ms / 1000;
+    out.add(level, format!("the client port has not answered some clients for {seconds} s"))
+        .advise("Look for `too many connections` in the member's log, and check its CPU and disk.");
 }
 
 /// Warns of the repairs of the last day. The cluster is healthy again, but the hardware that caused

@@ -160,6 +160,8 @@ fn one_process_at_two_urls_is_one_member() {
 fn missing_or_old_evidence_is_not_good() {
     expect(false, "No member", Survey::default());
     expect(false, "c: no answer", silence(survey(healthy()), "http://c"));
+    expect(false, "clients for 4 s", with_c(|c| checks(c).client_stall_ms = 4_000));
+    expect(false, "clients for 30 s", with_c(|c| checks(c).client_stall_ms = 30_000));
     expect(false, "not caught up", with_c(|c| checks(c).read_age_ms = None));
     expect(false, "read for 30 s", with_c(|c| checks(c).read_age_ms = Some(30_000)));
     expect(false, "no recent test", with_c(|c| checks(c).repair = None));

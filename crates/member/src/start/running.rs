@@ -200,7 +200,7 @@ fn spawn_threads(
     let of_backend = context();
     let threads = [
         lifecycle.spawn("node", Arc::clone(&driver).node_thread())?,
-        lifecycle.spawn("apply", move || apply_thread(jobs, &inbox))?,
+        lifecycle.spawn("apply", move || apply_thread(&jobs, &inbox))?,
         lifecycle.spawn("wal", move || wal_thread::run(log_writer, &writes, &of_wal))?,
         lifecycle.spawn("backend", move || {
             backend_thread::run(committer, &commits, sender, &of_backend)

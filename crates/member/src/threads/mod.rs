@@ -68,6 +68,7 @@ trait DiskThread: Sized {
             if checked.elapsed() < FILE_POLL_INTERVAL {
                 continue;
             }
+            etch_os::allocator::release_if_due();
             // Writes to a deleted or replaced file would be lost at a restart. An error of the
             // check proves nothing.
             if let (path, Ok(false)) = self.file() {

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_os::{log_error, log_warn};
+use etch_os::{allocator, log_error, log_warn};
 use etch_raft_node::driver::{self, Idle, TurnResult};
 use etch_raft_node::{Commit, Connection, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_raft_transport::Transport;
@@ -204,8 +204,15 @@ impl NodeDriver {
 }
 
 /// The body of the apply thread. It runs the jobs that are not quick, until the node is dropped.
-pub fn apply_thread(jobs: Receiver<Job>, inbox: &Inbox) {
-    jobs.into_iter().for_each(|job| inbox.push(run(job)));
+pub fn apply_thread(jobs: &Receiver<Job>, inbox: &Inbox) {
+    loop {
+        match jobs.recv_timeout(allocator::RELEASE_INTERVAL) {
+            Ok(job) => inbox.push(run(job)),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        allocator::release_if_due();
+    }
 }
 
 fn run(job: Job) -> Command {
@@ -254,6 +261,7 @@ impl SharedDriver {
             let Owner(shared) = &owner;
             let mut commands = Vec::new();
             while shared.turn(&mut commands) {
+                allocator::release_if_due();
                 shared.inbox.take(&mut commands, shared.clock);
             }
         }

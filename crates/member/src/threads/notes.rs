@@ -239,6 +239,7 @@ mod tests {
         for (before, leader, term) in [(0, 0xb2, 2), (0xb2, 0, 2), (0, 0xa1, 3), (0xa1, 0xb2, 4)] {
             leader_changed(&log, 0xa1, before, leader, term);
         }
+        log.flush();
         let text = fs::read_to_string(&path).expect("written");
         let messages: Vec<String> = text
             .lines()

@@ -1,12 +1,13 @@
 //! Structured logging in the format of etcd's logger, zap: `level`, `ts`, `caller`, `msg`, and then
 //! the fields. Lines go to the targets of `--log-outputs`.
 //!
-//! Each line is formatted into a thread-local buffer and written with one `write`. A call below the
-//! log level costs one comparison, and does not evaluate its fields.
+//! Each line is formatted into a thread-local buffer, and queued for a writer thread (`queue`). A
+//! call below the log level costs one comparison, and does not evaluate its fields.
 
 mod encode;
 mod journal;
 mod output;
+mod queue;
 mod refusals;
 mod rotate;
 mod timestamp;
@@ -14,11 +15,15 @@ mod value;
 
 use std::cell::RefCell;
 use std::fmt;
-use std::sync::Arc;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 pub use encode::Fields;
+use output::Writers;
 pub use output::{Callback, LineFile, Outputs};
+use queue::GapLine;
+pub use queue::{dropped_lines, flush};
 pub use refusals::{Refusal, Refusals};
 pub use rotate::Rotation;
 pub use timestamp::Timestamps;
@@ -78,7 +83,48 @@ pub enum Format {
     Console,
 }
 
-/// A handle on the log; clones are cheap and write to the same outputs.
+impl Format {
+    fn encode(
+        self,
+        out: &mut String,
+        head: &encode::Head<'_>,
+        fields: &mut dyn FnMut(&mut Fields<'_>),
+    ) {
+        match self {
+            Format::Json => encode::json(out, head, fields),
+            Format::Console => encode::console(out, head, fields),
+        }
+    }
+
+    /// The warning that takes the place of `count` dropped lines.
+    fn gap_line(self, count: u64) -> String {
+        let head = encode::Head {
+            level: Level::Warn,
+            now: SystemTime::now(),
+            logger: None,
+            file: file!(),
+            line: line!(),
+            message: "dropped log lines because the log was not read fast enough",
+        };
+        let mut out = String::new();
+        self.encode(&mut out, &head, &mut |fields| {
+            fields.add("dropped-lines", &count);
+        });
+        out
+    }
+}
+
+/// Prints a line of plain text on standard error, after all queued log lines. Unlike `eprintln!`,
+/// this function gives up after a few seconds if standard error is not read.
+pub fn print_error(text: impl fmt::Display) {
+    static STDERR: LazyLock<Writers> = LazyLock::new(|| Outputs::stderr().start(None));
+    flush();
+    STDERR.write(Level::Error, format!("{text}\n").as_bytes());
+    STDERR.flush();
+}
+
+/// A handle on the log; clones are cheap and write to the same outputs. Dropping the last clone
+/// flushes the log.
 #[derive(Clone)]
 pub struct Logger {
     inner: Arc<Inner>,
@@ -88,7 +134,8 @@ pub struct Logger {
 struct Inner {
     level: Level,
     format: Format,
-    outputs: Outputs,
+    /// `AssertUnwindSafe` keeps types that contain a logger unwind-safe.
+    writers: AssertUnwindSafe<Writers>,
 }
 
 thread_local! {
@@ -101,7 +148,12 @@ const KEEP_BUFFER: usize = 64 * 1024;
 impl Logger {
     /// Creates a logger that writes lines of severity `level` and above.
     pub fn new(level: Level, format: Format, outputs: Outputs) -> Logger {
-        Logger { inner: Arc::new(Inner { level, format, outputs }), name: None }
+        let gap_line: GapLine = match format {
+            Format::Json => |count| Format::Json.gap_line(count),
+            Format::Console => |count| Format::Console.gap_line(count),
+        };
+        let writers = AssertUnwindSafe(outputs.start((level <= Level::Warn).then_some(gap_line)));
+        Logger { inner: Arc::new(Inner { level, format, writers }), name: None }
     }
 
     /// Creates a logger for use before the configuration is loaded. It writes JSON to stderr at
@@ -120,6 +172,11 @@ impl Logger {
     #[must_use]
     pub fn named(&self, name: &'static str) -> Logger {
         Logger { inner: Arc::clone(&self.inner), name: Some(name) }
+    }
+
+    /// Waits until the queued lines are written, but at most 2 s for each target.
+    pub fn flush(&self) {
+        self.inner.writers.flush();
     }
 
     /// Returns `true` if lines of this level are written.
@@ -167,11 +224,8 @@ impl Logger {
             let out = shared.as_deref_mut().unwrap_or(&mut own);
             out.clear();
             let head = encode::Head { level, now, logger: self.name, file, line, message };
-            match self.inner.format {
-                Format::Json => encode::json(out, &head, fields),
-                Format::Console => encode::console(out, &head, fields),
-            }
-            self.inner.outputs.write(level, out.as_bytes());
+            self.inner.format.encode(out, &head, fields);
+            self.inner.writers.write(level, out.as_bytes());
             if out.capacity() > KEEP_BUFFER {
                 *out = String::new();
             }

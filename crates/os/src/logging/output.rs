@@ -8,14 +8,18 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Level;
 use super::journal::Journal;
+use super::queue::{GapLine, Writer};
 use super::rotate::{BY_UMASK, OWNER_ALONE, RotatedFile, Rotation};
 
 /// Receives each line, without its line break, on the thread that logs it.
 pub type Callback = Box<dyn Fn(Level, &str) + Send + Sync>;
 
-/// The targets of one logger. Each target receives a line in one write. Write errors are ignored,
-/// because there is nowhere to report them.
-pub struct Outputs(Vec<Output>);
+/// The open targets of one logger. Each target receives a line in one write.
+#[derive(Default)]
+pub struct Outputs {
+    targets: Vec<Output>,
+    callback: Option<Callback>,
+}
 
 enum Output {
     Stderr,
@@ -23,26 +27,23 @@ enum Output {
     Journal(Journal),
     File(File),
     Rotated(Mutex<RotatedFile>),
-    /// `AssertUnwindSafe` keeps types that contain a logger unwind-safe.
-    Callback(AssertUnwindSafe<Callback>),
 }
 
 impl Outputs {
     /// Creates an empty set of targets, which discards all lines.
     pub fn none() -> Outputs {
-        Outputs(Vec::new())
+        Outputs::default()
     }
 
     /// Creates a set whose only target is standard error.
     pub fn stderr() -> Outputs {
-        Outputs(vec![Output::Stderr])
+        Outputs { targets: vec![Output::Stderr], callback: None }
     }
 
     /// Adds a callback, if one is given.
     #[must_use]
-    pub fn with_callback(mut self, callback: Option<Callback>) -> Outputs {
-        self.0.extend(callback.map(AssertUnwindSafe).map(Output::Callback));
-        self
+    pub fn with_callback(self, callback: Option<Callback>) -> Outputs {
+        Outputs { callback, ..self }
     }
 
     /// Opens the targets of `--log-outputs`: `default`, `stderr`, `stdout`, `systemd/journal`, or
@@ -59,14 +60,39 @@ impl Outputs {
                     .map_err(|error| io::Error::new(error.kind(), open_error(path, &error)))?,
             });
         }
-        Ok(Outputs(outputs))
+        Ok(Outputs { targets: outputs, callback: None })
     }
 
-    /// Writes a line to every target.
+    /// Starts a writer thread for each target.
+    pub(super) fn start(self, gap_line: Option<GapLine>) -> Writers {
+        let start = |target: Output| {
+            Writer::start(Box::new(move |level, line| target.write(level, line)), gap_line)
+        };
+        Writers { targets: self.targets.into_iter().map(start).collect(), callback: self.callback }
+    }
+}
+
+/// The writer threads of one logger, and its callback.
+pub(super) struct Writers {
+    targets: Vec<Writer>,
+    callback: Option<Callback>,
+}
+
+impl Writers {
+    /// Queues a line for every target, and passes it to the callback.
     pub(super) fn write(&self, level: Level, line: &[u8]) {
-        for output in &self.0 {
-            let _ = output.write(level, line);
+        self.targets.iter().for_each(|target| target.push(level, line));
+        if let Some(callback) = &self.callback {
+            let line = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+            // Catch a panic in the callback. It would unwind into the code that logs, which may
+            // be about to report a failure.
+            let _ = catch_unwind(AssertUnwindSafe(|| callback(level, &line)));
         }
+    }
+
+    /// Waits at most 2 s for each target until its lines are written.
+    pub(super) fn flush(&self) {
+        self.targets.iter().for_each(Writer::flush);
     }
 }
 
@@ -98,13 +124,6 @@ impl Output {
             Output::File(file) => (&mut &*file).write_all(line),
             Output::Rotated(file) => {
                 file.lock().unwrap_or_else(PoisonError::into_inner).write(line)
-            }
-            Output::Callback(callback) => {
-                let line = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
-                // Catch a panic in the callback. It would unwind into the code that logs, which may
-                // be about to report a failure.
-                let _ = catch_unwind(|| (**callback)(level, &line));
-                Ok(())
             }
         }
     }

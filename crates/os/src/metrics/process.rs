@@ -2,7 +2,6 @@
 //! those Go runtime metrics (`go_*`) that have an equivalent in etch.
 
 use std::fs;
-use std::num::NonZero;
 
 use super::Page;
 
@@ -15,13 +14,15 @@ pub fn write(page: &mut Page) {
     memory(page);
     times(page);
     network(page);
-    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let cpus = crate::threads::configured_cores();
     page.value(
         "go_sched_gomaxprocs_threads",
         "gauge",
         "Processors that this process may use.",
         cpus as f64,
     );
+    let help = "Log lines that were dropped because the log was not read, or could not be written.";
+    page.value("etch_log_dropped_total", "counter", help, crate::logging::dropped_lines() as f64);
 }
 
 /// The number of open files, and its limit.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
-use etch_os::logging::Logger;
+use etch_os::logging::{self, Logger};
 use etch_os::{log_info, log_warn, notify};
 use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
@@ -66,7 +66,7 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
         return Err(refuse("no endpoints found"));
     }
     let listening = |why: anyhow::Error| {
-        eprintln!("{why}");
+        logging::print_error(why);
         Failure::silent(1)
     };
     let listener = sockets::listen(address).map_err(listening)?;
@@ -81,7 +81,8 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     let shared = Arc::new(Shared { serving, remotes, retry, log_interval, clients, log });
     let endpoints = || targets.iter().map(|target| (target.host.clone(), target.port)).collect();
     let siblings = Siblings::new(FrontKind::Gateway, address, endpoints);
-    serve(listener, files, shared, siblings).await.map_err(|error| listening(error.into()))
+    let threads = etch_os::threads::network(matches.unsigned("threads"));
+    serve(listener, files, threads, shared, siblings).await.map_err(|error| listening(error.into()))
 }
 
 /// Returns the endpoints that DNS discovery finds or, if it finds none, the endpoints in
@@ -94,7 +95,7 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
         ca_file: matches.text("trusted-ca-file"),
     };
     let found = discover(&discovery, log).await.map_err(|why| {
-        eprintln!("{why}");
+        logging::print_error(why);
         Failure::silent(1)
     })?;
     if !found.is_empty() {
@@ -153,10 +154,10 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
 async fn serve(
     listener: TcpListener,
     files: usize,
+    threads: usize,
     shared: Arc<Shared>,
     siblings: Siblings<impl Fn() -> Vec<(String, u16)>>,
 ) -> std::io::Result<()> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     // A proxied connection takes two file descriptors, and so does a pipe. Pipes get a sixteenth of
     // the unreserved descriptors.
     let pairs = files.saturating_sub(OWN_FILES + threads * FILES_PER_THREAD) / 2;
@@ -230,6 +231,7 @@ async fn try_again(shared: Arc<Shared>, remote_id: RemoteId, logs_failure: bool)
 /// Prints a startup error on standard output, as etcd does. Returns a failure that makes the
 /// process exit with status 1.
 fn refuse(text: impl std::fmt::Display) -> Failure {
+    logging::flush();
     println!("{text}");
     Failure::silent(1)
 }

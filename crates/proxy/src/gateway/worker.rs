@@ -107,6 +107,7 @@ impl WorkerState {
         self: Rc<Self>,
         mut receiver: mpsc::Receiver<(std::net::TcpStream, ConnectionGuard)>,
     ) {
+        spawn_local(etch_os::allocator::keep_releasing(tokio::time::sleep));
         while let Some((socket, guard)) = receiver.recv().await {
             let state = Rc::clone(&self);
             // A separate task, so that the memory for dialing is freed afterwards.

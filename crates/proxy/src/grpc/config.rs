@@ -26,7 +26,6 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
 /// gRPC's largest message size.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 const EXTRA_CONNECTIONS: usize = 256;
-const THREADS_MAX: u64 = 1024;
 
 /// The settings of connections to the cluster.
 #[derive(Default)]
@@ -95,7 +94,7 @@ pub(super) struct Config {
 /// Prints a startup error on standard error, as etcd does. Returns a failure that makes the process
 /// exit with status 1.
 pub(super) fn refused(why: impl std::fmt::Display) -> Failure {
-    eprintln!("{why}");
+    etch_os::logging::print_error(why);
     Failure::silent(1)
 }
 
@@ -127,10 +126,7 @@ impl Config {
             user: user(matches)?,
             serves_json: matches.is_on("enable-grpc-gateway"),
             cors: matches.list("cors").iter().cloned().collect(),
-            threads: match matches.unsigned("threads") {
-                0 => std::thread::available_parallelism().map_or(1, usize::from),
-                threads => threads.min(THREADS_MAX) as usize,
-            },
+            threads: etch_os::threads::network(matches.unsigned("threads")),
             resolver_prefix: matches.text("resolver-prefix").to_owned(),
             resolver_ttl: matches.number("resolver-ttl"),
             namespace: matches.text("namespace").to_owned(),

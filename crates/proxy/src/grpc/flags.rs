@@ -25,7 +25,7 @@ fn own() -> Vec<Flag> {
             "user for --resolver-prefix and --endpoints-auto-sync-interval; never used for clients",
         ),
         Flag::text("password-file", "", "file whose first line is the password of --user"),
-        Flag::uint("threads", 0, "threads that serve clients (default one for each core)"),
+        crate::commands::threads_flag(),
         crate::stop::drain_flag(),
         Flag::switch_with(
             "watch-progress-notify-on-stop",

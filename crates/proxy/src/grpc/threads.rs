@@ -89,6 +89,7 @@ fn begin(shared: Arc<Shared>, number: usize, mut inbox: Inbox) -> Rc<Proxy> {
         refusals: Refusals::new(&shared.log),
         shared,
     });
+    spawn_local(etch_os::allocator::keep_releasing(tokio::time::sleep));
     let serving = Rc::clone(&proxy);
     spawn_local(async move {
         while let Some(accepted) = inbox.recv().await {

@@ -180,6 +180,7 @@ fn upload(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
         Uploader::new(archive, context.settings.clone(), Arc::clone(&context.progress));
     while !context.is_finishing.load(Ordering::Acquire) && !source.is_stopping() {
         thread::park_timeout(Duration::from_millis(uploader.step(source, false)));
+        etch_os::allocator::release_if_due();
     }
     let last = source.position().index;
     while context.progress.figures().archived < last && !source.is_stopping() {
@@ -196,6 +197,7 @@ fn maintain(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> 
         Maintainer::new(archive, context.settings.clone(), Arc::clone(&context.progress));
     while !source.is_stopping() {
         thread::park_timeout(Duration::from_millis(maintainer.step(source)));
+        etch_os::allocator::release_if_due();
     }
     Ok(())
 }

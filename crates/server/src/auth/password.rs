@@ -72,7 +72,11 @@ impl Passwords {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         Self {
             cost: cost as u32,
-            pool: BackgroundPool::new("password", threads),
+            pool: BackgroundPool::with_limit(
+                "password",
+                threads,
+                etch_os::threads::password_hashing(),
+            ),
             places: Semaphore::new(MAX_PENDING_HASHES),
             free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),

@@ -16,8 +16,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::shares::Shares;
-pub use self::shares::Slot;
+pub use self::shares::{Slot, check_threads};
 use super::port::{Port, PortKind, Socket};
+use crate::watchdog::{REPORT_INTERVAL, Watchdog};
 
 /// A bound socket and its settings.
 pub struct Listener {
@@ -99,6 +100,8 @@ pub struct NetThreads {
     pub clients: Vec<NetThreadHandle>,
     /// The thread for connections with other members.
     pub peers: NetThreadHandle,
+    /// Receives the progress of the client ports' acceptors.
+    pub watchdog: Watchdog,
 }
 
 impl NetThreads {
@@ -149,6 +152,30 @@ pub async fn serve(
     while ports.join_next().await.is_some() {}
 }
 
+/// A listening socket that is registered with the current runtime.
+enum AsyncListener {
+    Tcp(tokio::net::TcpListener),
+    Unix(tokio::net::UnixListener),
+}
+
+impl AsyncListener {
+    fn new(bound: &Bound) -> io::Result<Self> {
+        match bound {
+            Bound::Tcp(tcp) => tokio::net::TcpListener::from_std(tcp.try_clone()?).map(Self::Tcp),
+            Bound::Unix(unix) => {
+                tokio::net::UnixListener::from_std(unix.listener()?).map(Self::Unix)
+            }
+        }
+    }
+
+    async fn accept(&self) -> io::Result<Socket> {
+        match self {
+            Self::Tcp(tcp) => tcp.accept().await?.0.into_std().map(Socket::Tcp),
+            Self::Unix(unix) => unix.accept().await?.0.into_std().map(Socket::Unix),
+        }
+    }
+}
+
 /// The task of one listening socket.
 struct Acceptor {
     listener: Arc<Listener>,
@@ -175,34 +202,28 @@ impl Acceptor {
     }
 
     async fn accept_all(&mut self) -> io::Result<()> {
-        match &self.listener.socket {
-            Bound::Tcp(socket) => {
-                let socket = tokio::net::TcpListener::from_std(socket.try_clone()?)?;
-                loop {
-                    let accepted = socket.accept().await.and_then(|(tcp, _)| tcp.into_std());
-                    self.dispatch(accepted.map(Socket::Tcp)).await;
+        let socket = AsyncListener::new(&self.listener.socket)?;
+        let reporter = self.listener.port.kind.has_api().then(|| self.threads.watchdog.add());
+        loop {
+            match tokio::time::timeout(REPORT_INTERVAL, socket.accept()).await {
+                Ok(Ok(socket)) => self.dispatch(socket).await,
+                Ok(Err(error)) => {
+                    log_warn!(self.log, "accept failed", "error" => error.to_string());
+                    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+                    continue;
                 }
+                // No client is waiting.
+                Err(_) => {}
             }
-            Bound::Unix(socket) => {
-                let socket = tokio::net::UnixListener::from_std(socket.listener()?)?;
-                loop {
-                    let accepted = socket.accept().await.and_then(|(unix, _)| unix.into_std());
-                    self.dispatch(accepted.map(Socket::Unix)).await;
-                }
+            if let Some(reporter) = &reporter {
+                reporter.report();
             }
         }
     }
 
     /// Waits until the port's connection limit allows another connection, then sends the connection to a network
     /// thread. Meanwhile further connections stay in the kernel's backlog, where they need no descriptor.
-    async fn dispatch(&mut self, accepted: io::Result<Socket>) {
-        let socket = match accepted {
-            Ok(socket) => socket,
-            Err(error) => {
-                log_warn!(self.log, "accept failed", "error" => error.to_string());
-                return tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
-            }
-        };
+    async fn dispatch(&mut self, socket: Socket) {
         let port = Arc::clone(&self.listener.port);
         let share = self.shares.of(port.kind);
         if share.is_full() && self.warned.is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL) {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use etch_member::mailbox::Mailbox;
 use etch_member::tasks::panic_with;
-use etch_os::log_warn;
 use etch_os::metrics::process::open_files;
+use etch_os::{allocator, log_warn};
 use etch_rpc::stop::Clients;
 use etch_rpc::{Limits, Stats};
 use etch_state::txn::STACK;
@@ -81,6 +81,7 @@ impl NetThread {
 
     async fn serve(mut self, net: Rc<NetThreadState>) {
         let mut tasks = JoinSet::new();
+        tasks.spawn_local(self.shared.watchdog.add().keep_reporting());
         tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.leader_check_task().await });
@@ -131,10 +132,12 @@ impl NetThread {
 /// The runtime of a network thread. Its blocking threads run large read-only transactions, and need as much stack as
 /// the thread itself.
 pub fn runtime() -> io::Result<LocalRuntime> {
-    Builder::new_current_thread()
+    let runtime = Builder::new_current_thread()
         .enable_all()
         .thread_stack_size(STACK)
-        .build_local(LocalOptions::default())
+        .build_local(LocalOptions::default())?;
+    runtime.spawn_local(allocator::keep_releasing(tokio::time::sleep));
+    Ok(runtime)
 }
 
 /// Decrements the thread's count of connections, which the acceptor has incremented, when a

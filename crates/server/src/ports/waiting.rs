@@ -79,7 +79,10 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
         let (sender, mut accepted) = mpsc::unbounded_channel();
         let clients = Clients::new(StopLimits::default());
         let handle = NetThreadHandle { sender, connections: Arc::default() };
-        let threads = Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle });
+        // A waiting process is reported as unhealthy anyway, so its watchdog is not read.
+        let watchdog = crate::watchdog::Watchdog::default();
+        let threads =
+            Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle, watchdog });
         let log = waiting.join.log.clone();
         let accepting = accept::serve(listeners.clone(), threads, log, Arc::clone(&clients));
         let serving = async {

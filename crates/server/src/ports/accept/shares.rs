@@ -22,6 +22,17 @@ const EVICTION_GRACE: Duration = Duration::from_millis(250);
 /// How often to look for an idle connection to evict while a connection limit is reached.
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Refuses a value of `--threads` whose threads would take more than half of the file descriptors.
+pub fn check_threads(flag: u32) -> anyhow::Result<()> {
+    let needed = 2 * DESCRIPTORS_PER_THREAD * etch_os::threads::network(flag.into());
+    let limit = descriptor_limit();
+    anyhow::ensure!(
+        flag == 0 || needed <= limit,
+        "--threads={flag} needs a limit of {needed} open files, but the limit is {limit}"
+    );
+    Ok(())
+}
+
 /// The connection limits by kind of port. With separate shares, a member stays in its cluster and answers probes even
 /// when clients have used up theirs.
 pub(super) struct Shares {

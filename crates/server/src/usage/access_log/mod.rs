@@ -48,7 +48,7 @@ struct Buffer {
 
 impl Buffer {
     /// Adds the line of a request, if it is sampled. Returns whether to wake the writer.
-    fn add(&mut self, ended: &EndedRequest<'_>, sample: u64) -> bool {
+    fn add(&mut self, ended: &EndedRequest<'_>, sample: u64, metrics: &Metrics) -> bool {
         self.skipped += 1;
         if self.skipped < sample {
             return false;
@@ -57,6 +57,8 @@ impl Buffer {
         let before = self.lines.len();
         if before >= MAX_BUFFER_BYTES {
             self.dropped += 1;
+            // Counted here, because the writer may be blocked.
+            metrics.server.access_log_dropped.add(1);
             return false;
         }
         let (at, time) = match self.moment {
@@ -82,6 +84,7 @@ pub struct AccessLog {
     shared: Arc<Shared>,
     /// One in `sample` requests is logged.
     sample: u64,
+    metrics: Arc<Metrics>,
     writer: Thread,
     /// Disconnects when the writer has ended.
     ended: Mutex<Receiver<()>>,
@@ -105,18 +108,18 @@ impl AccessLog {
         let writer = Writer {
             shared: Arc::clone(&shared),
             file,
-            metrics,
+            metrics: Arc::clone(&metrics),
             log,
             last_warning: None,
             _runs: runs,
         };
         let writer = group.spawn("access-log", || writer.run())?;
-        Ok(Self { shared, sample, writer, ended: ended.into() })
+        Ok(Self { shared, sample, metrics, writer, ended: ended.into() })
     }
 
     /// Logs a request that has ended, if it is sampled.
     pub fn record(&self, ended: &EndedRequest<'_>) {
-        if lock(self.shared.buffers.own()).add(ended, self.sample) {
+        if lock(self.shared.buffers.own()).add(ended, self.sample, &self.metrics) {
             self.writer.unpark();
         }
     }
@@ -181,7 +184,6 @@ impl Writer {
         mem::swap(&mut buffer.lines, lines);
         drop(buffer);
         if dropped > 0 {
-            self.metrics.server.access_log_dropped.add(dropped);
             let why = format!("{dropped} lines came faster than they could be written");
             self.warn("the access log has a gap", Err(std::io::Error::other(why)));
         }
@@ -277,16 +279,12 @@ mod tests {
 
     #[test]
     fn a_full_buffer_drops_and_counts_lines() {
+        let metrics = Metrics::new(&Config::default());
         let mut full = Buffer { lines: "x".repeat(MAX_BUFFER_BYTES), ..Buffer::default() };
         for _ in 0..3 {
-            with_request(1, |ended| assert!(!full.add(ended, 1)));
+            with_request(1, |ended| assert!(!full.add(ended, 1, &metrics)));
         }
         assert_eq!((full.lines.len(), full.dropped), (MAX_BUFFER_BYTES, 3));
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("access.log");
-        let (log, metrics) = start(&path, 1);
-        lock(log.shared.buffers.own()).dropped = full.dropped;
-        log.close();
         assert_eq!(metrics.server.access_log_dropped.get(), 3);
     }
 }

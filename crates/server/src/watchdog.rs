@@ -1,0 +1,73 @@
+//! Detects that the client ports do not answer, for the member's status page.
+//!
+//! The status page is served by the peers thread, so its answer says nothing about clients. Each
+//! network thread and each acceptor of a client port therefore reports its progress here. Probing
+//! the port instead would reach only one thread, and would count as a load balancer's health check.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// How often an idle thread or acceptor reports.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time of each reporter's last report. Clones share the times.
+#[derive(Clone, Default)]
+pub struct Watchdog(Arc<Mutex<Vec<Instant>>>);
+
+impl Watchdog {
+    /// Adds a reporter. A reporter that is dropped counts as stalled.
+    pub fn add(&self) -> Reporter {
+        let mut times = self.times();
+        times.push(Instant::now());
+        Reporter { watchdog: self.clone(), index: times.len() - 1 }
+    }
+
+    /// How long the most overdue report has been overdue.
+    pub fn longest_stall(&self) -> Duration {
+        let age = self.times().iter().map(Instant::elapsed).max().unwrap_or_default();
+        age.saturating_sub(REPORT_INTERVAL)
+    }
+
+    fn times(&self) -> MutexGuard<'_, Vec<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reports the progress of one thread or acceptor.
+pub struct Reporter {
+    watchdog: Watchdog,
+    index: usize,
+}
+
+impl Reporter {
+    /// Records that the caller serves clients now.
+    pub fn report(&self) {
+        self.watchdog.times()[self.index] = Instant::now();
+    }
+
+    /// Reports for as long as the calling thread runs its tasks. Never returns.
+    pub async fn keep_reporting(self) {
+        loop {
+            self.report();
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_stalled_thread_is_found_beside_a_working_thread() {
+        let watchdog = Watchdog::default();
+        tokio::spawn(watchdog.add().keep_reporting());
+        let stalled = watchdog.add();
+        sleep(REPORT_INTERVAL * 30).await;
+        assert_eq!(watchdog.longest_stall(), REPORT_INTERVAL * 29);
+        stalled.report();
+        assert_eq!(watchdog.longest_stall(), Duration::ZERO);
+    }
+}
