@@ -233,8 +233,7 @@ impl Recovery {
     /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
     /// wait for a leader forever, so it is created again.
     fn is_blank(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        // Checking the last hard state first avoids a pass over the whole log, which can have 2
-        // GiB.
+        // Checking the last hard state first avoids a pass over the whole log.
         if wal::last_hard_state(disk, &self.wal_dir)?.term() > 0 {
             return Ok(false);
         }

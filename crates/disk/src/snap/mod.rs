@@ -174,7 +174,7 @@ impl Snapshotter {
     /// Returns the newest [valid snapshot record](wal::valid_snapshots) in `wal_dir` that `accepts`.
     ///
     /// The names of the snapshot files tell where to look first, so that the older segments are not
-    /// read. They can have 2 GiB. The result does not depend on the files.
+    /// read. The result does not depend on the files.
     pub fn newest_record(
         &self,
         wal_dir: &Path,
@@ -201,9 +201,8 @@ impl Snapshotter {
         names[..surplus].iter().map(|name| self.remove(name)).collect()
     }
 
-    /// Returns the indexes of the snapshot files, in ascending order. The WAL must be kept back to
-    /// the first index.
-    pub fn indexes(&self) -> Result<Vec<u64>, SnapError> {
+    /// Returns the indexes of the snapshot files, in ascending order.
+    fn indexes(&self) -> Result<Vec<u64>, SnapError> {
         let names = self.snapshots()?;
         let mut indexes: Vec<u64> = names.iter().filter_map(|n| Some(parse_name(n)?.1)).collect();
         indexes.sort_unstable();

@@ -46,7 +46,7 @@ pub struct Running {
 
 impl<'a> Stopped<'a> {
     pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Self {
-        let Recovered { identity, wal, backend, member, .. } = recovered;
+        let Recovered { identity, mut wal, backend, member, .. } = recovered;
         let config = startup.config;
         let log = startup.log;
         let us = identity.member;
@@ -123,6 +123,10 @@ impl<'a> Stopped<'a> {
         let was_outvoted = config.integrity.is_on() && member.is_outvoted();
         member.refusal.set(Cause::Difference, was_outvoted);
         let max_wals = usize::try_from(config.max_wals).unwrap_or(usize::MAX);
+        // Surplus segments may have filled the disk, so delete them before the first write.
+        if let Err(error) = wal.purge(max_wals) {
+            log_warn!(log, "failed to delete old WAL files", "error" => error.to_string());
+        }
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
         let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };

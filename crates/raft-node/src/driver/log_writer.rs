@@ -23,7 +23,7 @@ pub enum LogStep {
     Flush(u64),
     /// Make the writes up to this sequence number durable.
     Sync(u64),
-    /// Delete the segments that neither the snapshot at this index nor an older one needs.
+    /// Delete the surplus segments, unless the snapshot at this index needs them.
     Purge(u64),
 }
 
@@ -35,20 +35,23 @@ pub struct LogWriter {
     steps: VecDeque<LogStep>,
     /// The number of the last write, until its flush begins.
     unflushed: Option<u64>,
-    /// The index of the last snapshot recorded since the last sync.
-    recorded: Option<u64>,
+    /// The index of the last snapshot that this writer has recorded, or 0.
+    recorded: u64,
+    /// The value of `recorded` and the number of the last segment at the last purge.
+    purged_at: (u64, u64),
 }
 
 impl LogWriter {
-    /// Keeps `max_segments` segments (`--max-wals`), and more if a snapshot needs them; 0 keeps all.
+    /// Keeps `max_segments` segments (`--max-wals`), and more if the newest snapshot needs them; 0 keeps all.
     pub fn new(wal: Wal, snapshots: Snapshotter, max_segments: usize) -> Self {
         Self {
+            purged_at: (0, wal.tail_seq()),
             wal,
             snapshots,
             max_segments,
             steps: VecDeque::new(),
             unflushed: None,
-            recorded: None,
+            recorded: 0,
         }
     }
 
@@ -89,7 +92,7 @@ impl LogWriter {
             }
             LogStep::RecordSnapshot(index, term, conf_state) => {
                 self.wal.save_snapshot(*index, *term, conf_state)?;
-                self.recorded = Some(*index);
+                self.recorded = *index;
             }
             LogStep::Append(batch) => self.wal.append(batch)?,
             LogStep::Flush(sequence) => {
@@ -100,14 +103,15 @@ impl LogWriter {
                 self.wal.sync()?;
                 // Purge only after the sync, because recovery ignores a snapshot until a durable
                 // hard state commits it.
-                if let Some(index) = self.recorded.take() {
-                    self.steps.push_front(LogStep::Purge(index));
+                let now = (self.recorded, self.wal.tail_seq());
+                if self.purged_at != now {
+                    self.purged_at = now;
+                    self.steps.push_front(LogStep::Purge(self.recorded));
                 }
                 return Ok(Some(Command::LogWritten(*sequence)));
             }
             LogStep::Purge(index) => {
-                let files = self.snapshots.indexes().unwrap_or_default();
-                self.wal.release_to(files.into_iter().fold(*index, u64::min));
+                self.wal.release_to(*index);
                 self.wal.purge(self.max_segments)?;
             }
         }
