@@ -152,6 +152,18 @@ pub fn sync_dir_above(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Writes a range of the file again with its current content, so that the next sync makes the range
+/// durable. After a failed write to the device, Linux keeps the pages in its cache and marks them as
+/// clean. Any process can then read the pages, but no sync writes them.
+pub(crate) fn rewrite(file: &dyn File, bytes: Range<u64>) -> io::Result<()> {
+    const PIECE: usize = 128 << 10;
+    for at in bytes.clone().step_by(PIECE) {
+        let len = (bytes.end - at).min(PIECE as u64) as usize;
+        file.write_at(&read_range(file, at, len)?, at)?;
+    }
+    Ok(())
+}
+
 /// The whole file, read in one go.
 pub fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
     read_range(file, 0, usize::try_from(file.len()?).map_err(io::Error::other)?)

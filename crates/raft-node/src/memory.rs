@@ -86,6 +86,10 @@ impl Loader {
 }
 
 impl Entries for Loader {
+    fn applied(&self) -> u64 {
+        self.applied
+    }
+
     fn truncate(&mut self, count: u64) {
         let count = self.entries.len().min(count as usize);
         self.bytes -= self.entries.drain(count..).map(|entry| entry.data().len()).sum::<usize>();

@@ -16,7 +16,7 @@ use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, OnCacheMiss, View,
 use super::snapshot::{Root, SharedFile, Snapshot};
 use super::space::{PageUsage, Space};
 use super::walk::{KeyRows, walk};
-use crate::fs::{Disk, File, Open};
+use crate::fs::{Disk, File, Open, rewrite};
 
 /// Options for creating, growing and verifying the database file.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ impl Bolt {
         let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&shared.findings);
         let reached = walk(view, &meta, tolerated, rows).map_err(|e| in_file(e, path))?;
         drop(map);
-        sync_root(&*file)?;
+        sync_root(&*file, &meta)?;
         if file_len < meta.len() {
             file.set_len(meta.len())?;
             file_len = meta.len();
@@ -121,10 +121,14 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     Ok(Snapshot::new(Arc::new(root)))
 }
 
-/// Syncs the file at startup. A killed process may have left its last meta page only in the page
-/// cache. That page must be durable before the next commit overwrites pages of the previous root.
-fn sync_root(file: &dyn File) -> io::Result<()> {
+/// Syncs the file at startup. A process that was killed, or whose sync failed, may have left its
+/// last meta page only in the page cache. That page must be durable before the next commit
+/// overwrites pages of the previous root. The root's other pages were synced before the meta page.
+fn sync_root(file: &dyn File, meta: &Meta) -> io::Result<()> {
     mutant!(UnsyncedRootAtStart, return Ok(()));
+    let page_size = meta.page_size as u64;
+    let at = meta.txid % 2 * page_size;
+    rewrite(file, at..at + page_size)?;
     file.sync()
 }
 

@@ -451,6 +451,10 @@ fn after_a_failed_flush_no_commit_is_taken() {
             Err(e) => {
                 assert!(e.to_string().contains("takes no writes"), "{e}");
                 refused += 1;
+                let restarted = disk.crash(Crash::KeepAll);
+                let seen = content(&open(&restarted).snapshot());
+                let durable = content(&open(&restarted.crash(Crash::LoseAll)).snapshot());
+                assert!(seen == durable, "a start makes its root durable");
             }
         }
     }

@@ -8,8 +8,9 @@
 //!   that it has had since then. A change of the file's length is kept or lost independently too.
 //! - Each create, rename or remove is independently kept or lost until the directory is synced,
 //!   even if the file was synced. A rename is atomic.
-//! - After a failed sync, the affected writes are not made durable by a later sync. The exception
-//!   is a permanent fault, which models the death of the process and leaves its writes pending.
+//! - After a failed sync, the affected writes stay readable, but no later sync makes them durable,
+//!   even in another process. The exception is a permanent fault, which models the death of the
+//!   process and leaves its writes pending.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

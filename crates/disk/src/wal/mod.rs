@@ -19,6 +19,7 @@ use etch_mutant::mutant;
 
 use crate::fs::{Disk, File, sync_dir_above};
 
+mod end;
 mod error;
 mod open;
 mod read;
@@ -120,7 +121,7 @@ pub struct Wal {
     last_index: u64,
     /// The index of the last snapshot recorded since the WAL was opened.
     noted: u64,
-    /// The open segments, starting with the one that contains the oldest needed snapshot. Appends
+    /// The open segments, starting with the one that contains the newest snapshot. Appends
     /// go to the last segment.
     held: VecDeque<OpenSegment>,
     /// The offset in the last segment at which `buf` will be written.
@@ -290,7 +291,7 @@ impl Wal {
         })
     }
 
-    /// Releases the segments that end before `index`, the oldest snapshot that can still be loaded.
+    /// Releases the segments that end before `index`, the index of the newest snapshot.
     /// [`Wal::purge`] can then delete them. Returns their number.
     pub fn release_to(&mut self, index: u64) -> usize {
         let needed = self.held.iter().rposition(|h| h.name.index <= index).unwrap_or(0);

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
-use etch_mutant::mutant;
 
+use super::end::{End, cut, sync_end};
 use super::read::{Position, Step};
 use super::segment::{self, SegmentName, segments};
-use super::window::{self, Ending, WINDOW, Window};
+use super::window::{Ending, Window};
 use super::{OpenSegment, Options, RecordKind, Wal, WalError, in_file, record};
 use crate::fs::{Disk, Open};
 
@@ -53,17 +53,6 @@ pub struct Torn {
     pub what: &'static str,
 }
 
-/// The position and state at the end of the valid records in the last WAL segment.
-struct End {
-    offset: u64,
-    crc: u32,
-    torn: Option<Torn>,
-    /// Length of the last segment's file.
-    len: u64,
-    /// The offset just past the last nonzero byte of the last segment.
-    written: usize,
-}
-
 /// A sink for the entries that are replayed from the WAL.
 pub trait Entries {
     /// Discards all but the first `count` entries received so far.
@@ -74,6 +63,12 @@ pub trait Entries {
 
     /// Called for each hard state record, with its commit index.
     fn committed(&mut self, _index: u64) {}
+
+    /// The applied index of the database. The log is durable up to this entry (invariant I4), so
+    /// [`Wal::open_with`] does not write the earlier records again.
+    fn applied(&self) -> u64 {
+        0
+    }
 }
 
 impl Entries for Vec<Entry> {
@@ -105,6 +100,8 @@ struct Replay<'e> {
     /// The index of the last entry, or of a later snapshot. It determines the name of the next
     /// segment.
     tail_index: u64,
+    /// The position of the last entry that is known to be durable.
+    durable: Option<Position>,
     metadata: Option<Bytes>,
     out: Recovered,
 }
@@ -128,12 +125,14 @@ pub(super) fn open(
     let end = scan((held.len(), held.iter().map(OpenSegment::share)), |at, kind, data| {
         replay.take(at, kind, data)
     })?;
+    let durable = replay.durable;
     let (recovered, tail_index) = replay.finish(end.torn.clone())?;
 
     // The whole WAL is valid, so files may be modified from here on.
     let tail = &held[held.len() - 1];
     cut(disk.as_ref(), dir, tail, &end)?;
-    sync_end(disk.as_ref(), dir, tail)?;
+    let durable = durable.filter(|at| at.seq == tail.name.seq).map_or(0, |at| at.offset);
+    sync_end(disk.as_ref(), dir, tail, durable, &end)?;
     let mut filled_to = 0;
     if end.len < options.segment_bytes {
         // Preallocate a segment that another program has copied or truncated. A full disk is not an
@@ -444,53 +443,6 @@ fn scan(
     Err(WalError::Invalid("no segment to read"))
 }
 
-/// Syncs the last segment and the directory. A killed process may have left their last changes only
-/// in the page cache, but after startup they are assumed to be durable.
-fn sync_end(disk: &dyn Disk, dir: &Path, tail: &OpenSegment) -> Result<(), WalError> {
-    mutant!(UnsyncedLogAtStart, return Ok(()));
-    tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
-    disk.sync_dir(dir).map_err(in_file(dir.into()))
-}
-
-/// Removes a torn tail by overwriting it with zeros, which are synced before any new record is
-/// written. Like etcd, first saves a `.broken` copy of the segment, if there is room. A crash in
-/// between leaves a tail that is torn at the same offset.
-fn cut(disk: &dyn Disk, dir: &Path, tail: &OpenSegment, end: &End) -> Result<(), WalError> {
-    mutant!(TornTailKept, return Ok(()));
-    if end.torn.is_none() {
-        return Ok(());
-    }
-    let mut copy = tail.name.path.clone().into_os_string();
-    copy.push(".broken");
-    let copy = PathBuf::from(copy);
-    let keep = || {
-        if disk.exists(&copy) {
-            disk.remove(&copy)?;
-        }
-        let file = disk.open(&copy, Open::Create)?;
-        let mut buffer = vec![0; end.written.min(WINDOW)];
-        for at in (0..end.written).step_by(WINDOW) {
-            let part = &mut buffer[..WINDOW.min(end.written - at)];
-            window::read(tail.file.as_ref(), part, at)?;
-            file.write_at(part, at as u64)?;
-        }
-        file.sync()?;
-        disk.sync_dir(dir)
-    };
-    match keep() {
-        // The copy is only for diagnosis, so a full disk must not prevent startup.
-        Err(e) if e.kind() == std::io::ErrorKind::StorageFull => {
-            let _ = disk.remove(&copy);
-        }
-        kept => kept.map_err(in_file(copy))?,
-    }
-    // The file may end inside a frame, so round up to the frame alignment of 8 bytes.
-    let to = (end.written as u64).next_multiple_of(8);
-    segment::zero(tail.file.as_ref(), end.offset, to)
-        .and_then(|()| tail.file.sync())
-        .map_err(in_file(tail.name.path.clone()))
-}
-
 impl<'e> Replay<'e> {
     fn new(at: &walpb::Snapshot, entries: &'e mut dyn Entries) -> Self {
         Self {
@@ -500,6 +452,7 @@ impl<'e> Replay<'e> {
             matched: false,
             term_at: None,
             tail_index: at.index(),
+            durable: None,
             metadata: None,
             out: Recovered::default(),
         }
@@ -535,6 +488,9 @@ impl<'e> Replay<'e> {
         let index = entry.index();
         let start = self.at.index();
         self.tail_index = index;
+        if index <= self.entries.applied() {
+            self.durable = Some(Position { seq: at.name.seq, offset: at.offset });
+        }
         // An entry replaces the one that had its index, and all after that.
         if index <= start {
             self.term_at = (index == start).then_some(entry.term());

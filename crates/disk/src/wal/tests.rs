@@ -7,6 +7,7 @@ use crate::fs::mem::{Crash, Fault, MemDisk};
 use crate::fs::{Open, read_all};
 
 mod damage;
+mod failed_write;
 
 /// Segments small enough that a test fills many.
 const SMALL: Options = Options { segment_bytes: 8192, fill: 1024, keep_cached: false };

@@ -530,11 +530,11 @@ impl World {
         match doom {
             Some(Doom::Power(seed)) => self.power_lost(member, Crash::Seed(seed)),
             Some(Doom::Kill) => self.kill(member),
-            // After an I/O error the page cache cannot be trusted, so the machine is rebooted.
-            Some(Doom::Error) => {
-                let seed = self.rng.number();
-                self.power_lost(member, Crash::Seed(seed));
-            }
+            // Usually only the process is restarted, and finds the failed write in the page cache.
+            Some(Doom::Error) => match self.rng.number() {
+                seed if seed.is_multiple_of(4) => self.power_lost(member, Crash::Seed(seed)),
+                _ => self.kill(member),
+            },
             None if self.members[member].is_full => self.kill(member),
             None => self.violation(format!("member {member}: a call to storage failed by itself")),
         }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 pub enum Crash {
     /// All unsynced changes are lost, as in a power failure before any writeback.
     LoseAll,
-    /// Nothing is lost, as when only the process is killed.
+    /// Nothing is lost, as when only the process is killed. The writes of a failed sync stay
+    /// readable, and are still not durable.
     KeepAll,
     /// Each sector, file length and directory change is kept or lost at random, determined by this
     /// seed.
@@ -187,8 +188,8 @@ impl Image {
                 self.store(index, version);
             }
         }
-        for (index, durable) in std::mem::take(&mut self.lost) {
-            if !coin.keeps_cache() {
+        if !coin.keeps_cache() {
+            for (index, durable) in std::mem::take(&mut self.lost) {
                 self.store(index, &durable);
             }
         }

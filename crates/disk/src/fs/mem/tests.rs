@@ -101,6 +101,10 @@ fn a_failed_sync_is_not_made_good_by_the_next() {
     assert_eq!(content(&disk, "f").unwrap()[0], 2, "the cache still shows it");
     let after = content(&disk.crash(Crash::LoseAll), "f").unwrap();
     assert_eq!((after[0], after[512]), (1, 3));
+    let restarted = disk.crash(Crash::KeepAll);
+    open(&restarted, "f", Open::Write).unwrap().sync().unwrap();
+    assert_eq!(content(&restarted, "f").unwrap()[0], 2, "the cache outlives the process");
+    assert_eq!(content(&restarted.crash(Crash::LoseAll), "f").unwrap()[0], 1);
     // After the sector is written again, a sync makes it durable.
     file.write_at(&[2; 512], 0).unwrap();
     file.sync().unwrap();

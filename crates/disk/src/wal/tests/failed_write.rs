@@ -1,0 +1,68 @@
+//! Restarts after a failed write or sync, with the page cache that the failure has left.
+
+use super::*;
+
+/// Discards the entries, and reports an applied index.
+struct Applied(u64);
+
+impl Entries for Applied {
+    fn truncate(&mut self, _: u64) {}
+
+    fn push(&mut self, _: Entry) {}
+
+    fn applied(&self) -> u64 {
+        self.0
+    }
+}
+
+/// Calls `check` with the disk after each possible failure of one disk call in `work`.
+fn after_each_failure(
+    first: &MemDisk,
+    work: impl Fn(&MemDisk) -> Result<(), WalError>,
+    check: impl Fn(&MemDisk),
+) {
+    for call in 0.. {
+        let disk = first.crash(Crash::KeepAll);
+        disk.set_fault(Some(Fault { call, kind: ErrorKind::Other, forever: false }));
+        if work(&disk).is_ok() {
+            return;
+        }
+        check(&disk.crash(Crash::KeepAll));
+    }
+}
+
+#[test]
+fn a_restart_appends_behind_no_hole() {
+    let first = disk();
+    fill(&mut create(&first), 1..=4, 1500);
+    let append = |disk: &MemDisk| {
+        let (mut wal, _) = open(disk)?;
+        (5..12).try_for_each(|index| {
+            wal.append(&batch(vec![entry(1, index, 1500)]))?;
+            wal.sync()
+        })
+    };
+    after_each_failure(&first, append, |disk| {
+        let opened = Wal::open_with(Arc::new(disk.clone()), dir(), &ZERO, SMALL, &mut Applied(4));
+        let (mut wal, recovered) = opened.unwrap();
+        let last = recovered.last_index + 1;
+        fill(&mut wal, last..=last, 10);
+        assert_eq!(open(&disk.crash(Crash::LoseAll)).unwrap().1.last_index, last);
+    });
+}
+
+#[test]
+fn a_torn_tail_does_not_return_after_a_failed_cut() {
+    let first = disk();
+    let mut wal = create(&first);
+    fill(&mut wal, 1..=1, 10);
+    wal.tail().file.write_at(&[7; 2000], 5000).unwrap();
+    after_each_failure(
+        &first,
+        |disk| open(disk).map(drop),
+        |disk| {
+            open(disk).unwrap();
+            assert_eq!(open(&disk.crash(Crash::LoseAll)).unwrap().1.torn, None);
+        },
+    );
+}
