@@ -1,10 +1,10 @@
-//! Defragmentation: shrinks the database file in steps, on request or at the start
-//! (`--bootstrap-defrag-threshold-megabytes`).
+//! Defragmentation: shrinks the database file in steps, on request, on an idle member, or at the
+//! start (`--bootstrap-defrag-threshold-megabytes`).
 
 use std::io;
 use std::time::{Duration, Instant};
 
-use etch_disk::backend::Backend;
+use etch_disk::backend::{Backend, Bolt};
 use etch_os::log_info;
 use etch_os::logging::Logger;
 
@@ -26,10 +26,72 @@ const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(4);
 /// from being freed, the steps would copy the rest of the file.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The interval at which [`IdleShrink`] compares the bytes in use.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest interval between two attempts to shrink a file that stays too large.
+const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// A member counts as idle while the bytes in use change by less than this.
+const IDLE_CHANGE_BYTES: u64 = 1 << 20;
+/// An idle member shrinks its file if a quarter of the file is unused, and at least this many
+/// bytes. This is twice the step by which the file grows.
+const UNUSED_BYTES_MIN: u64 = 32 << 20;
+
+/// Shrinks the file of a member that has too few commits to do so.
+pub(crate) struct IdleShrink {
+    checked: Instant,
+    interval: Duration,
+    /// The bytes in use at the last check.
+    in_use: u64,
+}
+
+impl IdleShrink {
+    pub fn new(now: Instant) -> Self {
+        Self { checked: now, interval: IDLE_INTERVAL, in_use: 0 }
+    }
+
+    /// Defragments if the member is idle and much of the file is unused, until the member becomes
+    /// busy. Returns whether it has tried. `pause` is called as in [`shrink_while`].
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        backend: &Bolt,
+        pause: impl Fn(Duration) -> bool,
+    ) -> io::Result<bool> {
+        if now < self.checked + self.interval {
+            return Ok(false);
+        }
+        self.checked = now;
+        let before = std::mem::replace(&mut self.in_use, backend.size_in_use());
+        // Moving a damaged page would fail.
+        let may_shrink =
+            || backend.size_in_use().abs_diff(before) < IDLE_CHANGE_BYTES && !backend.is_damaged();
+        let file = backend.file_size()?;
+        if file.saturating_sub(self.in_use) < UNUSED_BYTES_MIN.max(file / 4) || !may_shrink() {
+            self.interval = IDLE_INTERVAL;
+            return Ok(false);
+        }
+        shrink_while(backend, |time| pause(time) && may_shrink())?;
+        // A snapshot in progress, or a large value at the end, can keep the file from shrinking.
+        let has_shrunk = backend.file_size()? + UNUSED_BYTES_MIN / 2 <= file;
+        self.interval =
+            if has_shrunk { IDLE_INTERVAL } else { IDLE_INTERVAL_MAX.min(self.interval * 2) };
+        Ok(true)
+    }
+}
+
 /// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
 /// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
 /// since the WAL's syncs wait for those of a step.
 pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
+    shrink_while(backend, |time| {
+        std::thread::sleep(time);
+        true
+    })
+}
+
+/// Like [`shrink_all`], but calls `pause` between two steps. `pause` waits for at least the given
+/// time, and returns whether to continue.
+fn shrink_while(backend: &dyn Backend, pause: impl Fn(Duration) -> bool) -> io::Result<()> {
     let mut smallest = backend.size();
     let mut shrunk = Instant::now();
     // Steps since the file last shrank: all of them, and those that no reader blocked.
@@ -48,15 +110,11 @@ pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
         } else {
             step.more && idle < MAX_IDLE_STEPS
         };
-        if !continues {
+        let waits = step.held && steps >= MAX_IDLE_STEPS;
+        let time = if waits { READER_POLL_INTERVAL } else { began.elapsed().min(MAX_STEP_PAUSE) };
+        if !continues || !pause(time) {
             return Ok(());
         }
-        let waits = step.held && steps >= MAX_IDLE_STEPS;
-        std::thread::sleep(if waits {
-            READER_POLL_INTERVAL
-        } else {
-            began.elapsed().min(MAX_STEP_PAUSE)
-        });
     }
 }
 
@@ -108,7 +166,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use etch_disk::backend::{
-        Batch, Bolt, Bucket, Committed, Options, Received, Replacement, Shrunk, Snapshot,
+        Batch, Bucket, Committed, Options, Received, Replacement, Shrunk, Snapshot,
     };
     use etch_disk::fs::MemDisk;
 

@@ -1,4 +1,5 @@
-//! The thread that scrubs the database, and gives checksums to pages that have none.
+//! The thread that scrubs the database, gives checksums to pages that have none, and shrinks the
+//! file of an idle member.
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use etch_os::{log_info, log_warn};
 
 use crate::Member;
 use crate::clock::unix_ms;
+use crate::defrag::IdleShrink;
 use crate::lifecycle::{Finished, Progress};
 
 /// The size of one step of scrubbing or of adding checksums. With `STEP_PAUSE`, this limits reads
@@ -29,6 +31,7 @@ struct Scrubber {
     /// When the last scrub of the whole database began.
     began: Option<Instant>,
     is_scrubbing: bool,
+    idle_shrink: IdleShrink,
 }
 
 /// Starts the thread. The first pass begins at once, since the start may have read the file from the page cache.
@@ -40,6 +43,7 @@ pub fn spawn(member: &Arc<Member>, interval: Duration) -> anyhow::Result<Finishe
         position,
         began: None,
         is_scrubbing: false,
+        idle_shrink: IdleShrink::new(Instant::now()),
     };
     scrubber.publish_progress();
     member.lifecycle.spawn("scrubber", move || scrubber.run())
@@ -48,14 +52,17 @@ pub fn spawn(member: &Arc<Member>, interval: Duration) -> anyhow::Result<Finishe
 impl Scrubber {
     fn run(mut self) {
         let member = Arc::clone(&self.member);
-        let is_on = member.integrity().is_on;
-        let kinds: [(&str, Step); 2] = [("scrub", Self::scrub), ("add checksums", Self::backfill)];
-        let mut due = [Instant::now(); 2];
+        let mut kinds: Vec<(&str, Step)> = vec![("shrink", Self::shrink)];
+        if member.integrity().is_on {
+            kinds.push(("scrub", Self::scrub));
+            kinds.push(("add checksums", Self::backfill));
+        }
+        let mut due = vec![Instant::now(); kinds.len()];
         let mut pause = STEP_PAUSE;
         while !member.lifecycle.wait(pause, Progress::is_ending).is_ending() {
             pause = IDLE_PAUSE;
             for ((what, step), due) in kinds.iter().zip(&mut due) {
-                match (is_on && *due <= Instant::now()).then(|| step(&mut self)) {
+                match (*due <= Instant::now()).then(|| step(&mut self)) {
                     None | Some(Ok(false)) => {}
                     Some(Ok(true)) => pause = STEP_PAUSE,
                     Some(Err(error)) => {
@@ -66,6 +73,13 @@ impl Scrubber {
             }
             self.publish_progress();
         }
+    }
+
+    fn shrink(&mut self) -> io::Result<bool> {
+        let Member { backend, lifecycle, .. } = &*self.member;
+        let pause =
+            |time: Duration| !lifecycle.wait(time.max(STEP_PAUSE), Progress::is_ending).is_ending();
+        self.idle_shrink.poll(Instant::now(), backend, pause)
     }
 
     fn scrub(&mut self) -> io::Result<bool> {

@@ -1,0 +1,85 @@
+package interop
+
+// The disk space that a member's files take.
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// putMegabytes overwrites one key with values of 1 MiB, and returns the last revision.
+func putMegabytes(t *testing.T, client *clientv3.Client, count int) (revision int64) {
+	for range count {
+		revision = putAll(t, client, "large="+strings.Repeat("x", 1<<20))
+	}
+	return revision
+}
+
+// TestLogStaysWithinMaxWals: only the newest raft snapshot keeps log files, and etcd needs no other files.
+func TestLogStaysWithinMaxWals(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--snapshot-count=75", "--max-wals=2")
+	awaitFiles := func(want int) {
+		t.Helper()
+		until(t, "old log files are deleted", func() error {
+			if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); len(files) != want {
+				return fmt.Errorf("want %d files, got %v", want, files)
+			}
+			return nil
+		})
+	}
+	// The only snapshot is in the second file, so the start of the third file must delete the first file.
+	putMegabytes(t, newClient(t, s), 126)
+	only(t, s.Dir+"/member/wal/0000000000000002-*.wal")
+	awaitFiles(2)
+
+	// A later snapshot releases the second file, and a start deletes the surplus.
+	client := newClient(t, s)
+	until(t, "further snapshots are saved", func() error {
+		for range 40 {
+			putAll(t, client, "last=acknowledged")
+		}
+		if files, _ := filepath.Glob(s.Dir + "/member/snap/*.snap"); len(files) < 3 {
+			return fmt.Errorf("snapshots: %v", files)
+		}
+		return nil
+	})
+	s.Stop(t, syscall.SIGTERM)
+	s.Args = []string{"--max-wals=1"}
+	s.Start(t)
+	awaitFiles(1)
+
+	s.Stop(t, syscall.SIGKILL)
+	s.Program = "etcd"
+	s.Start(t)
+	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+}
+
+// TestIdleMemberReturnsDiskSpace: after a compaction, the database file shrinks without another request. The older raft
+// snapshots keep no log file.
+func TestIdleMemberReturnsDiskSpace(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--snapshot-count=20", "--max-wals=1")
+	client := newClient(t, s)
+	putMegabytes(t, client, 64)
+	var revision int64
+	for range 25 {
+		revision = putAll(t, client, "last=acknowledged")
+	}
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	until(t, "the files shrink", func() error {
+		size := ok[os.FileInfo](t)(os.Stat(s.Dir + "/member/snap/db")).Size()
+		if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); size > 8<<20 || len(files) != 1 {
+			return fmt.Errorf("the database has %d bytes, and the log has %d files", size, len(files))
+		}
+		return nil
+	})
+	s.Restart(t, syscall.SIGKILL)
+	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+}
