@@ -258,8 +258,10 @@ func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
 	}
 	putAll(t, client, "last=acknowledged")
 	s.Stop(t, syscall.SIGKILL)
-	damage(t, only(t, s.Dir+"/member/wal/0000000000000000-*.wal"), 20_000, []byte("damage"))
-	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "unless the damaged file is older")
+	oldest := only(t, s.Dir+"/member/wal/0000000000000000-*.wal")
+	damage(t, oldest, 20_000, []byte("damage"))
+	newest := only(t, s.Dir+"/member/wal/0000000000000001-*.wal")
+	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "move the .wal files whose names sort before "+newest)
 	file := filepath.Join(t.TempDir(), "intact.db")
 	runWithInput(t, s, "utl salvage "+s.Dir+" "+file, "", 0, "Snapshot saved")
 	for _, source := range []string{s.Dir, file} {
@@ -268,11 +270,20 @@ func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
 	s.Start(t)
 	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
 
-	// The old damage hides no other fault.
+	// etcd starts once the advice is followed.
 	s.Stop(t, syscall.SIGKILL)
-	newest := only(t, s.Dir+"/member/wal/0000000000000001-*.wal")
+	fine(t, os.Rename(oldest, s.Dir+"/aside"))
+	s.Program = "etcd"
+	s.Start(t)
+	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+	s.Stop(t, syscall.SIGKILL)
+	s.Program = "etch"
+	fine(t, os.Rename(s.Dir+"/aside", oldest))
+
+	// The old damage hides no other fault.
 	damage(t, newest, 20_000, []byte("damage"))
 	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, filepath.Base(newest))
+	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "replace the member")
 	fine(t, os.Remove(s.Dir+"/member/snap/db"))
 	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "the log is unreadable")
 }

@@ -93,6 +93,8 @@ pub struct Log {
     /// The index from which this member is part of the cluster, or `None` if the WAL ends before
     /// its addition.
     joined: Option<u64>,
+    /// The oldest segment that a start needs, if a fault was reported in an older segment.
+    pub intact_from: Option<PathBuf>,
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
@@ -226,8 +228,10 @@ impl Entries for EntryChecker<'_, '_> {
 /// Checks the WAL: checksums match, entries decode, indexes have no gaps, and terms never decrease.
 pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
     let disk = files::disk();
+    let faults_before = findings.count;
     let at = log_start(dir, snap_dir, findings)?;
     let start = at.index();
+    let intact_from = if findings.count > faults_before { first_needed(dir, start) } else { None };
     let terms = vec![(at.index(), at.term())];
     let added = Vec::new();
     let mut checker =
@@ -249,7 +253,14 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
         last,
         member: metadata.node_id(),
         joined: joined(&at, &added, metadata.node_id()),
+        intact_from,
     })
+}
+
+/// Returns the first segment that the snapshot at `index` needs, unless no segment is older.
+fn first_needed(dir: &Path, index: u64) -> Option<PathBuf> {
+    let segments = wal::segments(files::disk().as_ref(), dir).ok()?;
+    Some(segments.into_iter().skip(1).rfind(|segment| segment.index <= index)?.path)
 }
 
 /// Reads all segments of the WAL, and returns the newest snapshot record. After damage, the search

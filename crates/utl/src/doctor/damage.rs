@@ -70,12 +70,17 @@ pub fn look(
 ) -> Option<u64> {
     let mut read = None;
     let mut log = None;
+    let mut log_faults = 0;
     let mut files = None;
     if let Input::Member { snap, wal } = input {
         if is_empty(wal) {
             out.push(no_log(wal, targets));
         } else {
-            log = faults(|found| read = verify::check_log(wal, snap, found)).0;
+            log = faults(|found| {
+                read = verify::check_log(wal, snap, found);
+                log_faults = found.count;
+            })
+            .0;
         }
         // A missing snapshot file is reported separately, by `missing`.
         files = faults(|found| verify::check_snapshots(snap, None, found)).0;
@@ -88,15 +93,16 @@ pub fn look(
         Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))
     };
     if let Some(what) = log {
-        let effect = |target| match target {
-            Target::Etcd(_) => "does not start, or loses the log entries after the damage",
-            Target::Etch => {
-                "does not start, or loses the log entries after the damage, unless the damaged file is older than \
-                 the newest raft snapshot"
-            }
-        };
-        let finding = Finding::new("damaged-log", what, action);
-        out.push(finding.on(targets, |target| Some((Severity::Error, effect(target)))));
+        // Beside any other damage, the old files may have the last copy of some data.
+        let is_only_fault = log_faults == 1 && data.is_none();
+        out.push(match read.and_then(|log| log.intact_from).filter(|_| is_only_fault) {
+            Some(first) => damaged_old_log(what, &first, targets),
+            None => error(
+                "damaged-log",
+                what,
+                "does not start, or loses the log entries after the damage",
+            ),
+        });
     }
     if let Some(what) = data {
         let effect = "does not start, or fails where it reads the damage; etcd may also serve the damaged data";
@@ -123,6 +129,21 @@ pub fn look(
         look_at_digest(path, targets, out);
     }
     in_use
+}
+
+/// Returns the finding for damage before `first`, the oldest WAL segment that a start needs.
+fn damaged_old_log(what: String, first: &Path, targets: &[Target]) -> Finding {
+    let action = format!(
+        "move the .wal files whose names sort before {} to another directory, and run `doctor` again. This loses no \
+         data, because those files are older than the newest raft snapshot",
+        first.display()
+    );
+    Finding::new("damaged-log", what, action).on(targets, |target| match target {
+        Target::Etcd(_) => Some((Severity::Error, "does not start")),
+        Target::Etch => {
+            Some((Severity::Warning, "starts, because it does not read the damaged file"))
+        }
+    })
 }
 
 /// Checks the SHA-256 at the end of a snapshot file, which a restore would verify.
