@@ -63,7 +63,7 @@ pub struct Scale {
 }
 
 /// The pause for pending writes to commit: ten times the backend commit interval of both servers.
-const SETTLE: Duration = Duration::from_secs(1);
+pub const SETTLE: Duration = Duration::from_secs(1);
 
 /// Runs a load through a proxy in front of the server.
 pub fn behind(

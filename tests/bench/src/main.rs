@@ -28,6 +28,7 @@ mod pause;
 mod relay;
 mod replicas;
 mod requests;
+mod resume;
 mod rounds;
 mod rows;
 mod server;

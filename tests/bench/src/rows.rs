@@ -12,6 +12,7 @@ use crate::measure::{Measure, Sample};
 use crate::official;
 use crate::ordinary;
 use crate::requests;
+use crate::resume;
 use crate::server::Server;
 use crate::threads;
 use crate::users;
@@ -203,6 +204,18 @@ const ROWS: &[Row] = &[
         about: "one key, 500 watchers on 500 connections: an operation is an event",
         aims: &[(Cpu, AtMost(1.0 / 3.0))],
         run: |server, scale| fan_out(server, scale, 500, 1),
+    },
+    Row {
+        name: "watch-catch-up-50",
+        about: "50 watchers of 6,000 keys each catch up with 30,000 updates: an operation is an event",
+        aims: &[(Cpu, AtMost(0.5))],
+        run: |server, scale| resume::run(server, scale, 50),
+    },
+    Row {
+        name: "watch-catch-up-3",
+        about: "3 watchers of 100,000 keys each catch up with 30,000 updates: an operation is an event",
+        aims: &[(Cpu, AtMost(0.5))],
+        run: |server, scale| resume::run(server, scale, 3),
     },
     Row {
         name: "list-32",

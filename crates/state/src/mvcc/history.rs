@@ -1,7 +1,8 @@
 //! Reads past events for watchers that start in the past or have fallen behind.
 //!
-//! The changes to a small range are listed by the index, so their cost does not depend on the writes
-//! to other keys. For a large range, all changes are scanned in revision order.
+//! A read either lists the range's changes with the index, or scans the changes of all keys in
+//! revision order. The cost of a list does not depend on the writes to other keys, and a small range
+//! is always listed. For a large range, a short scan first shows which of the two ways is cheaper.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::range::KeyRange;
 
-use super::index::RangeChanges;
+use super::index::{Listed, RangeChanges, Usage, Version};
 use super::read::ReadError;
 use super::store::{Found, Store};
 use super::tree::{Tree, corrupt};
@@ -20,11 +21,14 @@ use super::{Event, EventKind, Paging, Revision};
 
 /// A scanned row counts as one more change for each this many bytes, because its checksum is verified.
 const BYTES_PER_VISIT: usize = 1024;
-/// Examining this many keys in the index costs about as much as scanning one change.
-const KEYS_PER_VISIT: usize = 4;
-/// A range is scanned if it has at least one in this many of all stored versions. Reading the rows
-/// in order is then cheaper than looking up each row.
+/// This much of a list's [cost](RangeChanges::cost) takes about as long as scanning one change.
+const LIST_COST_PER_VISIT: usize = 64;
+/// A range counts as large if it has at least one in this many of all stored versions.
 const DENSE_RANGE_SHARE: u64 = 4;
+/// The first scan of a large range gets one in this many parts of [`Budget::visited`].
+const SAMPLE_SHARE: usize = 32;
+/// Looking up a listed row costs about as much as scanning this many changes.
+const VISITS_PER_LOOKUP: usize = 3;
 
 /// The limits of one read of history. A revision is never split: one that exceeds them is returned alone.
 #[derive(Clone, Copy, Debug)]
@@ -33,8 +37,8 @@ pub struct Budget {
     pub events: usize,
     /// The maximum size of the events' `KeyValue`s in bytes, including previous values.
     pub bytes: usize,
-    /// The maximum number of changes examined, whether they match or not. Also the most keys that
-    /// are examined in the index.
+    /// The maximum number of changes examined, whether they match or not. The work in the index
+    /// is limited to about the same time.
     pub visited: usize,
 }
 
@@ -71,14 +75,27 @@ impl Gather {
         Self { events: Vec::new(), bytes: 0, visited: 0, current: (from, 0), budget, paging }
     }
 
+    fn is_spent(&self) -> bool {
+        self.events.len() >= self.budget.events
+            || self.bytes >= self.budget.bytes
+            || self.visited >= self.budget.visited
+    }
+
+    /// Estimates from the scanned changes how many visits a list of `changes` changes would save.
+    fn visits_saved_by_list(&self, changes: usize) -> usize {
+        let own: usize =
+            self.events.iter().map(|event| 1 + event.kv().len() / BYTES_PER_VISIT).sum();
+        match self.visited.saturating_sub(own).checked_div(self.events.len()) {
+            Some(skipped) => skipped.saturating_sub(VISITS_PER_LOOKUP).saturating_mul(changes),
+            None => usize::MAX,
+        }
+    }
+
     /// Counts a visit to a change with the main revision `main`. Returns false, without counting, if the change starts
     /// a new revision and the budget is spent.
     fn visit(&mut self, main: i64) -> bool {
         if main != self.current.0 {
-            if self.events.len() >= self.budget.events
-                || self.bytes >= self.budget.bytes
-                || self.visited >= self.budget.visited
-            {
+            if self.is_spent() {
                 return false;
             }
             self.current = (main, self.events.len());
@@ -121,13 +138,7 @@ impl Store {
         let from = from.max(1);
         let to = to.min(self.revision());
         let mut gather = Gather::new(budget, paging, from);
-        let outcome = if from > to {
-            Ok(from)
-        } else if let Some(listed) = self.list_changes(range, from, to, budget) {
-            self.read_listed(listed, &mut gather)
-        } else {
-            self.scan_history(range, from, to, &mut gather)
-        };
+        let outcome = if from > to { Ok(from) } else { self.gather(range, from, to, &mut gather) };
         // Check this after reading, so that a concurrent compaction is not mistaken for a history
         // without events.
         if from < self.compact_revision() {
@@ -138,32 +149,50 @@ impl Store {
         Ok(History { events: gather.events, next, visited: gather.visited })
     }
 
-    /// Lists a range's changes with the index. Returns `None` if the range is too large for that.
-    fn list_changes(
+    /// Gathers a range's changes in the cheaper way. Returns the revision to continue from.
+    fn gather(
         &self,
         range: &KeyRange,
-        from: i64,
+        mut from: i64,
         to: i64,
-        budget: Budget,
-    ) -> Option<RangeChanges> {
-        let index = self.index();
-        let keys_max = budget.visited.max(1);
-        if !matches!(range, KeyRange::Single(_)) {
-            let usage = index.usage(range);
-            let all_versions = index.usage(&KeyRange::All).versions;
-            let is_dense = usage.versions * DENSE_RANGE_SHARE >= all_versions;
-            if is_dense || usage.keys > keys_max as u64 {
-                return None;
+        gather: &mut Gather,
+    ) -> io::Result<i64> {
+        let budget = gather.budget;
+        let (usage, is_large) = self.measure(range, budget);
+        if is_large {
+            gather.budget.visited = budget.visited.div_ceil(SAMPLE_SHARE);
+            from = self.scan_history(range, from, to, gather)?;
+            gather.budget = budget;
+            if from > to || gather.is_spent() {
+                return Ok(from);
             }
         }
+        let row_bytes = (usage.bytes / usage.versions.max(1)).max(1) as usize;
         // The extra change gives the revision to continue from.
-        index.changes_in(range, from..=to, budget.events.saturating_add(1), keys_max)
+        let changes = budget.events.min(budget.bytes / row_bytes).saturating_add(1);
+        let visits = gather.visits_saved_by_list(changes).min(budget.visited);
+        let cost_max = visits.saturating_mul(LIST_COST_PER_VISIT);
+        let list = || self.index().changes_in(range, from..=to, changes, cost_max);
+        match (cost_max > 0).then(list).flatten() {
+            Some(listed) => self.read_listed(listed, gather),
+            None => self.scan_history(range, from, to, gather),
+        }
+    }
+
+    /// Returns the space that a range uses, and whether the range is large.
+    fn measure(&self, range: &KeyRange, budget: Budget) -> (Usage, bool) {
+        let index = self.index();
+        let usage = index.usage(range);
+        let is_dense =
+            || usage.versions * DENSE_RANGE_SHARE >= index.usage(&KeyRange::All).versions;
+        let is_single = matches!(range, KeyRange::Single(_));
+        (usage, !is_single && (usage.keys > budget.visited as u64 || is_dense()))
     }
 
     /// Reads the listed changes until the budget is spent. Returns the revision to continue from.
     fn read_listed(&self, listed: RangeChanges, gather: &mut Gather) -> io::Result<i64> {
         let mut next = listed.last + 1;
-        for (change, key) in listed.changes {
+        for Listed { change, key, previous } in listed.changes {
             if !gather.visit(change.revision.main) {
                 next = change.revision.main;
                 break;
@@ -171,16 +200,16 @@ impl Store {
             let event = match self.find(change.revision) {
                 Found::Recent(event) => event,
                 Found::Tree(_) if change.tombstone => {
-                    self.event_of(change.revision, true, key, &[])
+                    event_of(change.revision, true, key, &[], || previous)
                 }
                 Found::Tree(mut tree) => {
                     tree.set_paging(gather.paging);
-                    self.event_of(change.revision, false, key, tree.get(change.revision)?)
+                    event_of(change.revision, false, key, tree.get(change.revision)?, || previous)
                 }
             };
             gather.push(event);
         }
-        gather.visited += listed.keys / KEYS_PER_VISIT;
+        gather.visited += listed.cost / LIST_COST_PER_VISIT;
         Ok(next)
     }
 
@@ -259,36 +288,36 @@ impl Store {
                 // The row that a revision bump writes has no key, and is not an event.
                 if !kv.key.is_empty() && range.contains(kv.key) {
                     let key = Bytes::copy_from_slice(kv.key);
-                    gather.push(self.event_of(revision, tombstone, key, value));
+                    let previous = || self.index().get(kv.key, revision.main - 1);
+                    gather.push(event_of(revision, tombstone, key, value, previous));
                 }
                 ControlFlow::Continue(())
             },
         )?;
         broken.map_or(Ok(stopped), Err)
     }
+}
 
-    /// Builds an event from a stored row.
-    fn event_of(
-        &self,
-        revision: Revision,
-        tombstone: bool,
-        key: Bytes,
-        stored: &[u8],
-    ) -> Arc<Event> {
-        let previous = || self.index().get(&key, revision.main - 1);
-        let event = if tombstone {
-            let previous = previous();
-            let modified = revision.main;
-            let kv = KeyValue { key: &key, modified, ..KeyValue::default() };
-            let mut out = bytes::BytesMut::with_capacity(kv.encoded_len());
-            kv.encode(&mut out);
-            Event::new(revision, EventKind::Delete, key, &out, None).replacing(previous)
-        } else {
-            // A key that is created has no previous version, even if it was deleted just before.
-            let created = KeyValue::decode(stored).is_none_or(|kv| kv.created == revision.main);
-            let previous = if created { None } else { previous() };
-            Event::new(revision, EventKind::Put, key, stored, None).replacing(previous)
-        };
-        Arc::new(event)
-    }
+/// Builds an event from a stored row. `previous` returns the key's version before the transaction.
+fn event_of(
+    revision: Revision,
+    tombstone: bool,
+    key: Bytes,
+    stored: &[u8],
+    previous: impl FnOnce() -> Option<Version>,
+) -> Arc<Event> {
+    let event = if tombstone {
+        let previous = previous();
+        let modified = revision.main;
+        let kv = KeyValue { key: &key, modified, ..KeyValue::default() };
+        let mut out = bytes::BytesMut::with_capacity(kv.encoded_len());
+        kv.encode(&mut out);
+        Event::new(revision, EventKind::Delete, key, &out, None).replacing(previous)
+    } else {
+        // A key that is created has no previous version, even if it was deleted just before.
+        let created = KeyValue::decode(stored).is_none_or(|kv| kv.created == revision.main);
+        let previous = if created { None } else { previous() };
+        Event::new(revision, EventKind::Put, key, stored, None).replacing(previous)
+    };
+    Arc::new(event)
 }

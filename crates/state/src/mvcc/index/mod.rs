@@ -27,7 +27,7 @@ mod walk;
 use etch_mutant::mutant;
 
 pub use build::Builder;
-pub use changes::RangeChanges;
+pub use changes::{Listed, RangeChanges};
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
 pub use types::{Change, Compaction, Longest, NewVersion, Put, Restored, Version, Walked};
@@ -101,6 +101,7 @@ impl Index {
         };
         let (path, id) = self.tree.find_path(key);
         let leaf = self.tree.leaf_mut(id);
+        leaf.changed = at.main;
         let put = match leaf.keys.search(key) {
             Ok(i) => {
                 let record = &mut leaf.records[i];
@@ -136,6 +137,7 @@ impl Index {
         self.digest -= u64::from(hash);
         let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;
         let after = record.latest();
+        leaf.changed = at.main;
         self.last = at.main;
         self.tree.update_usage(&path, before, after);
         self.log.push(at.main, key, false);
@@ -157,6 +159,7 @@ impl Index {
                 _ => self.tree.find_with_bound(key),
             };
             let leaf = self.tree.leaf_mut(id);
+            leaf.changed = leaf.changed.max(change.revision.main);
             let mut split = false;
             match leaf.keys.search(key) {
                 Ok(i) => {

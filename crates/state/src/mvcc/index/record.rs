@@ -140,6 +140,11 @@ impl Record {
         !self.latest.is_tombstone()
     }
 
+    /// The main revision of the latest change.
+    pub fn changed(&self) -> i64 {
+        self.latest.main
+    }
+
     /// The latest version, if it is alive.
     pub fn alive(&self) -> Option<Version> {
         let Self { created, version, latest, .. } = *self;
@@ -307,28 +312,29 @@ impl Record {
         (!item.is_tombstone() && !reborn).then(|| item.revision())
     }
 
-    /// The first `max` changes in a span of main revisions, plus the rest of the last one's transaction.
+    /// Visits the first `max` changes in a span of main revisions, plus the rest of the last one's transaction.
     pub fn changes(
         &self,
         span: RangeInclusive<i64>,
         max: usize,
         histories: &Histories,
-    ) -> Vec<Change> {
+        mut visit: impl FnMut(Change),
+    ) {
         let older = self.history(histories).map_or(&[][..], |h| &h.older);
         let first = older.partition_point(|item| item.main < *span.start());
         let mut previous = first.checked_sub(1).map(|i| &older[i]);
-        let mut changes = Vec::new();
+        let mut count = 0;
         for item in older[first..].iter().chain([&self.latest]) {
             let begins = previous.is_none_or(|p| p.main < item.main);
-            if item.main > *span.end() || begins && changes.len() >= max {
+            if item.main > *span.end() || begins && count >= max {
                 break;
             }
             if item.main >= *span.start() {
-                changes.push(Change { revision: item.revision(), tombstone: item.is_tombstone() });
+                count += 1;
+                visit(Change { revision: item.revision(), tombstone: item.is_tombstone() });
             }
             previous = Some(item);
         }
-        changes
     }
 
     /// The newest main revision up to `until` that has changed the key.

@@ -497,7 +497,7 @@ impl Index {
         max: usize,
     ) -> Vec<super::Change> {
         let range = KeyRange::Single(key.to_vec().into());
-        let found = self.changes_in(&range, span, max, 1).unwrap();
-        found.changes.into_iter().map(|(change, _)| change).collect()
+        let found = self.changes_in(&range, span, max, usize::MAX).unwrap();
+        found.changes.into_iter().map(|listed| listed.change).collect()
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Leaf {
     pub records: Vec<Record>,
     /// The leaf with the next keys, or `NONE`.
     pub next: u32,
+    /// No key of the leaf has changed after this main revision.
+    pub changed: i64,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +66,7 @@ pub(super) struct Path {
 
 impl Default for Leaf {
     fn default() -> Self {
-        Self { keys: Keys::default(), records: Vec::new(), next: NONE }
+        Self { keys: Keys::default(), records: Vec::new(), next: NONE, changed: 0 }
     }
 }
 
@@ -95,7 +97,7 @@ impl Leaf {
         let keys = self.keys.split_off(at);
         let records = self.records.split_off(at);
         self.records.shrink_to(at + KEY_STEP);
-        Self { keys, records, next: self.next }
+        Self { keys, records, next: self.next, changed: self.changed }
     }
 }
 
@@ -328,6 +330,7 @@ impl Tree {
         leaf.keys.append(&taken.keys);
         leaf.records.extend_from_slice(&taken.records);
         leaf.next = taken.next;
+        leaf.changed = leaf.changed.max(taken.changed);
         let entries = leaf.records.len();
         if !is_full(entries, &leaf.keys) {
             return self.remove_child(path, path.len - 1, i);
@@ -439,6 +442,7 @@ impl Tree {
             assert_eq!(leaf.records.len(), keys.len());
             assert!(!is_full(keys.len(), keys));
             assert!(depth == 0 || !all.is_empty(), "only the root may be empty");
+            assert!(leaf.records.iter().all(|record| record.changed() <= leaf.changed));
             leaves.push(node);
             return (keys.len() as u64, leaf.usage(histories));
         }

@@ -43,16 +43,45 @@ fn the_history_of_a_small_range_costs_only_its_own_changes() {
 #[test]
 fn a_scan_counts_the_size_of_the_rows_that_it_skips() {
     let mut world = World::new();
-    for n in 0..200 {
-        put(&mut world, &format!("many/{n}"), b"v");
-    }
     let from = world.store.revision() + 1;
     for _ in 0..100 {
         put(&mut world, "large", &[0; 20 << 10]);
+    }
+    // Too many keys change for a list within the budget.
+    for n in 0..1000 {
+        put(&mut world, &format!("many/{n}"), b"v");
     }
     world.commit();
     let range = KeyRange::prefix("many/".into());
     let budget = Budget { visited: 100, ..Budget::default() };
     let piece = world.store.history(&range, from, i64::MAX, budget, Paging::Wait).unwrap();
     assert_eq!(piece.next - from, 5);
+}
+
+#[test]
+fn the_history_of_a_large_range_skips_the_changes_of_other_keys() {
+    let mut world = World::new();
+    let mut revisions: Vec<i64> =
+        (0..6000).map(|n| put(&mut world, &format!("many/{n}"), b"v")).collect();
+    let from = world.store.revision() + 1;
+    let mut expected = Vec::new();
+    for n in 0..10_000 {
+        put(&mut world, &format!("other/{}", n % 100), b"v");
+        if n % 101 == 0 {
+            let key = n * 7 % revisions.len();
+            let revision = put(&mut world, &format!("many/{key}"), b"v");
+            expected.push((revision, std::mem::replace(&mut revisions[key], revision)));
+        }
+        if n == 5000 {
+            world.commit();
+        }
+    }
+    let range = KeyRange::prefix("many/".into());
+    let budget = Budget { visited: 5000, ..Budget::default() };
+    let piece = world.store.history(&range, from, i64::MAX, budget, Paging::Wait).unwrap();
+    let found =
+        piece.events.iter().map(|event| (event.revision.main, event.previous.unwrap().main));
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+    assert_eq!(piece.next, world.store.revision() + 1);
+    assert!(piece.visited < 500, "{} visited", piece.visited);
 }
