@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -140,6 +141,35 @@ func TestLatestFollowsACorrectedRestore(t *testing.T) {
 	fine(t, os.Rename(a.dir+".away", a.dir))
 	s.Start(t)
 	isLatest("from a snapshot")
+}
+
+// TestRestoreSaysThatItRepeatsARestore: the operator restores an old snapshot, and then tries the newer archive twice.
+func TestRestoreSaysThatItRepeatsARestore(t *testing.T) {
+	t.Parallel()
+	a, c := archiveInDirectory(t), newAutoCluster(t, 1)
+	s := c.members[0]
+	s.Env = a.variables()
+	c.launch(t, 0)
+	c.found(t)
+	restoreLatest := func(parts ...string) string {
+		t.Helper()
+		client := newClient(t, s)
+		a.reaches(t, retried(t, "a get", func() (*clientv3.GetResponse, error) { return client.Get(timeout(), "key") }).Header.Revision)
+		return a.prints(t, "restore latest --output "+filepath.Join(t.TempDir(), "db"), parts...)
+	}
+	nightly := savedSnapshot(t, newClient(t, s))
+	advice := fmt.Sprintf("--timeline 1 (ends at rev:%d, ", putAll(t, newClient(t, s), "key=today"))
+	if out := restoreLatest(); strings.Contains(out, "earlier restore") {
+		t.Errorf("the first restore prints %s", out)
+	}
+	c.foundAgain(t, "--snapshot="+nightly)
+	restoreLatest("only repeats an earlier restore", advice)
+	c.foundAgain(t, "--from-archive")
+	clusterPrints(t, c, 0, advice, "init", "--peer-url="+c.peers[0], "--from-archive")
+	putAll(t, newClient(t, s), "other=written")
+	restoreLatest("timeline 3 continues an earlier restore", advice)
+	c.foundAgain(t, "--from-archive", "--timeline=1")
+	readsValue(t, newClient(t, s), "key", "today")
 }
 
 // TestRepeatedInitNeedsTheVoters: a cluster that the other members cannot join is not reported as a success.

@@ -162,6 +162,8 @@ pub struct Target {
     pub(crate) until: Until,
     /// The reasons why the target may not be the state that the operator meant.
     pub(crate) doubts: Vec<String>,
+    /// Describes the timelines that earlier restores in the target's history have left behind.
+    pub(crate) abandoned: Vec<String>,
     /// Identifies the parent timeline for a cluster that is restored from this target. A practice
     /// restore has none.
     pub(crate) origin: Option<Origin>,
@@ -292,6 +294,7 @@ impl Archive {
             findings: Findings::of(&trials),
             until,
             doubts,
+            abandoned: abandoned(&timelines, &range.timeline, &lineage),
             origin: Some(origin),
             selected: lineage[0].timeline.id,
             highest,
@@ -370,6 +373,21 @@ fn heads<'r>(timelines: &Timelines, ranges: &'r [Range]) -> Vec<&'r Range> {
         })
     };
     ranges.iter().filter(|range| !is_followed(range)).collect()
+}
+
+/// Describes the last timeline before each restore or recovery that has led to `timeline`, newest
+/// first. After several attempts at a restore, the newest writes are not in the direct parent.
+fn abandoned(timelines: &Timelines, timeline: &Timeline, lineage: &[Range]) -> Vec<String> {
+    let restores = timelines.lineage(timeline).filter(|t| t.reason == Reason::Restore);
+    let ends = restores.filter_map(|restore| {
+        let range = lineage.iter().find(|range| range.timeline.number < restore.number)?;
+        let Mark { revision, time_ms, .. } = range.last();
+        let number = range.timeline.number;
+        Some(format!("--timeline {number} (ends at rev:{revision}, {})", format_time(time_ms)))
+    });
+    let mut ends: Vec<String> = ends.collect();
+    ends.dedup();
+    ends
 }
 
 /// Returns a warning if `revision` also exists in an ancestor timeline. That happens after a

@@ -3,7 +3,7 @@
 use etch_disk::backend::{Batch, Bucket};
 use etch_disk::fs::Open;
 use etch_state::offline;
-use etch_state::raise::{Cause, raise_revision};
+use etch_state::raise::{Cause, LastRaise, raise_revision};
 
 use crate::origin::Origin;
 use crate::sha256::Sha256;
@@ -45,6 +45,11 @@ impl Archive {
         let mark = replay.mark();
         let local = Error::local(&to.path);
         let database = replay.database();
+        let is_repeated = LastRaise::read(&database, mark.revision)
+            .is_ok_and(|last| last.revision == mark.revision);
+        if let Some(warning) = earlier_restore(target, is_repeated) {
+            watcher.step(Step::Doubt(&warning))?;
+        }
         let mut batch = Batch::new();
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
         Origin::write(target.origin, &mut batch);
@@ -68,5 +73,25 @@ impl Archive {
         file.write_at(&sum.bytes(), size).map_err(&local)?;
         temporary.keep();
         Ok(Restored { mark, raised })
+    }
+}
+
+/// Returns a warning if the target descends from an earlier restore, whose data may be much older
+/// than the target's time. `is_repeated` says that no key has changed after that restore.
+fn earlier_restore(target: &Target, is_repeated: bool) -> Option<String> {
+    let number = target.timeline.number;
+    let fact = match is_repeated {
+        true => format!(
+            "this only repeats an earlier restore or recovery: no key has changed since then in \
+             timeline {number}, so the data is older than the time shown"
+        ),
+        false => format!("timeline {number} continues an earlier restore or recovery"),
+    };
+    match &target.abandoned[..] {
+        [] => is_repeated.then_some(fact),
+        ends => Some(format!(
+            "{fact}. If the earlier attempt left out newer writes, restore again with {}",
+            ends.join(" or ")
+        )),
     }
 }
