@@ -103,15 +103,18 @@ func (r readReplica) hasCopied(t testing.TB, want float64) {
 	}
 }
 
-// keptFile is the first snapshot file in which the replica keeps a discarded database.
-func (r readReplica) keptFile() string { return filepath.Join(r.files().Dir, "kept-1.db") }
+// keptFiles are the snapshot files in which the replica keeps discarded databases, oldest first.
+func (r readReplica) keptFiles(t testing.TB) []string {
+	return ok[[]string](t)(filepath.Glob(filepath.Join(r.files().Dir, "kept-*-rev-*.db")))
+}
 
-// hasKept waits for keptFile, and checks that the file can be restored and has this value.
+// hasKept waits for a kept file, and checks that the oldest one can be restored and has this value.
 func (r readReplica) hasKept(t testing.TB, key, want string) {
 	t.Helper()
-	r.says(t, "kept the replica's data", r.keptFile())
-	restoreTo(t, r.keptFile(), filepath.Join(t.TempDir(), "restored"))
-	if got := keysInSnapshot(t, r.keptFile())[key]; got != want {
+	r.says(t, "kept the replica's data")
+	path := r.keptFiles(t)[0]
+	restoreTo(t, path, filepath.Join(t.TempDir(), "restored"))
+	if got := keysInSnapshot(t, path)[key]; got != want {
 		t.Errorf("in the kept file, %s is %q, not %q", key, got, want)
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -190,12 +189,11 @@ func TestReplicaTakesANewCopy(t *testing.T) {
 			(&cluster{members: []*Server{c.members[0], parent.Server, child.Server}}).agree(t)
 			parent.hasCopied(t, 2)
 			child.hasCopied(t, 2)
-			// A row without a cause can look like ordinary progress to the replica.
 			if row.name == "behind" {
-				if _, err := os.Stat(parent.keptFile()); err == nil {
+				if parent.keptFiles(t) != nil {
 					t.Error("the replica has kept data that the cluster has too")
 				}
-			} else if row.cause != "" {
+			} else {
 				parent.hasKept(t, "key", "latest")
 			}
 		})
@@ -213,7 +211,7 @@ func TestReplicaInARecovery(t *testing.T) {
 	c.members[2].Stop(t, syscall.SIGKILL)
 	c.launch(t, 0)
 	var code []string
-	until(t, "the plan names the replica", func() error {
+	namesReplica := func() error {
 		plan, _, _ := clusterCommand(t, "recover", "--peer-url", c.peers[0])
 		plan = strings.Join(strings.Fields(plan), " ")
 		code = regexp.MustCompile(`--confirm \w+`).FindAllString(plan, 1)
@@ -221,11 +219,17 @@ func TestReplicaInARecovery(t *testing.T) {
 			return errors.New(plan)
 		}
 		return nil
-	})
+	}
+	until(t, "the plan names the replica", namesReplica)
+	r.Stop(t, syscall.SIGTERM)
+	c.members[0].Stop(t, syscall.SIGKILL)
+	r.Launch(t)
+	c.launch(t, 0)
+	until(t, "the plan names the restarted replica", namesReplica)
 	clusterPrints(t, c, 0, "Recovered", append([]string{"recover", "--peer-url", c.peers[0]}, strings.Fields(code[0])...)...)
 	r.hasKept(t, "key", "latest")
 	until(t, "the status names the file", func() error {
-		if status, _, _ := clusterCommand(t, "status", "--peer-url", c.peers[0]); !strings.Contains(status, "kept-1.db") {
+		if status, _, _ := clusterCommand(t, "status", "--peer-url", c.peers[0]); !strings.Contains(status, r.keptFiles(t)[0]) {
 			return errors.New(status)
 		}
 		return nil

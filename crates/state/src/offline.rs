@@ -64,6 +64,31 @@ pub fn revision(snapshot: &Snapshot) -> io::Result<i64> {
     mvcc::stored_revision(snapshot, latest_revision(snapshot)?.max(1))
 }
 
+/// Whether `snapshot` has the last 1,000 writes that `other` has up to `revision`. A write that
+/// `snapshot` may have compacted need not be there. Two histories that have forked before
+/// `revision` differ in these writes.
+pub fn has_last_writes(snapshot: &Snapshot, other: &Snapshot, revision: i64) -> io::Result<bool> {
+    const COMPARED: usize = 1000;
+    let compacted = mvcc::stored_revision(snapshot, 0)?;
+    let mut rows = other.cursor(Bucket::Key)?;
+    let mut row = match rows.seek(&Revision::new(revision.saturating_add(1), 0).encode())? {
+        Some(_) => rows.prev()?,
+        None => rows.last()?,
+    };
+    for _ in 0..COMPARED {
+        let Some((key, value)) = row else { break };
+        let agrees = match snapshot.get(Bucket::Key, key)? {
+            Some(ours) => mvcc::KeyValue::decode(ours) == mvcc::KeyValue::decode(value),
+            None => Revision::decode(key).is_some_and(|(at, _)| at.main <= compacted),
+        };
+        if !agrees {
+            return Ok(false);
+        }
+        row = rows.prev()?;
+    }
+    Ok(true)
+}
+
 /// Visits the newest version of each key that exists, from the highest revision down. It needs no index, and about 32
 /// bytes for each key.
 pub fn live_keys(

@@ -195,8 +195,9 @@ impl Replica {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(PATH);
         let us = self.host.join.replicas().swap_remove(0);
-        let description = json!({ "id": us.id, "name": us.name, "revision": us.revision });
-        if us.revision > 0
+        let revision = self.offered.get().unwrap_or(us.revision);
+        let description = json!({ "id": us.id, "name": us.name, "revision": revision });
+        if revision > 0
             && let Ok(description) = HeaderValue::try_from(description.to_string())
         {
             request.headers_mut().insert(SEARCHER, description);

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::Replica;
 use super::connect::Connection;
+use super::previous::{self, Evidence};
 use crate::process::host::blocking;
 use crate::process::room;
 use crate::run;
@@ -37,22 +38,20 @@ impl Replica {
         let Connection { welcome, to, from, .. } = connection;
         let copying = async {
             let config = self.configure(welcome);
-            let checked = config.clone();
-            let bytes = welcome.database_bytes;
-            let directory = Arc::clone(&self.directory);
-            let check_room = move || {
-                room::check(&checked, bytes).map_err(|why| match &directory.kept_files()[..] {
-                    [] => why.to_string(),
-                    kept => format!("{why}; move {} elsewhere", kept.join(" and ")),
-                })
-            };
-            blocking(check_room).await.map_err(End::Failed)?;
+            let cluster = welcome.cluster;
+            if self.check_room(&config, welcome).await.is_err() {
+                self.compare_previous(cluster, Evidence::Position(welcome.position)).await?;
+                self.check_room(&config, welcome).await?;
+            }
             frames::send(to, [Frame::Node(Message::Copy)]).await?;
             self.download(from, has_begun).await.map_err(|why| match why {
                 End::Behind => TOO_MANY_WRITES.into(),
                 why => why,
             })?;
-            let identity = Identity { member: self.id, cluster: welcome.cluster };
+            self.compare_previous(cluster, Evidence::Database).await?;
+            let recorded = self.on_disk(move |directory, _| directory.set_cluster(cluster));
+            recorded.await.map_err(|error| self.write_error(&error))?;
+            let identity = Identity { member: self.id, cluster };
             let started = self.host.start(config, move |config, log| {
                 Startup::new(config, run::memory_shares(config), log)?.recover_copy(identity)
             });
@@ -64,13 +63,40 @@ impl Replica {
         }
     }
 
+    async fn check_room(&self, config: &Config, source: &Welcome) -> Result<(), End> {
+        let config = config.clone();
+        let bytes = source.database_bytes;
+        let checked = self.on_disk(move |directory, _| {
+            room::check(&config, bytes).map_err(|why| match &directory.kept_files()[..] {
+                [] => why.to_string(),
+                kept => format!("{why}; move {} elsewhere", kept.join(" and ")),
+            })
+        });
+        checked.await.map_err(End::Failed)
+    }
+
+    /// Deletes or keeps the previous database, if there is one.
+    async fn compare_previous(&self, cluster: u64, evidence: Evidence) -> Result<(), End> {
+        self.offered.set(None);
+        self.on_disk(move |directory, log| {
+            previous::delete_or_keep(directory, cluster, evidence, log)
+        })
+        .await
+        .map_err(|error| self.write_error(&error))
+    }
+
+    fn write_error(&self, error: &io::Error) -> End {
+        let path = self.directory.path().display();
+        End::Failed(format!("cannot write to {path}: {}", os_error_text(error)))
+    }
+
     /// Builds the configuration of the replica's node. Settings that affect how entries are applied
     /// are taken from the source.
     fn configure(&self, source: &Welcome) -> Config {
         let mut config = self.host.join.config.clone();
         config.data_dir = self.directory.path().to_string_lossy().into_owned();
         config.wal_dir.clear();
-        // A replica discards its data on restart, so it needs neither fsync nor old WAL files.
+        // A replica takes a new copy at each start, so it needs neither fsync nor old WAL files.
         (config.unsafe_no_fsync, config.max_wals) = (true, 1);
         (config.heartbeat_interval, config.election_timeout) =
             (source.heartbeat_ms, source.election_ms);
@@ -80,15 +106,9 @@ impl Replica {
     }
 
     async fn download(&self, from: &mut Receiver, has_begun: &mut bool) -> Result<(), End> {
-        let failed = |error: io::Error| {
-            End::Failed(format!(
-                "cannot write to {}: {}",
-                self.directory.path().display(),
-                os_error_text(&error)
-            ))
-        };
-        let directory = Arc::clone(&self.directory);
-        let mut file = blocking(move || directory.create_database()).await.map_err(failed)?;
+        let failed = |error: io::Error| self.write_error(&error);
+        let mut file =
+            self.on_disk(|directory, _| directory.create_database()).await.map_err(failed)?;
         loop {
             match frames::receive(from).await? {
                 Frame::Piece(piece) if piece.is_empty() => return Ok(()),
@@ -110,8 +130,7 @@ impl Replica {
     pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
         self.host.join.current().source = source.to_owned();
         loop {
-            let directory = Arc::clone(&self.directory);
-            let kept_files = blocking(move || directory.kept_files()).await;
+            let kept_files = self.on_disk(|directory, _| directory.kept_files()).await;
             self.host.join.current().kept_files = kept_files;
             let _ = frames::send(to, [Frame::Report(self.host.join.replicas())]).await;
             sleep(REPORT_INTERVAL).await;

@@ -1,5 +1,8 @@
 //! The data directory of a replica. It is a separate subdirectory, so that a replica never deletes
 //! a member's files, and a member never starts on a replica's files.
+//!
+//! A database moves from `member/snap/db` to `previous.db` when its node has ended. From there it is
+//! deleted, or becomes `kept-NUMBER-rev-REVISION.db`. All functions perform blocking I/O.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -10,7 +13,7 @@ use anyhow::{anyhow, bail};
 use etch_gotext::os_error_text;
 use sha2::{Digest as _, Sha256};
 
-/// `DATA/replica`, locked. The node's files are deleted on drop, unless the process exits first.
+/// `DATA/replica`, locked.
 pub(super) struct Directory {
     path: PathBuf,
     _lock: File,
@@ -18,9 +21,15 @@ pub(super) struct Directory {
 
 /// The lock file. It also shows that the directory is a replica's.
 const LOCK: &str = "replica.lock";
-/// The snapshot files that keep discarded databases. The first is never replaced: after a second
-/// attempt at a restore, only the first has the writes from before the disaster.
-const KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
+/// The file with the ID of the cluster from which the last complete copy came.
+const CLUSTER_ID: &str = "cluster-id";
+/// The kept files of etch 0.2. They are reported, but only the operator deletes them.
+const FORMERLY_KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
+/// The maximum number of kept files. The oldest file always stays: after many attempts at a restore,
+/// only that file has the writes from before the disaster.
+const KEPT_MAX: usize = 3;
+/// The size of a database is a multiple of this number, so a remainder is the checksum.
+const SECTOR_BYTES: u64 = 512;
 
 /// Fails if a new member is about to start in the data directory of a replica. The flag
 /// `--replica-of` may have been dropped by mistake, and the replica's clients would then write to an
@@ -54,7 +63,22 @@ impl Directory {
         &self.path
     }
 
-    /// Deletes the node's files, but no kept snapshot file. Performs blocking I/O.
+    /// Returns the path of the node's database.
+    pub fn database(&self) -> PathBuf {
+        self.path.join("member/snap/db")
+    }
+
+    /// Returns the path of the database that waits for a comparison with a source.
+    pub fn previous(&self) -> PathBuf {
+        self.path.join("previous.db")
+    }
+
+    /// Whether the node's database is a complete copy. The node creates its WAL after the download.
+    pub fn has_complete_database(&self) -> io::Result<bool> {
+        Ok(self.path.join("member/wal").try_exists()? && self.database().try_exists()?)
+    }
+
+    /// Deletes the node's files, but no snapshot file.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_dir_all(self.path.join("member")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -62,31 +86,75 @@ impl Directory {
         }
     }
 
-    /// Turns the database of the stopped node into a snapshot file that only the operator deletes,
-    /// and returns its path. Performs blocking I/O.
-    pub fn keep_database(&self) -> io::Result<PathBuf> {
-        let [first, second] = KEPT.map(|name| self.path.join(name));
-        let path = if first.try_exists()? { second } else { first };
-        fs::rename(self.path.join("member/snap/db"), &path)?;
-        // A snapshot file is a database followed by its SHA-256.
-        let mut file = File::options().read(true).append(true).open(&path)?;
-        let mut reader = BufReader::with_capacity(1 << 20, &file);
-        let mut sum = Sha256::new();
-        while let bytes @ [_, ..] = reader.fill_buf()? {
-            sum.update(bytes);
-            let len = bytes.len();
-            reader.consume(len);
+    /// Returns the cluster of the last complete copy, if it is known. etch 0.2 did not record it.
+    pub fn cluster(&self) -> Option<u64> {
+        u64::from_str_radix(fs::read_to_string(self.path.join(CLUSTER_ID)).ok()?.trim(), 16).ok()
+    }
+
+    /// Records the cluster of the copy that has just been downloaded.
+    pub fn set_cluster(&self, cluster: u64) -> io::Result<()> {
+        create(&self.path, CLUSTER_ID)?.write_all(format!("{cluster:x}\n").as_bytes())
+    }
+
+    /// Makes the previous database a durable snapshot file, which is a database followed by its
+    /// SHA-256. The call can be repeated, also after an interruption.
+    pub fn make_snapshot(&self) -> io::Result<()> {
+        let mut file = File::options().read(true).append(true).open(self.previous())?;
+        let size = file.metadata()?.len();
+        if size % SECTOR_BYTES != Sha256::output_size() as u64 {
+            file.set_len(size - size % SECTOR_BYTES)?;
+            let mut reader = BufReader::with_capacity(1 << 20, &file);
+            let mut sum = Sha256::new();
+            while let bytes @ [_, ..] = reader.fill_buf()? {
+                sum.update(bytes);
+                let len = bytes.len();
+                reader.consume(len);
+            }
+            file.write_all(&sum.finalize())?;
         }
-        file.write_all(&sum.finalize())?;
         file.sync_all()?;
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Turns the previous database into a kept file, and returns the path of that file.
+    pub fn keep_previous(&self, revision: i64) -> io::Result<PathBuf> {
+        self.make_snapshot()?;
+        let number = self.numbered()?.last().map_or(1, |(last, _)| last.saturating_add(1));
+        let path = self.path.join(format!("kept-{number}-rev-{revision}.db"));
+        fs::rename(self.previous(), &path)?;
         File::open(&self.path)?.sync_all()?;
         Ok(path)
     }
 
-    /// Returns the paths of the kept snapshot files. Performs blocking I/O.
+    /// Returns the kept files that exceed [`KEPT_MAX`]: those between the oldest and the newest.
+    pub fn surplus_files(&self) -> io::Result<Vec<PathBuf>> {
+        let files = self.numbered()?;
+        let surplus = files.len().saturating_sub(KEPT_MAX);
+        Ok(files.into_iter().skip(1).take(surplus).map(|(_, path)| path).collect())
+    }
+
+    /// Returns the paths of all kept files, oldest first.
     pub fn kept_files(&self) -> Vec<String> {
-        let paths = KEPT.iter().map(|name| self.path.join(name));
-        paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
+        let former = FORMERLY_KEPT.iter().map(|name| self.path.join(name));
+        let numbered = self.numbered().unwrap_or_default().into_iter().map(|(_, path)| path);
+        let paths = former.filter(|path| path.exists()).chain(numbered);
+        paths.map(|path| path.display().to_string()).collect()
+    }
+
+    /// Lists the files that [`Self::keep_previous`] has named, with their numbers, oldest first.
+    fn numbered(&self) -> io::Result<Vec<(u64, PathBuf)>> {
+        let number_of = |name: &str| -> Option<u64> {
+            let (number, revision) =
+                name.strip_prefix("kept-")?.strip_suffix(".db")?.split_once("-rev-")?;
+            revision.parse::<i64>().and(number.parse()).ok()
+        };
+        let mut files = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            files.extend(entry.file_name().to_str().and_then(number_of).zip(Some(entry.path())));
+        }
+        files.sort();
+        Ok(files)
     }
 
     /// Creates the file into which the source's database is downloaded.
@@ -100,30 +168,4 @@ impl Directory {
 fn create(dir: &Path, name: &str) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))
-}
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        // Ignore errors, since the next start deletes any remaining files.
-        let _ = self.clear();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_and_the_last_kept_database_outlive_the_process() {
-        let temp = tempfile::tempdir().unwrap();
-        for content in ["first", "second", "third"] {
-            let directory = Directory::open(temp.path()).unwrap();
-            directory.create_database().unwrap().write_all(content.as_bytes()).unwrap();
-            directory.keep_database().unwrap();
-        }
-        let files = Directory::open(temp.path()).unwrap().kept_files();
-        let kept: Vec<_> = files.iter().map(|path| fs::read(path).unwrap()).collect();
-        let snapshot = |content: &[u8]| [content, &Sha256::digest(content)].concat();
-        assert_eq!(kept, [snapshot(b"first"), snapshot(b"third")]);
-    }
 }

@@ -26,7 +26,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a replica stops serving its data.
 pub(super) enum Discard {
-    /// The replica cannot continue with its data, and a new copy loses nothing.
+    /// The replica cannot continue with its data, but knows of no write that the cluster has lost.
     Unusable(String),
     /// The data is not the cluster's, or the replica may no longer serve it. The data may have
     /// writes that the cluster has lost, so the replica keeps the database file.

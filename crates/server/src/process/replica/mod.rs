@@ -1,17 +1,18 @@
 //! A server with `--replica-of`. It copies a source's database, serves clients from that copy while
 //! it can follow the cluster, and otherwise begins again with a new copy.
 //!
-//! A replica never installs a snapshot over its data, and never reopens its data. It continues with
+//! A replica never installs a snapshot over its data, and never serves old files. It continues with
 //! any source that has its last entry, which it verifies by hash or digest. Otherwise the process
-//! stops the node, and starts a new node on a new copy. If the cluster may have lost writes that
-//! the old database has, the replica keeps that file for the operator.
+//! stops the node, and starts a new node on a new copy. `previous` decides whether the old
+//! database is deleted, or kept for the operator.
 
 mod connect;
 mod copy;
 mod directory;
 mod follow;
+mod previous;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 use etch_auto_join::{Report, State};
 use etch_member::Member;
 use etch_member::lifecycle::Fatal;
+use etch_os::logging::Logger;
 use etch_os::{log_error, log_warn};
 use etch_raft_node::replica::Sources;
 use tokio::time::{sleep, timeout};
@@ -38,7 +40,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server process that runs with `--replica-of`.
 pub struct Replica {
-    /// Declared before `directory`, so that the member stops before its files are deleted.
+    /// Declared before `directory`, so that the member stops before the directory is unlocked.
     host: Host,
     /// The member ID in response headers. It is random, and does not appear in the cluster's member
     /// list.
@@ -49,6 +51,8 @@ pub struct Replica {
     accepted_password: RefCell<Option<String>>,
     client: etch_raft_transport::Client,
     directory: Arc<Directory>,
+    /// The revision of the previous database, while that file is offered to the operator.
+    offered: Cell<Option<i64>>,
 }
 
 /// The pause between two searches for a source.
@@ -80,6 +84,7 @@ impl Role for Replica {
             accepted_password: RefCell::default(),
             client: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
             directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
+            offered: Cell::default(),
             host,
         })
     }
@@ -93,8 +98,7 @@ impl Role for Replica {
         let mut backoff = Backoff::default();
         loop {
             self.host.join.lag.begin();
-            let directory = Arc::clone(&self.directory);
-            if let Err(error) = blocking(move || directory.clear()).await {
+            if let Err(error) = self.on_disk(previous::set_aside).await {
                 return format!("cannot empty {}: {error}", self.directory.path().display());
             }
             backoff.wait().await;
@@ -104,7 +108,7 @@ impl Role for Replica {
                     Err(fatal) => return fatal.to_string(),
                 },
                 Err(none) => {
-                    self.report(State::Joining, none.describe(), false);
+                    self.report_no_copy(none.describe()).await;
                     sleep(if none.refusers.is_empty() { Duration::ZERO } else { REFUSED_PAUSE })
                         .await;
                 }
@@ -114,6 +118,28 @@ impl Role for Replica {
 }
 
 impl Replica {
+    /// Runs `work` with the replica's directory on a blocking thread.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Directory, &Logger) -> T + Send + 'static,
+    ) -> T {
+        let directory = Arc::clone(&self.directory);
+        let log = self.host.join.log.clone();
+        blocking(move || work(&directory, &log)).await
+    }
+
+    /// Reports why the replica gets no copy, and offers its previous database to the operator.
+    async fn report_no_copy(&self, mut why: String) {
+        if self.offered.get().is_none() {
+            self.offered.set(self.on_disk(previous::offer).await);
+        }
+        if let Some(revision) = self.offered.get() {
+            let path = self.directory.previous();
+            why += &format!("; the previous data is in {} (revision {revision})", path.display());
+        }
+        self.report(State::Joining, why, false);
+    }
+
     /// Copies the source's database and serves from the copy until it must be discarded. Returns
     /// how long to wait before copying again.
     async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
@@ -140,11 +166,7 @@ impl Replica {
             Err(why) => {
                 self.host.stop().await;
                 self.sources.borrow_mut().ended(source, &why);
-                self.report(
-                    State::Joining,
-                    format!("no copy from {}: {why}", self.urls[source]),
-                    false,
-                );
+                self.report_no_copy(format!("no copy from {}: {why}", self.urls[source])).await;
                 if !has_begun {
                     self.sources.borrow_mut().following();
                     return Ok(REFUSED_PAUSE);
@@ -173,7 +195,6 @@ impl Replica {
             // Without this commit, the file is still consistent, but lacks the newest writes.
             let _ = timeout(COMMIT_TIMEOUT, member.commit_everything()).await;
         }
-        let revision = member.store.revision();
         // Halt instead of stopping gracefully: running calls cannot finish without a source, and
         // the data may be wrong.
         member.lifecycle.halt();
@@ -182,14 +203,12 @@ impl Replica {
         if !is_withdrawn {
             return;
         }
-        let directory = Arc::clone(&self.directory);
-        match blocking(move || directory.keep_database()).await {
-            Ok(path) => {
-                log_warn!(join.log, "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes", "path" => path.display().to_string(), "revision" => revision);
-            }
-            Err(error) => {
-                log_error!(join.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
-            }
+        let kept = self.on_disk(|directory, log| {
+            previous::set_aside(directory, log)?;
+            previous::keep(directory, log)
+        });
+        if let Err(error) = kept.await {
+            log_error!(join.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
         }
     }
 

@@ -1,0 +1,107 @@
+//! Decides what becomes of a database whose node has ended, in this process or in an earlier one.
+//!
+//! After a disaster, that database may be the last copy of the newest writes. So it is deleted only
+//! after a source has shown the same history, and is otherwise kept as a snapshot file. All
+//! functions perform blocking I/O.
+
+use std::path::Path;
+use std::{fs, io};
+
+use etch_disk::backend::{Snapshot, open_read_only};
+use etch_disk::fs::RealDisk;
+use etch_os::log_warn;
+use etch_os::logging::Logger;
+use etch_raft_node::replica::Position;
+use etch_state::offline;
+
+use super::directory::Directory;
+
+/// What a source has shown of its history.
+#[derive(Clone, Copy)]
+pub(super) enum Evidence {
+    /// The source's database, which has been downloaded.
+    Database,
+    /// Only the source's position, because the disk has no room for both databases.
+    Position(Option<Position>),
+}
+
+/// Makes the database of the stopped node the previous database, and deletes the node's other files.
+pub(super) fn set_aside(directory: &Directory, log: &Logger) -> io::Result<()> {
+    if directory.has_complete_database()? {
+        // Both databases exist if an older release has run in between.
+        keep(directory, log)?;
+        fs::rename(directory.database(), directory.previous())?;
+    }
+    directory.clear()
+}
+
+/// Prepares the previous database for a restore, and returns its revision. Returns `None` if there
+/// is no previous database. An ordinary restart skips this step, which reads the whole file.
+pub(super) fn offer(directory: &Directory, log: &Logger) -> Option<i64> {
+    let path = Some(directory.previous()).filter(|path| path.exists())?.display().to_string();
+    let revision = revision(directory);
+    match directory.make_snapshot() {
+        Ok(()) => {
+            log_warn!(log, "the replica's previous data is a snapshot file; copy the file if the cluster is lost", "path" => path, "revision" => revision);
+        }
+        Err(error) => {
+            log_warn!(log, "cannot add a checksum to the replica's previous data", "path" => path, "error" => error.to_string());
+        }
+    }
+    Some(revision)
+}
+
+/// Deletes the previous database if the source in `cluster` continues its history. Keeps the
+/// database if the histories differ, or cannot be compared.
+pub(super) fn delete_or_keep(
+    directory: &Directory,
+    cluster: u64,
+    evidence: Evidence,
+    log: &Logger,
+) -> io::Result<()> {
+    let is_same_cluster = directory.cluster().is_none_or(|ours| ours == cluster);
+    if is_same_cluster && is_continued(directory, evidence).unwrap_or(false) {
+        return fs::remove_file(directory.previous());
+    }
+    keep(directory, log)
+}
+
+/// Keeps the previous database for the operator, if there is one.
+pub(super) fn keep(directory: &Directory, log: &Logger) -> io::Result<()> {
+    if !directory.previous().try_exists()? {
+        return Ok(());
+    }
+    let revision = revision(directory);
+    let path = directory.keep_previous(revision)?;
+    log_warn!(log, "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes", "path" => path.display().to_string(), "revision" => revision);
+    for path in directory.surplus_files()? {
+        fs::remove_file(&path)?;
+        log_warn!(log, "deleted a kept snapshot file, because the replica has too many", "path" => path.display().to_string());
+    }
+    Ok(())
+}
+
+fn is_continued(directory: &Directory, evidence: Evidence) -> io::Result<bool> {
+    let (previous, ours) = open(&directory.previous())?;
+    match evidence {
+        Evidence::Position(theirs) => Ok(theirs.is_some_and(|theirs| theirs.may_follow(ours))),
+        Evidence::Database => {
+            let (copy, theirs) = open(&directory.database())?;
+            Ok(theirs.may_follow(ours)
+                && offline::has_last_writes(&copy, &previous, ours.revision)?
+                && offline::has_last_writes(&previous, &copy, ours.revision)?)
+        }
+    }
+}
+
+/// Returns the revision of the previous database, or 0 if the file cannot be read.
+fn revision(directory: &Directory) -> i64 {
+    open(&directory.previous()).map_or(0, |(_, position)| position.revision)
+}
+
+fn open(path: &Path) -> io::Result<(Snapshot, Position)> {
+    let database = open_read_only(&RealDisk::new(), path)?;
+    let index = offline::consistent_index(&database)?;
+    let revision = offline::revision(&database)?;
+    Ok((database, Position { index, revision }))
+}

@@ -1,0 +1,136 @@
+package interop
+
+// What a restart does with the database of a read replica.
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+func (r readReplica) previousFile() string { return filepath.Join(r.files().Dir, "previous.db") }
+
+// keepsNothing checks that the replica has no database but the one that it serves.
+func (r readReplica) keepsNothing(t testing.TB) {
+	t.Helper()
+	if files := ok[[]string](t)(filepath.Glob(filepath.Join(r.files().Dir, "*.db"))); files != nil {
+		t.Errorf("the replica keeps %v", files)
+	}
+}
+
+// The operator needs neither a leader nor a login to get the last write.
+func TestReplicaRestartsAfterADisaster(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1)
+	r := startReplica(t, "r", c.peers)
+	revision := putValue(t, newClient(t, r.Server), "key", "latest")
+	c.members[0].Stop(t, syscall.SIGKILL)
+	standby := newAutoCluster(t, 1)
+	r.setFlag("replica-of", standby.peers[0])
+	restart := func(signal syscall.Signal) []byte {
+		r.Stop(t, signal)
+		r.Launch(t)
+		r.isUnready(t, fmt.Sprintf("%s (revision %d)", r.previousFile(), revision))
+		return ok[[]byte](t)(os.ReadFile(r.previousFile()))
+	}
+	saved := restart(syscall.SIGTERM)
+	// A crash has cut the checksum short.
+	fine(t, os.Truncate(r.previousFile(), int64(len(saved)-5)))
+	if !bytes.Equal(saved, restart(syscall.SIGKILL)) {
+		t.Error("a second restart has changed the file")
+	}
+	standby.launch(t, 0)
+	standby.found(t, "--snapshot="+file(t, t.TempDir(), "saved.db", string(saved)))
+	readsValue(t, newClient(t, r.Server), "key", "latest")
+	r.hasKept(t, "key", "latest")
+}
+
+func TestReplicaRestartsInTheSameHistory(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1)
+	r, client := startReplica(t, "r", c.peers), c.client(t)
+	for round := range 4 {
+		putValue(t, newClient(t, r.Server), "key", "before")
+		r.Stop(t, []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL}[round%2])
+		if round >= 2 {
+			revision := putValue(t, client, "key", "meanwhile")
+			ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+		}
+		r.Start(t)
+		r.keepsNothing(t)
+	}
+
+	// A file that cannot be compared stays, and does not keep the replica from serving.
+	r.Stop(t, syscall.SIGKILL)
+	fine(t, os.Truncate(databaseOf(r.files()), 1024))
+	r.Start(t)
+	r.says(t, "kept-1-rev-0.db")
+}
+
+// Each cluster has the same ID as the one before, and a later position. Only the writes show the other history.
+func TestReplicaRestartsInManyHistories(t *testing.T) {
+	t.Parallel()
+	c := newSources(t, 1)
+	r := newReplica(t, "r", c.peers)
+	fine(t, os.MkdirAll(r.files().Dir, 0o700))
+	former := []string{file(t, r.files().Dir, "kept-1.db", "0.2"), file(t, r.files().Dir, "kept-2.db", "0.2")}
+	for history := range 5 {
+		c.start(t)
+		client := c.client(t)
+		for range history + 1 {
+			putValue(t, client, "key", fmt.Sprint(history))
+		}
+		r.Start(t)
+		r.Stop(t, syscall.SIGKILL)
+		c.members[0].Stop(t, syscall.SIGKILL)
+		c.members[0].wipe(t)
+	}
+	var kept []string
+	for _, path := range r.keptFiles(t) {
+		kept = append(kept, keysInSnapshot(t, path)["key"])
+	}
+	if !slices.Equal(kept, []string{"0", "2", "3"}) {
+		t.Errorf("the kept histories are %v", kept)
+	}
+	for _, path := range former {
+		hasParts(t, path, string(ok[[]byte](t)(os.ReadFile(path))), "0.2")
+	}
+}
+
+// The disk has no room for two databases.
+func TestReplicaRestartsOnASmallDisk(t *testing.T) {
+	if !hasOwnNames(t) {
+		return
+	}
+	c := runSources(t, 1)
+	r := newReplica(t, "r", c.peers)
+	fine(t, os.MkdirAll(r.Dir, 0o700))
+	fine(t, syscall.Mount("tmpfs", r.Dir, "tmpfs", 0, "size=200m"))
+	t.Cleanup(func() { syscall.Unmount(r.Dir, syscall.MNT_DETACH) })
+	putValue(t, c.client(t), "key", "latest")
+	fillDisk := func() {
+		r.Stop(t, syscall.SIGKILL)
+		for _, path := range ok[[]string](t)(filepath.Glob(filepath.Join(r.files().Dir, "member/wal/*"))) {
+			fine(t, os.Remove(path))
+		}
+		database := ok[*os.File](t)(os.OpenFile(databaseOf(r.files()), os.O_WRONLY, 0))
+		defer database.Close()
+		const keepSize = 1 // FALLOC_FL_KEEP_SIZE
+		fine(t, syscall.Fallocate(int(database.Fd()), keepSize, 0, 199<<20))
+	}
+	r.Start(t)
+	fillDisk()
+	r.Start(t)
+	r.keepsNothing(t)
+
+	fillDisk()
+	r.setFlag("replica-of", runSources(t, 1).peers[0])
+	r.Launch(t)
+	r.hasKept(t, "key", "latest")
+}
