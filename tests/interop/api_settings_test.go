@@ -4,20 +4,25 @@ package interop
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// TestVariablesThatEtcdIgnores: what etcd starts with, etch starts with.
+// TestVariablesThatEtcdIgnores: if the member has data, etch starts with the same variables as etcd.
 func TestVariablesThatEtcdIgnores(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"etcd", "etch"} {
 		t.Run(program, func(t *testing.T) {
 			t.Parallel()
 			s := newServer(t, program)
+			s.Start(t)
+			s.Stop(t, syscall.SIGTERM)
 			absent := filepath.Join(t.TempDir(), "absent", "file")
 			s.Env = []string{
 				"ETCD_MEMORY_LIMIT=512M", "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED=yes", "ETCD_ACCESS_LOG_SAMPLE=0",
@@ -28,6 +33,75 @@ func TestVariablesThatEtcdIgnores(t *testing.T) {
 				metricIs(t, s, "etch_memory_limit_bytes", "5.12e+08")
 				seen(t, s, `"setting":"ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED"`)
 			}
+		})
+	}
+}
+
+func TestUnappliedSettingCreatesNoCluster(t *testing.T) {
+	t.Parallel()
+	const refusal = "creates no new cluster"
+	s, dir := newServer(t, "etch"), t.TempDir()
+	for _, variable := range []string{"ETCD_AUTO_JOIN=yes", "ETCD_AUTOJOIN=true", "ETCD_MEMORY_LIMIT=lots"} {
+		s.Env = []string{variable}
+		endsWith(t, s, refusal)
+	}
+	yaml := "data-dir: " + s.Dir + "\nlisten-client-urls: http://" + s.own() + "\nlisten-peer-urls: " + freeURL(t)
+	applied := []string{"--config-file=" + file(t, dir, "etch.yaml", yaml)}
+	ignored := []string{applied[0], "--auto-join-file=" + file(t, dir, "members", "a="+freeURL(t))}
+	s.Env, s.Own = nil, ignored
+	endsWith(t, s, refusal)
+	s.Own = applied
+	s.Start(t)
+	s.Own = ignored
+	s.Restart(t, syscall.SIGTERM)
+	s.says(t, "--auto-join-file has no effect beside a configuration file")
+
+	// Such a member refuses `cluster init`, but joins the cluster that another member has created.
+	c := newAutoCluster(t, 2)
+	for _, member := range c.members {
+		member.Env = []string{"ETCD_MEMORY_LIMIT=lots"}
+	}
+	c.launch(t, 0, 1)
+	clusterPrints(t, c, 1, refusal, "init", "--peer-url="+c.peers[0])
+	c.members[0].Env = nil
+	c.relaunchAll(t, 0)
+	c.found(t)
+}
+
+func TestManualChecksTheSettingsOfTheService(t *testing.T) {
+	t.Parallel()
+	for _, page := range []string{"operators/production.md", "operators/troubleshooting.md"} {
+		text := ok[[]byte](t)(os.ReadFile(filepath.Join(repository, "docs", page)))
+		command := string(regexp.MustCompile("`([^`\n]*--check-config[^`\n]*)`").FindSubmatch(text)[1])
+		for value, isValid := range map[string]bool{"1GiB": true, "lots": false} {
+			settings := file(t, t.TempDir(), "etcd", "ETCD_MEMORY_LIMIT="+value)
+			cmd := exec.Command("sh", "-c", strings.NewReplacer("/etc/default/etcd", settings, "etch ", programs["etch"]+" ").Replace(command))
+			cmd.Env = []string{}
+			if out, err := cmd.CombinedOutput(); (err == nil) != isValid || !strings.Contains(string(out), "checked: ETCD_MEMORY_LIMIT\n") {
+				t.Errorf("%s with %s: %v\n%s", page, value, err, out)
+			}
+		}
+	}
+}
+
+func TestOnePasswordFileServesAllPrograms(t *testing.T) {
+	t.Parallel()
+	for name, row := range map[string]struct{ password, text string }{
+		"byte order mark": {"secret", "\ufeffsecret \r\n"},
+		"spaces":          {" secret ", " secret \n"},
+		"second line":     {"secret", "secret\nuser: root \n"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c, path := runCluster(t, []string{"etch"}, "--bcrypt-cost=4"), file(t, t.TempDir(), "password", row.text)
+			c.enableAuth(t, row.password)
+			endpoints := "--endpoints=" + c.members[0].own()
+			clusterPrints(t, c, 0, "root has this password", "check-auth", endpoints, "--password-file="+path)
+			startGrpcProxy(t, endpoints, "--user=root", "--password-file="+path, "--resolver-prefix=proxies", "--resolver-ttl=60").
+				await(t, "registered session with lease")
+			i := c.place(t, "etch")
+			c.relaunch(t, i, "--initial-cluster="+c.list(0, i), "--auto-join-password-file="+path)
+			c.awaitVoters(t, c.places())
 		})
 	}
 }

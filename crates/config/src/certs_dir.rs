@@ -14,7 +14,6 @@ use etch_tls::certs_dir::{CA_KEY, Kind, MEMBER_NAME, Paths};
 use serde_json::json;
 
 use crate::bootstrap::DEFAULT_CLUSTER;
-use crate::extension::require_read;
 use crate::note::Note;
 use crate::{Config, table};
 
@@ -34,15 +33,8 @@ const REPLACED: [&str; 8] = [
 ];
 
 impl Config {
-    /// Fills in the TLS settings from `--certs-dir`. `command_line` holds only the values from the
-    /// command line.
-    pub(super) fn apply_certs_dir(
-        &mut self,
-        command_line: &Config,
-        env: &[(String, String)],
-        notes: &[Note],
-    ) -> anyhow::Result<()> {
-        require_read(FLAG, |config| &config.certs_dir, [self, command_line], env, notes)?;
+    /// Fills in the TLS settings from `--certs-dir`.
+    pub(super) fn apply_certs_dir(&mut self) -> anyhow::Result<()> {
         if self.certs_dir.is_empty() {
             return Ok(());
         }

@@ -6,12 +6,40 @@ use std::fmt::Write as _;
 use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
+use crate::former::FORMER;
 use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
-use crate::{Config, Tls, Url, limits, tls, urls};
+use crate::parse::{ACTIONS, variable};
+use crate::{Config, Tls, Url, limits, table, tls, urls};
+
+/// Names the settings that the check has read. `command_line` holds only the values from the command
+/// line, and the path of the configuration file.
+pub(super) fn sources(command_line: &Config, env: &[(String, String)]) -> String {
+    if !command_line.config_file.is_empty() {
+        return format!("the configuration file {}", command_line.config_file);
+    }
+    let flags = table::all().chain(FORMER).filter(|flag| !ACTIONS.contains(&flag.name));
+    let given = flags.filter_map(|flag| match command_line.given.contains(flag.name) {
+        true => Some(format!("--{}", flag.name)),
+        false => Some(variable(flag.name))
+            .filter(|name| env.iter().any(|(key, value)| key == name && !value.is_empty())),
+    });
+    let names: Vec<String> = given.collect();
+    if names.is_empty() {
+        return "only the defaults, because no setting was given. To check the service, run \
+                (set -a; . /etc/default/etcd; etch --check-config)"
+            .into();
+    }
+    names.join(", ")
+}
 
 /// The report on a configuration. `validated` is the result of reading and validating it.
-pub(super) fn report(config: &Config, validated: anyhow::Result<()>, notes: &[Note]) -> Loaded {
+pub(super) fn report(
+    config: &Config,
+    sources: &str,
+    validated: anyhow::Result<()>,
+    notes: &[Note],
+) -> Loaded {
     let mut report = Report::default();
     for note in notes.iter().filter(|note| note.level == Level::Warn) {
         let fields = note.fields.iter().map(|(key, value)| {
@@ -35,6 +63,8 @@ pub(super) fn report(config: &Config, validated: anyhow::Result<()>, notes: &[No
     for (kind, lines) in [("warning", &warnings), ("error", &errors)] {
         text.extend(lines.iter().map(|line| format!("{kind}: {line}\n")));
     }
+    let _ = writeln!(text, "checked: {sources}");
+    text += "not checked: the data directory, the ports and the other members\n";
     match errors.is_empty() {
         true => Loaded::Print(format!("{text}{summary}the configuration is valid\n")),
         false => Loaded::Complain(text, 1),
@@ -113,6 +143,19 @@ mod tests {
         assert!(text.starts_with("warning: unknown key in the configuration file; key: nmae; "));
         assert!(text.ends_with("/limits: 1 limit\nthe configuration is valid\n"), "{text}");
         assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+    }
+
+    #[test]
+    fn the_report_names_what_was_checked() {
+        let env = [("ETCD_MEMORY_LIMIT", "1GiB"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
+        for ((loaded, _), line) in [
+            (run(&["--check-config"], &env[1..]), "only the defaults"),
+            (run(&["--check-config", "--name=a"], &env), "--name, ETCD_MEMORY_LIMIT\n"),
+            (run_with_file(&["--check-config", "--name=a"], ""), "the configuration file /"),
+        ] {
+            let Loaded::Print(text) = loaded else { panic!("{loaded:?}") };
+            assert!(text.contains(&format!("checked: {line}")), "{text}");
+        }
     }
 
     #[test]

@@ -1,47 +1,20 @@
 //! Handles the environment variables and configuration file keys that etcd 3.7 ignores: those of
 //! etch's own flags and of flags that etcd has removed.
 //!
-//! A configuration that starts etcd must also start etch, so an invalid value is ignored with a
+//! A member that etcd starts must also start with etch, so an invalid value is ignored with a
 //! warning. On the command line, where etcd refuses these flags, an invalid value is an error.
-//! `unread` has stricter rules for the archive settings.
+//! `unapplied` has the further consequences for etch's own settings.
 
-use anyhow::bail;
 use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::Config;
 use crate::note::{Note, NoteKind};
 
-/// The log message for an invalid setting that is ignored.
-pub(super) const IGNORED: &str = "ignored an invalid setting";
-
-/// Checks a flag that must never be silently ignored. Fails if the flag was given but is invalid,
-/// empty, or overridden by the configuration file. `command_line` holds only the values from the
-/// command line.
-pub(super) fn require_read(
-    flag: &str,
-    value: fn(&Config) -> &String,
-    [config, command_line]: [&Config; 2],
-    env: &[(String, String)],
-    notes: &[Note],
-) -> anyhow::Result<()> {
-    let name = crate::parse::variable(flag);
-    let mut ignored = notes.iter().filter(|note| note.kind == NoteKind::Ignored);
-    if let Some(note) = ignored.find(|note| [flag, &name].contains(&note.text("setting"))) {
-        bail!("{}", note.text("error"));
-    }
-    if config.given.contains(flag) && value(config).is_empty() {
-        bail!("--{flag} is empty");
-    }
-    let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
-    let mut outside = of_env.chain([value(command_line)]);
-    let file = &config.config_file;
-    if !file.is_empty() && outside.any(|given| !given.is_empty() && given != value(config)) {
-        bail!(
-            "--{flag} and {name} have no effect beside a configuration file: put {flag} into {file}"
-        );
-    }
-    Ok(())
+/// Returns the warning for the ignored setting `name`. `--check-config` reports it as an error.
+pub(super) fn ignored(name: &str, why: &str) -> Note {
+    let fields = vec![("setting", json!(name)), ("error", json!(why))];
+    Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, "ignored an invalid setting", fields) }
 }
 
 /// Applies `set` to `config` and returns `true`. If `set` fails or makes the configuration invalid,
@@ -63,8 +36,7 @@ pub(super) fn try_set(
         *config = changed;
         return true;
     };
-    let fields = vec![("setting", json!(name)), ("error", json!(error.to_string()))];
-    notes.push(Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) });
+    notes.push(ignored(name, &error.to_string()));
     false
 }
 
@@ -99,7 +71,8 @@ mod tests {
                 (*flag, run_with_file(&[], &format!("{flag}: {value}\n"))),
             ] {
                 let Loaded::Serve(config, _) = loaded else { panic!("{name}: {loaded:?}") };
-                assert_eq!(Config { config_file: String::new(), ..*config }, Config::default());
+                let rest = Config { config_file: String::new(), unapplied: Vec::new(), ..*config };
+                assert_eq!(rest, Config::default());
                 let ignored = notes.iter().find(|note| note.kind == NoteKind::Ignored);
                 assert_eq!(ignored.map(|note| &note.fields[0].1), Some(&json!(name)));
             }

@@ -27,6 +27,7 @@ mod start;
 mod summary;
 mod table;
 pub mod tls;
+mod unapplied;
 mod unread;
 mod validate;
 
@@ -261,6 +262,8 @@ pub struct Config {
     pub check_config: bool,
     /// The flags that were given, by name.
     pub given: BTreeSet<String>,
+    /// A message for each setting of etch that was given but not applied.
+    pub unapplied: Vec<String>,
     /// The command line as it may be shown: without passwords.
     pub command_line: Vec<String>,
 }
@@ -432,6 +435,7 @@ impl Default for Config {
             version: false,
             check_config: false,
             given: BTreeSet::new(),
+            unapplied: Vec::new(),
             command_line: Vec::new(),
         }
     }

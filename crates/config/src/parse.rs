@@ -88,7 +88,7 @@ pub(super) fn variable(flag: &str) -> String {
 }
 
 /// Flags that run an action instead of starting the server. They have no environment variable.
-const ACTIONS: [&str; 2] = ["version", "check-config"];
+pub(super) const ACTIONS: [&str; 2] = ["version", "check-config"];
 
 /// Reads the environment into `config`, except for the flags on the command line.
 pub(super) fn environment(

@@ -4,7 +4,6 @@ use anyhow::{anyhow, bail};
 use etch_os::logging::Level;
 use serde_json::json;
 
-use crate::extension::require_read;
 use crate::note::Note;
 use crate::{Config, Mode, urls};
 
@@ -18,18 +17,9 @@ impl Config {
         Ok(sources)
     }
 
-    /// Validates and applies `--replica-of` and `--replica-feed`. An error stops the server even if
-    /// the setting came from the environment or the configuration file. Without the first setting
-    /// the server would create a new cluster, and without the second it might give its data away.
-    pub(super) fn apply_replica(
-        &mut self,
-        command_line: &Config,
-        env: &[(String, String)],
-        notes: &mut Vec<Note>,
-    ) -> anyhow::Result<()> {
-        let configs = [&*self, command_line];
-        require_read("replica-of", |config| &config.replica_of, configs, env, notes)?;
-        require_read("replica-feed", |config| &config.replica_feed, configs, env, notes)?;
+    /// Validates and applies `--replica-of`. An error stops the server even if the setting came from
+    /// the environment or the configuration file.
+    pub(super) fn apply_replica(&mut self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
         if self.mode() != Mode::Replica {
             return Ok(());
         }

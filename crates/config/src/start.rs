@@ -14,7 +14,7 @@ use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{self, CommandLineError};
 use crate::table::Kind;
-use crate::{Config, check, help, limits, unread};
+use crate::{Config, check, help, limits, unapplied, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
 /// cannot validate.
@@ -141,6 +141,11 @@ pub(super) fn load(
             Ok(()) => Ok(()),
         }
     };
+    config.auto_join.imply_by_file();
+    let mut ignored = match read {
+        Ok(()) => unapplied::find(&mut config, &command_line, env, notes),
+        Err(_) => Vec::new(),
+    };
     zero_is_the_default(&mut config);
     note_deprecated(&config, notes);
     parse::note_wrong_prefix(env, notes);
@@ -149,16 +154,19 @@ pub(super) fn load(
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
     let validated = read
-        .and_then(|()| config.apply_replica(&command_line, env, notes))
-        .and_then(|()| config.apply_certs_dir(&command_line, env, notes))
+        .and_then(|()| unapplied::check_protective(&mut config, &ignored))
+        .and_then(|()| config.apply_replica(notes))
+        .and_then(|()| config.apply_certs_dir())
         .and_then(|()| config.apply_auto_join(notes))
         .and_then(|()| config.finish_certs_dir(notes))
-        .and_then(|()| unread::check(&mut config, command_line, env, notes))
+        .and_then(|()| unread::check(&mut config, &mut ignored, env, notes))
         .and_then(|()| config.check_archive(notes))
         .and_then(|()| check(&config))
         .and_then(|()| config.validate(notes));
+    unapplied::report(&mut config, ignored, notes);
     if config.check_config {
-        return check::report(&config, validated, notes);
+        let sources = check::sources(&command_line, env);
+        return check::report(&config, &sources, validated, notes);
     }
     match validated.and_then(|()| config.open_log(on_log)) {
         Ok(log) => Loaded::Serve(Box::new(config), log),

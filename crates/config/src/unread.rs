@@ -1,6 +1,5 @@
-//! Detects archive settings that were given but not applied, because they are invalid, misspelt, or
-//! overridden by the configuration file. Using the default instead of such a setting could delete
-//! backups.
+//! Protects the archive from settings that were given but not applied. Using the default instead of
+//! such a setting could delete backups.
 
 use std::time::Duration;
 
@@ -10,74 +9,75 @@ use serde_json::json;
 
 use crate::Config;
 use crate::archive::ARCHIVE;
-use crate::extension::IGNORED;
+use crate::extension::ignored;
 use crate::note::{Note, NoteKind};
-use crate::parse::{variable, without_line_break};
+use crate::parse::variable;
+use crate::unapplied::{Cause, Unapplied};
 
-/// An archive setting that was given but not applied.
-struct IgnoredSetting {
-    /// The flag, variable or key as the operator wrote it.
-    name: String,
-    /// The flag that `name` stands for, or `None` if the name is unknown.
-    flag: Option<&'static str>,
-}
-
-/// Checks for archive settings that were not applied. `command_line` holds only the values from the
-/// command line.
+/// Handles the archive settings in `unapplied`, and unknown names that look like archive settings.
 ///
 /// An invalid value stops the server. An unknown or overridden setting may be meant for another
 /// program, so it stops the server only if the cluster could write to an archive that it should
 /// only read.
 pub(super) fn check(
     config: &mut Config,
-    command_line: Config,
+    unapplied: &mut [Unapplied],
     env: &[(String, String)],
     notes: &mut Vec<Note>,
 ) -> anyhow::Result<()> {
-    let is_invalid =
-        |note: &&Note| note.kind == NoteKind::Ignored && is_of_archive(note.text("setting"));
-    if let Some(note) = notes.iter().find(is_invalid).filter(|_| config.archive.has_url()) {
-        bail!("{}", note.text("error"));
+    for Unapplied { flag, name, cause, why } in &mut *unapplied {
+        match cause {
+            _ if !flag.is_of_archive() => {}
+            Cause::Invalid if config.archive.has_url() => bail!("{why}"),
+            Cause::Invalid => {}
+            Cause::Hidden | Cause::Misspelt => {
+                let effect = protect(config, name, why, flag.name == "archive-retention")?;
+                why.push_str(effect);
+            }
+        }
     }
-    let mut unread = unknown(env, notes);
-    if !config.config_file.is_empty() {
-        unread.extend(hidden(config, command_line, env));
-    }
-    for IgnoredSetting { name, flag } in unread {
-        let cause =
-            if flag.is_some() { "is ignored beside a configuration file" } else { "is unknown" };
-        let words = name.to_lowercase().replace('_', "-");
-        let may_be_retention = flag.map_or(!config.given.contains("archive-retention"), |flag| {
-            flag == "archive-retention"
-        });
-        let effect = if !config.archive.is_on() {
-            "; this member makes no backup"
-        } else if words.contains("-read") || words.ends_with("only") {
-            bail!(
-                "{name} {cause}, and the member would write to the archive; see --archive-read-only"
-            );
-        } else if may_be_retention {
-            config.archive.retention = Duration::ZERO;
-            "; since the retention is in doubt, this member deletes nothing from the archive"
-        } else {
-            ""
-        };
-        let fields =
-            vec![("setting", json!(name)), ("error", json!(format!("{name} {cause}{effect}")))];
-        // `--check-config` reports notes of the kind `Ignored` as errors.
-        notes.push(match effect.is_empty() {
-            false => Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) },
-            true => Note::new(Level::Warn, "ignored a setting of the archive", fields),
+    let mut names = unknown(env, notes);
+    names.retain(|name| unapplied.iter().all(|setting| setting.name != *name));
+    let may_be_retention = !config.given.contains("archive-retention");
+    for name in names {
+        let why = format!("{name} is unknown");
+        notes.push(match protect(config, &name, &why, may_be_retention)? {
+            "" => {
+                let fields = vec![("setting", json!(name)), ("error", json!(why))];
+                Note::new(Level::Warn, "ignored a setting of the archive", fields)
+            }
+            effect => ignored(&name, &format!("{why}{effect}")),
         });
     }
     Ok(())
+}
+
+/// Makes `config` safe without the setting `name`. Returns the effect on the backup, as a text to
+/// append to `why`.
+fn protect(
+    config: &mut Config,
+    name: &str,
+    why: &str,
+    may_be_retention: bool,
+) -> anyhow::Result<&'static str> {
+    let words = name.to_lowercase().replace('_', "-");
+    Ok(if !config.archive.is_on() {
+        "; this member makes no backup"
+    } else if words.contains("-read") || words.ends_with("only") {
+        bail!("{why}; the member would write to the archive, see --archive-read-only");
+    } else if may_be_retention {
+        config.archive.retention = Duration::ZERO;
+        "; since the retention is in doubt, this member deletes nothing from the archive"
+    } else {
+        ""
+    })
 }
 
 fn is_of_archive(name: &str) -> bool {
     ["ETCD_ARCHIV", "ETCH_ARCHIV", "archiv"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<IgnoredSetting> {
+fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<String> {
     let variables = env.iter().filter(|(name, value)| {
         // Kubernetes sets `*_SERVICE_*` and `*_PORT*` variables for a Service with a name such as
         // `etcd-archive`.
@@ -90,31 +90,7 @@ fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<IgnoredSetting> {
     let keys =
         notes.iter().filter(|note| note.kind == NoteKind::UnknownKey).map(|note| note.text("key"));
     let names = variables.map(|(name, _)| name.as_str()).chain(keys);
-    names
-        .filter(|name| is_of_archive(name))
-        .map(|name| IgnoredSetting { name: name.into(), flag: None })
-        .collect()
-}
-
-/// Returns the archive flags and environment variables that the configuration file overrides with a
-/// different value.
-fn hidden(
-    config: &mut Config,
-    mut outside: Config,
-    env: &[(String, String)],
-) -> Vec<IgnoredSetting> {
-    let differing = ARCHIVE.iter().filter_map(|flag| {
-        let (name, is_valid) = if outside.given.contains(flag.name) {
-            (format!("--{}", flag.name), true)
-        } else {
-            let name = variable(flag.name);
-            let (_, value) = env.iter().find(|(key, value)| *key == name && !value.is_empty())?;
-            (name, flag.set(&mut outside, without_line_break(value)).is_ok())
-        };
-        let differs = !is_valid || flag.show(&mut outside) != flag.show(config);
-        differs.then_some(IgnoredSetting { name, flag: Some(flag.name) })
-    });
-    differing.collect()
+    names.filter(|name| is_of_archive(name)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

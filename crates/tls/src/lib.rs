@@ -52,6 +52,7 @@ mod reasons;
 mod san;
 mod self_signed;
 mod signature;
+pub mod text_file;
 mod verifier;
 mod watched;
 

@@ -6,9 +6,9 @@ mod place;
 
 use anyhow::{anyhow, bail};
 use etch_auto_join_types::{Entry, List};
-use etch_gotext::os_error_text;
 use etch_net::ListEntry;
 use etch_os::logging::Level;
+use etch_tls::text_file::{self, is_blank};
 use etch_tls::{Named, Trust};
 use serde_json::json;
 
@@ -48,6 +48,11 @@ impl AutoJoin {
         self.is_on || self.is_observer
     }
 
+    /// Turns `--auto-join` on if `--auto-join-file` implies that flag.
+    pub(crate) fn imply_by_file(&mut self) {
+        self.is_on |= !self.file.is_empty() && !self.is_observer;
+    }
+
     /// Returns `--observer` or `--auto-join`, for error messages.
     fn flag(&self) -> &'static str {
         if self.is_observer { "--observer" } else { "--auto-join" }
@@ -69,21 +74,18 @@ impl Config {
         Ok(self.join_passwords()?.into_iter().next())
     }
 
-    /// Returns the candidates for root's password. The first is the trimmed content of the password
-    /// file. The second, if different, lacks only the final line breaks, because root's actual
-    /// password may include the white space.
+    /// Returns the candidates for root's password. See [`text_file::read_passwords`].
     pub fn join_passwords(&self) -> anyhow::Result<Vec<String>> {
         let path = &self.auto_join.password_file;
         if path.is_empty() {
             return Ok(Vec::new());
         }
-        let text = read("--auto-join-password-file", path)?;
-        let mut both = vec![trim(&text).to_owned(), text.trim_end_matches(['\r', '\n']).to_owned()];
-        if both[0].is_empty() {
+        let passwords = text_file::read_passwords(path)
+            .map_err(|why| anyhow!("--auto-join-password-file: {why}"))?;
+        if passwords[0].is_empty() {
             bail!("--auto-join-password-file: {path} is empty");
         }
-        both.dedup();
-        Ok(both)
+        Ok(passwords)
     }
 
     /// Warns of white space, control characters and quotes in the password file or the member list
@@ -94,7 +96,7 @@ impl Config {
         };
         let passwords = self.join_passwords()?;
         let path = &self.auto_join.password_file;
-        if passwords.len() > 1 {
+        if passwords.iter().any(|other| other.len() > passwords[0].len()) {
             warn(
                 "ignoring white space or a byte order mark around the password, unless the cluster accepts it only with them",
                 "path",
@@ -124,9 +126,7 @@ impl Config {
     /// An error stops the server even if the setting came from the environment or the configuration
     /// file, because a member that ignored `--auto-join` could create a second cluster.
     pub(super) fn apply_auto_join(&mut self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
-        let flags = &mut self.auto_join;
-        flags.is_on |= !flags.file.is_empty() && !flags.is_observer;
-        if !flags.is_active() {
+        if !self.auto_join.is_active() {
             self.warn_of_unused_credentials(notes);
             return Ok(());
         }
@@ -240,16 +240,7 @@ pub fn read_member_list(flag: &str, path: &str) -> anyhow::Result<List> {
 }
 
 fn read(flag: &str, path: &str) -> anyhow::Result<String> {
-    let bytes = etch_tls::read_file(path.as_ref())
-        .map_err(|e| anyhow!("{flag}: open {path}: {}", os_error_text(&e)))?;
-    // Also reject NUL bytes, because UTF-16 without a byte order mark can pass as valid UTF-8.
-    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| anyhow!("{flag}: {path} has another encoding; save it as UTF-8"))
-}
-
-/// Returns `true` for white space, a byte order mark or a zero-width space.
-fn is_blank(c: char) -> bool {
-    c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}')
+    text_file::read(path).map_err(|why| anyhow!("{flag}: {why}"))
 }
 
 fn trim(text: &str) -> &str {

@@ -45,7 +45,7 @@ struct Cache {
     /// The readings of the password file that were last refused, the time until which they are not tried
     /// again, and the error.
     refused: Option<(Vec<String>, Instant, Error)>,
-    /// The index of the password to try first, if the password file can be interpreted in two ways.
+    /// The index of the password to try first, if the password file can be interpreted in several ways.
     reading: usize,
     /// How many times the login timeout has been doubled. A slow voter keeps hashing passwords for
     /// logins that have timed out.
@@ -247,11 +247,13 @@ impl Calls {
         {
             return Err(error.clone());
         }
-        let first = if passwords.len() > 1 { self.cache().reading } else { 0 };
+        let first = self.cache().reading % passwords.len().max(1);
         let mut client = self.log_in(voter, passwords.get(first)).await;
-        if passwords.len() > 1 && client.as_ref().is_err_and(is_wrong_password) {
-            self.cache().reading = 1 - first;
-            client = self.log_in(voter, passwords.get(1 - first)).await;
+        for next in (first + 1..passwords.len()).chain(0..first) {
+            if client.as_ref().is_err_and(is_wrong_password) {
+                self.cache().reading = next;
+                client = self.log_in(voter, passwords.get(next)).await;
+            }
         }
         if let Err(error) = &client
             && is_wrong_password(error)

@@ -8,15 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{Member, MemberListResponse};
 use etch_client::naming::{Endpoint, Manager};
-use etch_client::{Client, Error};
+use etch_client::{Client, Error, EtcdError};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_rpc::{CallInfo, Status};
+use etch_tls::text_file::read_passwords;
 use futures_util::StreamExt as _;
 use prost::Message as _;
 use tokio::task::JoinSet;
 
-use super::config::{Config, password};
+use super::config::Config;
 use super::dial::unix_socket;
 use super::{Proxy, Shared};
 
@@ -103,7 +104,7 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
         return;
     }
-    let read = || config.user.as_ref().and_then(|(_, file)| password(file).ok());
+    let read = || config.user.as_ref().and_then(|(_, file)| read_passwords(file).ok());
     loop {
         let used = read();
         match start(&proxy, used.as_deref().unwrap_or_default()).await {
@@ -122,18 +123,27 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     }
 }
 
-async fn start(proxy: &Rc<Proxy>, password: &str) -> Result<JoinSet<()>, Error> {
+/// Connects as the proxy's own user, with the first of `passwords` that the cluster accepts.
+async fn log_in(config: &Config, passwords: &[String]) -> Result<Client, Error> {
+    let Some((name, _)) = &config.user else { return Client::connect(config.client()).await };
+    let mut rest = passwords.iter();
+    loop {
+        let password = rest.next().map_or("", String::as_str);
+        match Client::connect(config.client().user(name, password)).await {
+            Err(error) if error.etcd() == Some(EtcdError::AuthFailed) && rest.len() > 0 => {}
+            client => return client,
+        }
+    }
+}
+
+async fn start(proxy: &Rc<Proxy>, passwords: &[String]) -> Result<JoinSet<()>, Error> {
     let shared = &proxy.shared;
     let config = &shared.config;
     let log = &shared.log;
     let mut tasks = JoinSet::new();
     // This client authenticates as the proxy's own user, and never forwards the calls of the
     // proxy's clients.
-    let mut client = Client::connect(match &config.user {
-        Some((name, _)) => config.client().user(name, password),
-        None => config.client(),
-    })
-    .await?;
+    let mut client = log_in(config, passwords).await?;
     tasks.spawn_local(Rc::clone(proxy).steer(client.clone()));
     if !config.namespace.is_empty() {
         client = client.namespaced(config.namespace.clone());

@@ -183,17 +183,10 @@ fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
     match (matches.text("user"), matches.text("password-file")) {
         ("", "") => Ok(None),
         ("", _) | (_, "") => Err(refused("--user and --password-file must be given together")),
-        (name, file) => {
-            password(file).map(|_| Some((name.to_owned(), file.to_owned()))).map_err(refused)
-        }
+        (name, file) => etch_tls::text_file::read_passwords(file)
+            .map(|_| Some((name.to_owned(), file.to_owned())))
+            .map_err(refused),
     }
-}
-
-/// Reads a password from the first line of `file`.
-pub(super) fn password(file: &str) -> anyhow::Result<String> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| anyhow!(etch_gotext::io_error("open", file.as_ref(), &error)))?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 fn check_resolver(matches: &Matches) -> Result<(), Failure> {

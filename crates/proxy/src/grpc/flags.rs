@@ -24,7 +24,7 @@ fn own() -> Vec<Flag> {
             "",
             "user for --resolver-prefix and --endpoints-auto-sync-interval; never used for clients",
         ),
-        Flag::text("password-file", "", "file whose first line is the password of --user"),
+        Flag::text("password-file", "", "file with the password of --user"),
         crate::commands::threads_flag(),
         crate::stop::drain_flag(),
         Flag::switch_with(

@@ -229,6 +229,7 @@ impl Machine for Process {
 
     async fn create_cluster(&self) -> Result<(), CommandError> {
         let init = self.init.take().ok_or("no command has asked for a cluster")?;
+        self.join.config.check_may_create_cluster()?;
         #[cfg(feature = "archive")]
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
