@@ -48,7 +48,7 @@ pub use machine::{
 pub use recover::{Plan, PlanError, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
-    RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
+    PASSWORD_HEADER, RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
 pub use survey::{ProbeResult, Roster, Survey, enumerate};
 

@@ -10,6 +10,8 @@ use crate::{List, Mode, Row};
 pub const STATUS_PATH: &str = "/etch/status";
 /// `POST` with an [`InitQuery`]: creates the cluster. The body is a snapshot file, or empty.
 pub const INIT_PATH: &str = "/etch/init";
+/// The header of a request to [`INIT_PATH`] that has root's password, in Base64.
+pub const PASSWORD_HEADER: &str = "x-etch-root-password";
 /// `POST` of a [`RecoverRequest`]: makes this member the only one of its cluster.
 pub const RECOVER_PATH: &str = "/etch/recover";
 /// `GET` with the query `cluster=ID`: the [`ArchiveEnd`] of that cluster. Not found on a member that does not archive.

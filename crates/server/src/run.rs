@@ -121,15 +121,7 @@ pub fn serve(
     let member = &shared.member;
     let acceptors = listeners.iter().filter_map(|listener| listener.port.tls.clone());
     let _ = shared.vitals.acceptors.set(acceptors.collect());
-    let tls_of = |is_peer: bool| {
-        let ports = listeners.iter().map(|listener| &listener.port);
-        ports
-            .filter(|port| (port.kind == PortKind::Peer) == is_peer)
-            .find_map(|port| port.tls.clone())
-    };
-    if let Some(both) = tls_of(true).zip(tls_of(false)) {
-        let _ = shared.source.acceptors.set(both);
-    }
+    bind::set_acceptors(&shared.source.peer_trust, &listeners);
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
         Deployment::Temporary if config.threads == 0 => 1,

@@ -1,39 +1,42 @@
-//! `cluster check-auth`, and the login with the members' password file.
+//! `cluster check-auth`, and the ways in which `etchctl cluster` gets root's password.
 
-use std::path::Path;
+use std::io::{IsTerminal as _, stdin};
 
 use etch_cli::{Failure, Flag, Matches, print_line};
 use etch_client::{Client, EtcdError};
-use etch_gotext as go;
 
 use crate::connect::Parts;
 use crate::wait::{Attempt, Wait};
-use crate::{bad_args, exit};
+use crate::{bad_args, exit, password};
 
 /// Returns the definition of the `--password-file` flag.
 pub fn password_flag() -> Flag {
     Flag::text("password-file", "", "log in as root with the password in this file")
 }
 
-/// Connects to the endpoints, as root if `--password-file` is given. As members do, tries the
-/// password first without and then with its surrounding white space.
+/// Returns root's password from `--user`, or else asks for the password if there is a terminal.
+pub fn root_password(parts: &Parts) -> Result<Option<String>, Failure> {
+    match parts.root_password() {
+        None if stdin().is_terminal() => password::ask("Password of root: ").map(Some),
+        given => Ok(given.map(str::to_owned)),
+    }
+}
+
+/// Connects to the endpoints, as root if `--password-file` is given.
 pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
-    let path = match parts.matches.text("password-file") {
+    let passwords = match parts.matches.text("password-file") {
         "" => return Attempt::login(parts.client()).await,
-        path => Path::new(path),
+        path => etch_tls::text_file::read_passwords(path)
+            .map_err(|why| Attempt::new(Failure::new(exit::ERROR, why), false))?,
     };
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        Attempt::new(Failure::new(exit::ERROR, go::io_error("open", path, &error)), false)
-    })?;
-    let trimmed = text.trim_start_matches('\u{feff}').trim();
-    let line = text.trim_end_matches(['\r', '\n']);
     Attempt::login(async {
-        match parts.root_client(trimmed).await {
-            Err(error) if error.etcd() == Some(EtcdError::AuthFailed) && line != trimmed => {
-                parts.root_client(line).await
+        let mut client = parts.root_client(&passwords[0]).await;
+        for password in &passwords[1..] {
+            if client.as_ref().is_err_and(|error| error.etcd() == Some(EtcdError::AuthFailed)) {
+                client = parts.root_client(password).await;
             }
-            client => client,
         }
+        client
     })
     .await
 }

@@ -11,16 +11,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use etch_auto_join::{
-    CreateError, Entry, InitQuery, Judgment, ProbeResult, Survey, check_may_create,
+    CreateError, Entry, InitQuery, Judgment, PASSWORD_HEADER, ProbeResult, Survey, check_may_create,
 };
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
 use etch_gotext as go;
 use etch_raft_transport::BoxError;
-use http::StatusCode;
+use http::{Request, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use time::UtcDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -28,7 +29,7 @@ use time::format_description::well_known::Rfc3339;
 use super::existing::{self, RequestedCluster};
 use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::{archive, status, votes};
+use super::{archive, auth, status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
@@ -51,6 +52,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let source = query.source(snapshot.as_ref().map(|snapshot| snapshot.digest));
     let wait = Wait::always(matches);
     let mut unanswered = 0;
+    let mut password: Option<String> = None;
     let (survey, existing) = wait.retry(|| {
         let survey = peers.survey()?;
         let founder = match founder(&survey) {
@@ -61,7 +63,18 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         };
         check_record(matches.text("unless-exists"))
             .map_err(|why| not_founded(why.to_string(), false))?;
-        match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
+        let post = |password: Option<&str>| {
+            peers.post(&founder.url, request(&path, password), Upload::new(snapshot.clone()))
+        };
+        let mut answer = post(password.as_deref());
+        // Root's password is sent only if the member asks for it.
+        if answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::UNAUTHORIZED) {
+            password = auth::root_password(&peers.parts).map_err(|why| Attempt::new(why, false))?;
+            if password.is_some() {
+                answer = post(password.as_deref());
+            }
+        }
+        match answer {
             Ok(CommandResponse { status: StatusCode::OK, .. }) => Ok((survey, None)),
             Ok(CommandResponse { why, is_temporary, .. }) => {
                 Err(not_founded(format!("{}: {why}", founder.name), is_temporary))
@@ -109,6 +122,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         warn_if_auth_is_off(&survey);
     }
     Ok(())
+}
+
+fn request(path: &str, password: Option<&str>) -> http::request::Builder {
+    let request = Request::post(path);
+    match password {
+        Some(password) => request.header(PASSWORD_HEADER, BASE64_STANDARD.encode(password)),
+        None => request,
+    }
 }
 
 /// Warns if the members are prepared for authentication, but authentication is off.

@@ -230,11 +230,11 @@ impl Peers {
     pub fn post(
         &self,
         url: &str,
-        path: &str,
+        request: http::request::Builder,
         body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
     ) -> anyhow::Result<CommandResponse> {
         let url = self.reachable(url);
-        let request = Request::post(path).body(body)?;
+        let request = request.body(body)?;
         let limits = CallLimits { time: MAX_POST_TIMEOUT, ..CallLimits::default() };
         let answer = self.parts.runtime.block_on(async {
             tokio::select! {

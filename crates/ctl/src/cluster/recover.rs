@@ -11,15 +11,15 @@ use etch_auto_join::{
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
 use etch_raft_transport::BoxError;
-use http::StatusCode;
+use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 
 use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::{archive, votes};
+use super::{archive, auth, votes};
 use crate::display::cluster_status::wrap;
+use crate::exit;
 use crate::wait::{Attempt, Wait};
-use crate::{exit, password};
 
 /// Runs the `cluster recover` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
@@ -124,7 +124,8 @@ fn replica_advice(survey: &Survey, plan: &Plan) -> Option<String> {
     );
     if newest.revision > revision {
         advice += &format!(
-            " To keep the newer writes, run `etchctl snapshot save` on {} and restore that file instead.",
+            " To keep the newer writes, run `etchctl snapshot save` on {} and restore that file instead. If \
+             the command fails, restart the replica, and copy the file replica/previous.db from its data directory.",
             visible(newest.name.as_bytes())
         );
     }
@@ -155,7 +156,7 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
         let request = RecoverRequest { code: plan.code.clone(), password };
         let json = serde_json::to_vec(&request).map_err(|why| unchanged(why.to_string()))?;
         let body = Full::new(Bytes::from(json)).map_err(BoxError::from);
-        peers.post(&plan.url, RECOVER_PATH, body).map_err(|why| {
+        peers.post(&plan.url, Request::post(RECOVER_PATH), body).map_err(|why| {
             let text = format!(
                 "{name} did not answer; `etchctl cluster status` shows whether it has recovered"
             );
@@ -164,15 +165,9 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
     };
     let mut answer = post(None)?;
     if answer.status == StatusCode::UNAUTHORIZED {
-        answer = post(Some(match peers.parts.root_password() {
-            Some(password) => password.to_owned(),
-            None if stdin().is_terminal() => password::ask("Password of root: ")?,
-            None => {
-                return Err(unchanged(
-                    "authentication is enabled: give root's password with --user root",
-                ));
-            }
-        }))?;
+        let missing =
+            || unchanged("authentication is enabled: give root's password with --user root");
+        answer = post(Some(auth::root_password(&peers.parts)?.ok_or_else(missing)?))?;
     }
     match answer {
         CommandResponse { status: StatusCode::OK, .. } => Ok(()),

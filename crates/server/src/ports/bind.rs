@@ -15,6 +15,7 @@ use etch_tls::Acceptor;
 use super::accept::Listener;
 use super::port::{Port, PortKind};
 use super::secure::TlsAcceptors;
+use crate::process::replica_state::PeerTrust;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
 pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartError> {
@@ -177,6 +178,19 @@ fn open(url: &Url, shared: bool, port: Arc<Port>) -> io::Result<Listener> {
 /// The URLs at which gRPC is served, with the ports that were bound.
 pub fn grpc_urls(listeners: &[Arc<Listener>]) -> Vec<String> {
     listeners.iter().filter(|l| l.port.kind.has_grpc()).map(|l| l.url()).collect()
+}
+
+/// Gives `trust` the TLS acceptors of the peer ports and of the client ports, if both use TLS.
+pub fn set_acceptors(trust: &PeerTrust, listeners: &[Arc<Listener>]) {
+    let tls_of = |is_peer: bool| {
+        let ports = listeners.iter().map(|listener| &listener.port);
+        ports
+            .filter(|port| (port.kind == PortKind::Peer) == is_peer)
+            .find_map(|port| port.tls.clone())
+    };
+    if let Some(both) = tls_of(true).zip(tls_of(false)) {
+        let _ = trust.acceptors.set(both);
+    }
 }
 
 /// Logs that all ports are open. Clients may still have to wait for a quorum.

@@ -119,7 +119,7 @@ fn shares_ca(shared: &Shared) -> bool {
     let has_users = shared.member.auth.is_enabled();
     let is_unknown =
         shared.member.mode == Mode::Observer && has_users && !shared.needs_certificates;
-    at_source || is_unknown || shared.source.shares_ca()
+    at_source || is_unknown || shared.source.peer_trust.shares_ca()
 }
 
 /// Returns the hash of the root password, or `None` while authentication is off.
@@ -141,7 +141,7 @@ impl ReplicaAuthorization {
         let refuse = |why: &str| Err(Frame::Untrusted(format!("{why} {CERTIFICATE}")));
         let address = peer.remote.map(|remote| remote.ip());
         if peer.common_name.is_some() {
-            if !net.shared.source.trusts_all_peers && shares_ca(&net.shared) {
+            if net.shared.source.peer_trust.may_admit_users(shares_ca(&net.shared)) {
                 return Err(Frame::Untrusted(
                     "users may have certificates of the same CA as peers, so the source needs \
                      --peer-cert-allowed-cn, or --replica-feed=any-peer"

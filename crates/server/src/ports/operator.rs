@@ -8,11 +8,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_auto_join::{
-    ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, Mode, RECOVER_PATH, RecoverRequest,
-    STATUS_PATH, State,
+    ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, Mode, PASSWORD_HEADER, RECOVER_PATH,
+    RecoverRequest, STATUS_PATH, State,
 };
 use etch_os::{log_info, log_warn};
 use etch_rpc::{Peer, PlainBody};
@@ -25,11 +27,17 @@ use crate::calls::NetThreadState;
 use crate::http::{error, not_found, page};
 use crate::judgment;
 use crate::process::join_state::{Init, InitialData, JoinState, NEEDS_PASSWORD, Request, Upload};
+use crate::process::replica_state::PeerTrust;
 use crate::services::auth::check_password;
 use crate::vitals::VITALS_PATH;
 
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before `cluster init` compares a password, which limits the rate of guesses.
+const PASSWORD_PAUSE: Duration = Duration::from_millis(100);
+/// Why a verified certificate is not enough for a command.
+const MAY_BE_A_USER: &str = "users may have certificates of the same CA as peers, and the member \
+    has no --peer-cert-allowed-cn";
 
 /// The HTTP status and the error for a refused operator command.
 type Refusal = (StatusCode, CommandError);
@@ -40,7 +48,18 @@ pub(super) enum Process<'a> {
     /// The process has a running member.
     Running(&'a Rc<NetThreadState>),
     /// The process has no running member.
-    Waiting(&'a JoinState),
+    Waiting(&'a JoinState, &'a PeerTrust),
+}
+
+impl Process<'_> {
+    /// Whether the peer port could accept a user's certificate.
+    fn may_admit_users(self) -> bool {
+        let trust = match self {
+            Self::Running(net) => &net.shared.source.peer_trust,
+            Self::Waiting(_, trust) => trust,
+        };
+        trust.may_admit_users(false)
+    }
 }
 
 /// Whether [`respond`] answers this path.
@@ -69,12 +88,12 @@ pub(super) async fn respond(
         Process::Running(net) if path == STATUS_PATH => {
             return json(&judgment::status(&net.shared));
         }
-        Process::Waiting(_) if path == VITALS_PATH => return not_found(),
+        Process::Waiting(..) if path == VITALS_PATH => return not_found(),
         Process::Running(net) => match &net.shared.join {
             Some(join) => join,
             None => return not_found(),
         },
-        Process::Waiting(join) => join,
+        Process::Waiting(join, _) => join,
     };
     let conflict = |why: CommandError| Err((StatusCode::CONFLICT, why));
     let result = match (path, process) {
@@ -84,14 +103,16 @@ pub(super) async fn respond(
         #[cfg(not(feature = "archive"))]
         (ARCHIVE_PATH, _) => return not_found(),
         _ if join.config.mode() != Mode::AutoJoin => return not_found(),
-        (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
+        (INIT_PATH, Process::Waiting(..)) => init(process, join, head, body).await,
         (INIT_PATH, Process::Running(net)) => conflict(CommandError::temporary(format!(
             "cluster {:x} exists already",
             net.member.identity.cluster
         ))),
-        (_, Process::Running(net)) => recover(Some(net), join, peer, body).await,
-        _ if join.report.borrow().state == State::Removed => recover(None, join, peer, body).await,
-        (_, Process::Waiting(_)) => {
+        (_, Process::Running(_)) => recover(process, join, peer, body).await,
+        _ if join.report.borrow().state == State::Removed => {
+            recover(process, join, peer, body).await
+        }
+        (_, Process::Waiting(..)) => {
             conflict(format!("no member runs here ({})", join.describe()).into())
         }
     };
@@ -125,7 +146,12 @@ async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
     }
 }
 
-async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
+async fn init(
+    process: Process<'_>,
+    join: &JoinState,
+    head: &Parts,
+    mut body: PlainBody,
+) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
     let query = InitQuery::parse(head.uri.query().unwrap_or_default())
         .map_err(|why| bad(why.to_string()))?;
@@ -154,6 +180,15 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
         let is_temporary = matches!(state, State::Starting | State::Joining);
         return Err((StatusCode::CONFLICT, CommandError { why, is_temporary }));
     }
+    // The lock of the upload lets only one request at a time try a password.
+    if process.may_admit_users()
+        && let Err(refusal) = check_init_password(join, head).await
+    {
+        drop(upload);
+        // A client that is still sending its snapshot could miss the response.
+        while let Ok(Some(Ok(_))) = tokio::time::timeout(UPLOAD_TIMEOUT, body.frame()).await {}
+        return Err(refusal);
+    }
     let data = match moment {
         #[cfg(feature = "archive")]
         Some(moment) => InitialData::Archive(moment, query.timeline, upload),
@@ -173,6 +208,27 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     });
     let founded = join.ask(Request::Init(Init { data, source, root_password })).await;
     founded.map_err(|why| (StatusCode::CONFLICT, why))
+}
+
+/// Checks that the request has root's password. An empty member has no users, so it compares the
+/// password with its password file.
+async fn check_init_password(join: &JoinState, head: &Parts) -> Result<(), Refusal> {
+    let refusal = |status, why: &str| (status, format!("{MAY_BE_A_USER}: {why}").into());
+    let known = join.config.join_password();
+    let known = known.map_err(|why| refusal(StatusCode::CONFLICT, &why.to_string()))?;
+    let Some(known) = known else {
+        let why = "set that flag to the common names of the members' certificates";
+        return Err(refusal(StatusCode::CONFLICT, why));
+    };
+    let given =
+        head.headers.get(PASSWORD_HEADER).and_then(|text| BASE64_STANDARD.decode(text).ok());
+    let given = given.unwrap_or_default();
+    tokio::time::sleep(PASSWORD_PAUSE).await;
+    if verify_slices_are_equal(known.as_bytes(), given.trim_ascii()).is_ok() {
+        return Ok(());
+    }
+    let why = "give --user root with the password in the member's --auto-join-password-file";
+    Err(refusal(StatusCode::UNAUTHORIZED, why))
 }
 
 /// Reads the SHA-256 at the end of a snapshot file. The restore verifies it later.
@@ -205,7 +261,7 @@ fn create(Upload(path): &Upload) -> io::Result<File> {
 }
 
 async fn recover(
-    net: Option<&Rc<NetThreadState>>,
+    process: Process<'_>,
     join: &JoinState,
     peer: &Peer,
     body: PlainBody,
@@ -214,19 +270,25 @@ async fn recover(
         read_body(body).await.map_err(|status| (status, "cannot read the request".into()))?;
     let RecoverRequest { code, password } = serde_json::from_slice(&body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "the body is not a request to recover".into()))?;
-    let denied = |why: String| (StatusCode::UNAUTHORIZED, CommandError::from(why));
-    match net {
-        // A verified peer certificate is enough: its holder could send raft messages.
-        _ if peer.common_name.is_some() => {}
-        None => join.ask(Request::CheckRoot(password)).await.map_err(|error| denied(error.why))?,
-        Some(net) if net.member.auth.is_enabled() => {
+    let has_certificate = peer.common_name.is_some();
+    let denied = |why: String| {
+        let why = if has_certificate { format!("{why} ({MAY_BE_A_USER})") } else { why };
+        (StatusCode::UNAUTHORIZED, CommandError::from(why))
+    };
+    match process {
+        _ if has_certificate && !process.may_admit_users() => {}
+        Process::Waiting(..) => {
+            join.ask(Request::CheckRoot(password)).await.map_err(|error| denied(error.why))?
+        }
+        Process::Running(net) if net.member.auth.is_enabled() => {
             let password = password.ok_or_else(|| denied(NEEDS_PASSWORD.into()))?;
             let login = AuthenticateRequest { name: "root".into(), password };
             let checked =
                 check_password(net, peer.remote.map(|address| address.ip()), &login).await;
             checked.map_err(|status| denied(status.message.into_owned()))?;
         }
-        Some(_) => {}
+        // Without authentication, every client has the permissions of root.
+        Process::Running(_) => {}
     }
     join.ask(Request::Recover(code)).await.map_err(|why| (StatusCode::CONFLICT, why))
 }

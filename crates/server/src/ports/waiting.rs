@@ -32,6 +32,7 @@ use super::port::PortKind;
 use crate::console;
 use crate::http::{Pages, Settings, error, finish, metrics_page, page, text, unhealthy, whole};
 use crate::process::join_state::{JoinState, MemberPorts};
+use crate::process::replica_state::PeerTrust;
 
 /// The state shared by the connections that are accepted while no member serves their port.
 struct Waiting {
@@ -43,6 +44,7 @@ struct Waiting {
     failover: Arc<Failover>,
     limits: Rc<Limits>,
     stats: Stats,
+    peer_trust: PeerTrust,
 }
 
 /// Serves each port whenever the member does not, until the future is dropped. It needs a local runtime.
@@ -61,7 +63,10 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
     let limits = Rc::new(limits);
     let stats = Stats::default();
     let failover = Arc::default();
-    let waiting = Rc::new(Waiting { join, metrics, settings, opener, failover, limits, stats });
+    let peer_trust = PeerTrust::new(&join.config);
+    super::bind::set_acceptors(&peer_trust, &listeners);
+    let waiting =
+        Rc::new(Waiting { join, metrics, settings, opener, failover, limits, stats, peer_trust });
     let (early, clients) = listeners.into_iter().partition(|l| l.port.kind.opens_early());
     tokio::join!(
         stand_in(&waiting, early, MemberPorts::Early),
@@ -174,7 +179,8 @@ impl Refuser {
         let path = head.uri.path();
         if operator::has_page(path) {
             join.current().probers.note(&head.headers);
-            return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
+            let process = Process::Waiting(join, &self.waiting.peer_trust);
+            return Some(operator::respond(process, peer, head, body).await);
         }
         if path == frames::PATH {
             return Some(super::feed::page(Some(join), None, &head.headers));

@@ -26,11 +26,8 @@ pub struct ReplicaFeedState {
     pub copies: Semaphore,
     /// Whether the feed is turned off (`--replica-feed=off`).
     pub is_off: bool,
-    /// Whether the operator has declared that no user has a certificate that the peer port accepts,
-    /// with a list of allowed names or with `--replica-feed=any-peer`.
-    pub trusts_all_peers: bool,
-    /// The TLS acceptors of the peer ports and of the client ports, if both use TLS.
-    pub acceptors: OnceLock<(Arc<Acceptor>, Arc<Acceptor>)>,
+    /// Whether a peer's certificate proves that the peer is no user.
+    pub peer_trust: PeerTrust,
     client_urls: Vec<Url>,
 }
 
@@ -51,21 +48,13 @@ impl ReplicaFeedState {
             shares_ca: false,
             position: None,
         };
-        let peers = &config.peer_tls.options;
-        let checks_names = !peers.allowed_cns.is_empty() || !peers.allowed_hostnames.is_empty();
         Self {
             welcome,
             copies: Semaphore::new(COPIES_MAX),
             is_off: config.replica_feed == "off",
-            trusts_all_peers: checks_names || config.replica_feed == "any-peer",
-            acceptors: OnceLock::new(),
+            peer_trust: PeerTrust::new(config),
             client_urls: config.listen_client_urls.clone(),
         }
-    }
-
-    /// Whether this server's peer ports and client ports trust the same CA now.
-    pub fn shares_ca(&self) -> bool {
-        self.acceptors.get().is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
     }
 
     /// Whether a client port could be reached from this address; none is a Unix socket.
@@ -74,6 +63,37 @@ impl ReplicaFeedState {
         self.client_urls
             .iter()
             .any(|url| !url.is_unix() && (address.is_loopback() || !is_local(url)))
+    }
+}
+
+/// Tells whether the peer ports could accept a user's certificate. If they could, a certificate is
+/// not enough for the replica feed, `cluster init` or `cluster recover`.
+pub struct PeerTrust {
+    /// Whether the operator has declared that no user has a certificate that the peer port accepts,
+    /// with a list of allowed names or with `--replica-feed=any-peer`.
+    trusts_all_peers: bool,
+    /// The TLS acceptors of the peer ports and of the client ports, if both use TLS.
+    pub acceptors: OnceLock<(Arc<Acceptor>, Arc<Acceptor>)>,
+}
+
+impl PeerTrust {
+    /// Reads the settings. The caller sets `acceptors` before it serves a peer port.
+    pub fn new(config: &Config) -> Self {
+        let peers = &config.peer_tls.options;
+        let checks_names = !peers.allowed_cns.is_empty() || !peers.allowed_hostnames.is_empty();
+        let trusts_all_peers = checks_names || config.replica_feed == "any-peer";
+        Self { trusts_all_peers, acceptors: OnceLock::new() }
+    }
+
+    /// Whether this server's peer ports and client ports trust the same CA now.
+    pub fn shares_ca(&self) -> bool {
+        self.acceptors.get().is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
+    }
+
+    /// Whether a verified peer may be a user. `is_shared_elsewhere` says that the client ports of
+    /// another server may trust the peers' CA.
+    pub fn may_admit_users(&self, is_shared_elsewhere: bool) -> bool {
+        !self.trusts_all_peers && (is_shared_elsewhere || self.shares_ca())
     }
 }
 
