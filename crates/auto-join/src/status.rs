@@ -222,6 +222,9 @@ pub struct MemberStatus {
     pub members: Vec<Row>,
     /// The results of the member's integrity checks. Older releases do not send them.
     pub integrity: Option<Integrity>,
+    /// Whether the member runs with `--avoid-leadership`. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub avoids_leadership: bool,
 }
 
 /// The results of a member's integrity checks. Times are seconds since 1970 on its clock.

@@ -52,6 +52,7 @@ mod tests {
     const INVALID: &[(&str, &str)] = &[
         ("memory-limit", "lots"),
         ("usage-depth", "-1"),
+        ("avoid-leadership", "maybe"),
         ("access-log", "/nonexistent/access.log"),
         ("access-log-sample", "0"),
         ("listen-console-urls", "2381"),

@@ -298,6 +298,11 @@ static CLUSTERING: &[Flag] = &[
         Switch(|c| &mut c.pre_vote),
         "Start an election only if a majority would vote for this member. A member that returns after an outage then does not disturb the leader.",
     ),
+    own(
+        "avoid-leadership",
+        Switch(|c| &mut c.avoid_leadership),
+        "Hand the leadership over as soon as a voter without this flag is ready. The member still votes, and leads if no other member can.",
+    ),
     flag(
         "auto-compaction-retention",
         Text(|c| &mut c.auto_compaction_retention),

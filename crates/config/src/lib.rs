@@ -148,6 +148,8 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// Whether to use raft's pre-vote phase before an election.
     pub pre_vote: bool,
+    /// Whether this member hands its leadership over as soon as another voter is ready.
+    pub avoid_leadership: bool,
     /// `periodic` or `revision`.
     pub auto_compaction_mode: String,
     /// The unparsed flag value. [`Config::auto_compaction`] interprets it.
@@ -385,6 +387,7 @@ impl Default for Config {
             advertise_client_urls: urls("http://localhost:2379"),
             strict_reconfig_check: true,
             pre_vote: true,
+            avoid_leadership: false,
             auto_compaction_mode: "periodic".into(),
             auto_compaction_retention: "0".into(),
             v2_deprecation: "write-only".into(),

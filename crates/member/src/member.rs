@@ -83,6 +83,8 @@ pub struct Member {
     pub peers: Peers,
     /// `--election-timeout`.
     pub election_ms: u64,
+    /// Whether the member runs with `--avoid-leadership`.
+    pub avoids_leadership: bool,
     /// The timeout of a request.
     pub request_timeout_ms: u64,
     /// The monotonic clock.

@@ -13,6 +13,8 @@ pub struct Config {
     pub election_ms: u64,
     /// Whether a pre-vote precedes each election (`--pre-vote`).
     pub pre_vote: bool,
+    /// Whether this member hands its leadership to a voter that is ready (`--avoid-leadership`).
+    pub avoids_leadership: bool,
     /// Applied entries between two raft snapshots (`--snapshot-count`).
     pub snapshot_count: u64,
     /// Applied entries that stay in memory for slow followers (`--snapshot-catchup-entries`).

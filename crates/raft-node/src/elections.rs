@@ -4,8 +4,10 @@ use etch_api::Error;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
+use crate::consensus::Replica;
 use crate::node::Node;
 use crate::output::{Note, Role};
+use crate::policy::avoid_leadership::Candidate;
 use crate::policy::fast_election::Rank;
 use crate::policy::slow_disk::Lag;
 
@@ -148,7 +150,7 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// Transfers the leadership to the most advanced live voter if this leader's disk delays the cluster.
+    /// Transfers the leadership to a live voter if this leader's disk delays the cluster.
     pub(crate) fn transfer_if_slow(&mut self) {
         let raft = &self.raft;
         let now_ms = self.now_ms;
@@ -159,13 +161,50 @@ impl<T: Caller> Node<T> {
         if !self.slow_disk.wants_transfer(now_ms, lag) {
             return;
         }
-        let others = self.membership.voters().iter().filter(|id| **id != self.config.id);
-        let live = others.filter_map(|id| raft.replica(*id)).filter(|voter| voter.is_active);
-        let best = live.max_by_key(|voter| (voter.matched, voter.id));
-        if let Some(best) = best.filter(|voter| voter.matched >= raft.committed()) {
+        let committed = raft.committed();
+        if self.transfer_to_best(|voter| voter.is_active && voter.matched >= committed).is_some() {
             self.slow_disk.transfer_began(now_ms);
-            self.raft.transfer_leadership(best.id);
         }
+    }
+
+    /// Whether this member leads although it runs with `--avoid-leadership`.
+    pub(crate) fn is_unwilling_leader(&self) -> bool {
+        self.config.avoids_leadership && self.raft.is_leader()
+    }
+
+    /// With `--avoid-leadership`, transfers the leadership to a ready voter without that flag. Runs
+    /// at every tick.
+    pub(crate) fn transfer_if_avoiding(&mut self) {
+        if !self.is_unwilling_leader() || self.stopped {
+            return;
+        }
+        let candidates = self.membership.voters().iter().filter_map(|&id| {
+            let connected_ms = self.connections.since_ms(id)?;
+            let candidate = Candidate { id, matched: self.raft.replica(id)?.matched, connected_ms };
+            (!self.connections.avoids_leadership(id)).then_some(candidate)
+        });
+        let last_index = self.raft.last_index();
+        let ready: Vec<u64> = candidates
+            .filter(|voter| self.avoid_leadership.poll_ready(self.now_ms, *voter, last_index))
+            .map(|voter| voter.id)
+            .collect();
+        if !self.raft.is_transferring_leadership()
+            && let Some(to) = self.transfer_to_best(|voter| ready.contains(&voter.id))
+        {
+            self.avoid_leadership.transfer_began(self.now_ms, to);
+            self.outbox.note(Note::LeadershipAvoided(to));
+        }
+    }
+
+    /// Begins a transfer to the most advanced voter that `is_ready` accepts, and returns its id.
+    /// Voters that avoid leadership are the last choice.
+    fn transfer_to_best(&mut self, is_ready: impl Fn(&Replica) -> bool) -> Option<u64> {
+        let others = self.membership.voters().iter().filter(|id| **id != self.config.id);
+        let ready = others.filter_map(|id| self.raft.replica(*id)).filter(is_ready);
+        let is_willing = |voter: &Replica| !self.connections.avoids_leadership(voter.id);
+        let best = ready.max_by_key(|voter| (is_willing(voter), voter.matched, voter.id))?;
+        self.raft.transfer_leadership(best.id);
+        Some(best.id)
     }
 }
 

@@ -20,6 +20,7 @@ use crate::parts::{
 };
 use crate::pending::Pending;
 use crate::policy::ack_filter::AckFilter;
+use crate::policy::avoid_leadership::AvoidLeadership;
 use crate::policy::fast_election::FastElection;
 use crate::policy::group_commit::GroupCommit;
 use crate::policy::retention::Retention;
@@ -89,6 +90,7 @@ pub struct Node<T> {
     pub(crate) snapshot_backoff: SnapshotBackoff,
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
+    pub(crate) avoid_leadership: AvoidLeadership,
 }
 
 impl<T: Caller> Node<T> {
@@ -156,6 +158,7 @@ impl<T: Caller> Node<T> {
             snapshot_backoff: SnapshotBackoff::default(),
             fast_election: FastElection::new(config.heartbeat_ms, config.election_ms),
             slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),
+            avoid_leadership: AvoidLeadership::new(config.election_ms, config.request_timeout_ms),
             config,
         };
         node.publish_learner();

@@ -120,6 +120,8 @@ pub enum Note {
     },
     /// This member campaigns. The term is the one before the election.
     Election(u64),
+    /// This leader avoids leadership, and has begun a transfer to the member with this id.
+    LeadershipAvoided(u64),
     /// This member has taken a role in a term.
     Role(Role, u64),
     /// The cluster version was set.

@@ -50,9 +50,11 @@ impl<T: Caller> Node<T> {
             }
             MessageType::MsgTimeoutNow if !self.may_campaign() => {}
             MessageType::MsgTimeoutNow => {
+                let leader = message.from;
                 self.step_raft(message);
                 if self.raft.role() == Role::Candidate {
                     self.outbox.note(Note::Election(self.raft.term() - 1));
+                    self.avoid_leadership.transfer_received(self.now_ms, leader);
                 }
             }
             MessageType::MsgAppendResponse => {
@@ -72,6 +74,10 @@ impl<T: Caller> Node<T> {
             }
             MessageType::MsgHeartbeatResponse if self.resignation.is_some() => {
                 self.heartbeat_answered(&message);
+            }
+            MessageType::MsgHeartbeatResponse if self.is_unwilling_leader() => {
+                self.avoid_leadership.responded(self.now_ms, message.from);
+                self.step_raft(message);
             }
             _ => self.step_raft(message),
         }

@@ -75,6 +75,7 @@ fn config(id: u64) -> Config {
         heartbeat_ms: 100,
         election_ms: 1000,
         pre_vote: true,
+        avoids_leadership: false,
         snapshot_count: 20,
         catchup_entries: 5,
         peer_queue_bytes: 64 << 20,

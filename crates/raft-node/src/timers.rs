@@ -22,6 +22,7 @@ impl<T: Caller> Node<T> {
         self.now_ms = self.now_ms.max(now_ms);
         if self.timers.poll_tick(self.now_ms, self.config.heartbeat_ms) {
             self.tick();
+            self.transfer_if_avoiding();
             self.expire();
             self.retry_snapshots();
         }

@@ -73,6 +73,13 @@ pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;
 /// last WAL write. The other candidate may have begun one write later, pauses for one, and needs
 /// one for its next vote; one more covers the spread of their timeouts.
 pub const SPLIT_VOTE_PAUSE_WRITES: u64 = 4;
+/// A member that avoids leadership waits at least this long before it returns the leadership to the
+/// member that has handed it over. A stop with the default drain takes less time.
+pub const HANDOVER_RETURN_BACKOFF_MS: u64 = 30_000;
+/// The longest backoff between two handovers to the same voter.
+pub const HANDOVER_BACKOFF_MAX_MS: u64 = 3_600_000;
+/// A backoff between handovers is forgotten this long after its end.
+pub const HANDOVER_BACKOFF_RESET_MS: u64 = 600_000;
 
 // Reads.
 

@@ -286,6 +286,7 @@ impl<T: Caller> Node<T> {
             self.state.lessor().demote();
             self.reads.forget_peers();
             self.slow_disk.stopped_leading();
+            self.avoid_leadership.stopped_leading();
             self.version_publisher.forget_lowest();
         }
         if self.raft.is_leader() {

@@ -17,6 +17,9 @@ pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// In etch's requests and successful responses: this member accepts a `MsgProp` that has a term, and
 /// appends its entries only in that term.
 pub(crate) const CHECKS_TERMS: HeaderName = HeaderName::from_static("x-etch-checks-terms");
+/// In the requests and successful responses of a member that runs with `--avoid-leadership`.
+pub(crate) const AVOIDS_LEADERSHIP: HeaderName =
+    HeaderName::from_static("x-etch-avoids-leadership");
 
 /// Error texts of the peer protocol. Peers match on these texts, so they must not change.
 pub(crate) const INCOMPATIBLE: &str = "incompatible version";
@@ -39,8 +42,16 @@ pub(crate) fn own(settings: &Settings) -> HeaderMap {
     put(MIN_VERSION, MINIMUM);
     put(CLUSTER, &format!("{:x}", settings.cluster));
     put(PEER_URLS, &settings.urls.join(","));
-    put(CHECKS_TERMS, "true");
+    announce(settings, &mut headers);
     headers
+}
+
+/// Adds etch's own headers to a request or a successful response.
+pub(crate) fn announce(settings: &Settings, headers: &mut HeaderMap) {
+    headers.insert(CHECKS_TERMS, HeaderValue::from_static("true"));
+    if settings.avoids_leadership {
+        headers.insert(AVOIDS_LEADERSHIP, HeaderValue::from_static("true"));
+    }
 }
 
 /// Whether the sender of a request or response is known to check the terms of proposals. etcd does

@@ -129,6 +129,8 @@ pub(crate) struct Peer {
     last_response: AtomicU64,
     /// Whether the peer's last successful response announced that it checks the terms of proposals.
     has_announced_terms: AtomicBool,
+    /// Whether the peer's latest stream request or response has announced `--avoid-leadership`.
+    avoids_leadership: AtomicBool,
     created: Instant,
 }
 
@@ -142,6 +144,7 @@ impl Peer {
             channels: Mutex::default(),
             active: Mutex::default(),
             last_response: AtomicU64::default(),
+            avoids_leadership: AtomicBool::new(false),
             has_announced_terms: AtomicBool::default(),
             created: Instant::now(),
         }
@@ -213,9 +216,18 @@ impl Peer {
             .saturating_sub(Duration::from_millis(self.last_response.load(Relaxed)))
     }
 
-    /// Records whether a successful response announced that the peer checks the terms of proposals.
-    pub(crate) fn set_announced_terms(&self, has_announced: bool) {
-        self.has_announced_terms.store(has_announced, Relaxed);
+    /// Records what the headers of a successful response announce about the peer.
+    pub(crate) fn record_announcements(&self, response: &HeaderMap) {
+        self.has_announced_terms.store(header::checks_terms(response), Relaxed);
+        self.record_avoidance(response);
+    }
+
+    fn record_avoidance(&self, headers: &HeaderMap) {
+        self.avoids_leadership.store(headers.contains_key(header::AVOIDS_LEADERSHIP), Relaxed);
+    }
+
+    pub(crate) fn avoids_leadership(&self) -> bool {
+        self.avoids_leadership.load(Relaxed)
     }
 
     /// Whether the process that would receive a proposal is known to check its term. Proposals
@@ -283,6 +295,7 @@ impl Peer {
         if channels.is_closed {
             return None;
         }
+        self.record_avoidance(request);
         channels.serials += 1;
         let serial = channels.serials;
         let attached = Attached {

@@ -76,7 +76,7 @@ impl Transport {
             .map_err(|e| Refused::Other(e.to_string()))?;
         peer.record_response();
         if answer.status() == StatusCode::NO_CONTENT {
-            peer.set_announced_terms(header::checks_terms(answer.headers()));
+            peer.record_announcements(answer.headers());
             return Ok(());
         }
         let refused = header::read_refusal(answer.status(), answer.headers(), answer.body());

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use etch_api::pb::raftpb::{Message, MessageType};
-use http::header::{HeaderMap, HeaderValue};
+use http::header::HeaderMap;
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
@@ -67,7 +67,7 @@ impl Transport {
             answer.headers_mut().insert(header::CLUSTER, cluster.clone());
         }
         if answer.status().is_success() {
-            answer.headers_mut().insert(header::CHECKS_TERMS, HeaderValue::from_static("true"));
+            header::announce(self.settings(), answer.headers_mut());
         }
         Ok(answer)
     }

@@ -14,6 +14,8 @@ pub struct Settings {
     /// The etcd version that we announce to peers, as `major.minor.patch`. Any other format makes
     /// an etcd peer stop.
     pub version: String,
+    /// Whether we announce to peers that we run with `--avoid-leadership`.
+    pub avoids_leadership: bool,
     /// Raft's election timeout. The connect timeout is one second longer.
     pub election_timeout: Duration,
     /// The read timeout, at least 5 seconds.
@@ -42,6 +44,7 @@ impl Settings {
             cluster,
             urls,
             version: etch_api::ETCD_VERSION.to_owned(),
+            avoids_leadership: false,
             election_timeout: Duration::from_secs(1),
             read_timeout: TIMEOUT_MIN,
             write_timeout: TIMEOUT_MIN,

@@ -96,7 +96,7 @@ impl Transport {
             if header::id(cluster) != Some(settings.cluster) {
                 return Err(Refused::Cluster(cluster.to_owned()));
             }
-            peer.set_announced_terms(header::checks_terms(&head.headers));
+            peer.record_announcements(&head.headers);
             return Ok((connection, body));
         }
         let text = connection.read_to_end(&mut body, REFUSAL_MAX).await.map_err(broken)?;

@@ -284,6 +284,11 @@ impl Transport {
         self.peer(member).is_some_and(|peer| peer.checks_terms())
     }
 
+    /// Whether `member` is known to run with `--avoid-leadership`.
+    pub fn avoids_leadership(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.avoids_leadership())
+    }
+
     /// Whether `member` is known to run etcd.
     pub fn is_etcd(&self, member: u64) -> bool {
         self.peer(member).is_some_and(|peer| peer.is_etcd())

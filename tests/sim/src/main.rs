@@ -28,6 +28,7 @@ all must come right. Prints what was done, and for a seed that fails, one comman
   --ms MS        the same in milliseconds
   --members N    members in each world; drawn if not given
   --replicas N   read replicas in each world, up to 20; drawn if not given
+  --avoiding N   the first N members run with --avoid-leadership; drawn if not given
   --replica-cost print what up to 100 replicas cost the voters, and run no seed
   --faults LIST  of the faults that the seed plans these alone, by number; `none` for none
   --clients LIST of its clients these alone, by number
@@ -94,6 +95,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> anyhow::Result<Option<Argum
             "--ms" => out.base.load_ms = number(&value()?)?,
             "--members" => out.base.members = Some(number(&value()?)?.clamp(1, 7) as usize),
             "--replicas" => out.base.replicas = Some(number(&value()?)?.min(20) as usize),
+            "--avoiding" => out.base.avoiding = Some(number(&value()?)? as usize),
             "--replica-cost" => out.replica_cost = true,
             "--faults" => out.base.faults = Some(list(&value()?)?),
             "--clients" => out.base.clients = Some(list(&value()?)?),

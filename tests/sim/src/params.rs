@@ -35,6 +35,8 @@ pub struct Options {
     pub members: Option<usize>,
     /// The number of read replicas. If `None`, the number is derived from the seed.
     pub replicas: Option<usize>,
+    /// How many members avoid leadership. If `None`, the number is derived from the seed.
+    pub avoiding: Option<usize>,
     /// Keep a journal of what happens to members.
     pub journal: bool,
     /// The members run with `--auto-join`, and can lose their data.
@@ -53,6 +55,7 @@ impl Options {
             clients: None,
             members: None,
             replicas: None,
+            avoiding: None,
             journal: false,
             is_auto_join: false,
             has_archive: false,
@@ -287,6 +290,8 @@ pub struct Params {
     pub members: usize,
     /// How many read replicas.
     pub replicas: usize,
+    /// The members with a number below this one run with `--avoid-leadership`.
+    pub avoiding: usize,
     /// Whether the simulation adds and removes members.
     pub members_change: bool,
     /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
@@ -359,6 +364,13 @@ impl Params {
             (None, 7 | 17) => params.focus_on(Focus::Failover),
             _ => {}
         }
+        params.avoiding = options.avoiding.unwrap_or(match (options.members, options.seed % 20) {
+            _ if options.is_auto_join => 0,
+            (None, 11) => 1,
+            (None, 12) => 2,
+            (None, 19) => usize::MAX,
+            _ => 0,
+        });
         let has_replicas = matches!(options.seed % 20, 4 | 9 | 17) && !options.is_auto_join;
         let drawn = if has_replicas { rng.between(1, 4) as usize } else { 0 };
         params.replicas = options.replicas.unwrap_or(drawn);
@@ -482,6 +494,7 @@ impl Params {
         Self {
             members,
             replicas: 0,
+            avoiding: 0,
             members_change,
             has_similar_ids: false,
             focus: None,
@@ -546,6 +559,7 @@ fn node(rng: &mut Rng, room: &mut Rng, heartbeat_ms: u64, election_ms: u64) -> C
         heartbeat_ms,
         election_ms,
         pre_vote: rng.chance(700),
+        avoids_leadership: false,
         snapshot_count: rng.pick(&[5, 20, 100, 1000]),
         catchup_entries: rng.pick(&[1, 5, 100, 5000]),
         peer_queue_bytes: 64 << 20,

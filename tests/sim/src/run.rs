@@ -147,6 +147,9 @@ impl Options {
         if let Some(members) = self.members {
             let _ = write!(command, " --members {members}");
         }
+        if let Some(avoiding) = self.avoiding {
+            let _ = write!(command, " --avoiding {avoiding}");
+        }
         if let Some(replicas) = self.replicas {
             let _ = write!(command, " --replicas {replicas}");
         }

@@ -76,6 +76,17 @@ fn worlds_resize_and_measure_progress() {
     run_until_counted(focused, &counters);
 }
 
+#[test]
+fn one_two_or_all_members_can_avoid_leadership() {
+    // These seeds depose the leader about once a second.
+    let worlds = |count| {
+        (7..200).step_by(20).map(move |seed| Options { avoiding: Some(count), ..short(seed) })
+    };
+    run_until_counted(worlds(1), &["handovers to avoid leadership"]);
+    run_until_counted(worlds(2), &["handovers to avoid leadership"]);
+    run_until_counted(worlds(usize::MAX), &["changes of leader"]);
+}
+
 fn auto_join(seed: u64) -> Options {
     Options { is_auto_join: true, load_ms: 120_000, ..Options::new(seed) }
 }

@@ -136,6 +136,7 @@ fn line(view: &View<'_>, url: &str, answer: &ProbeResult, etcd: Option<&Etcd>) -
     if let Some(member) = view.member(url) {
         (line.lag, line.size) = (Some(view.lag(member)), Some(member.db_size));
         line.integrity.clone_from(&member.integrity);
+        line.avoids_leadership = member.avoids_leadership;
     }
     let alarms = view.alarms().into_iter().filter(|(owner, _)| Some(*owner) == id);
     line.alarms = alarms.map(|(_, alarm)| alarm.clone()).collect();
@@ -160,6 +161,11 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
             "etcd reports its lag and size only on its client port, which may need --user or --cert."
                 .into(),
         );
+    }
+    let avoiding = members.iter().filter(|line| line.avoids_leadership);
+    let avoiding: Vec<&str> = avoiding.map(|line| line.name.as_str()).collect();
+    if !avoiding.is_empty() {
+        notes.push(format!("Members with --avoid-leadership: {}", avoiding.join(", ")));
     }
     let leader = members.iter().find(|line| line.role == Some("leader")).map(|l| l.name.clone());
     let cluster = view.cluster.map(|id| format!("{id:x}"));

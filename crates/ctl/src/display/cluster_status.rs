@@ -70,6 +70,9 @@ pub struct Line {
     pub reason: Option<String>,
     /// The results of the member's integrity checks. etcd and older etch releases have none.
     pub integrity: Option<Integrity>,
+    /// Whether the member runs with `--avoid-leadership`. The field is left out if it is false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub avoids_leadership: bool,
 }
 
 impl Line {

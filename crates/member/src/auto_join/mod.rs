@@ -43,5 +43,6 @@ pub fn member_status(member: &Member) -> MemberStatus {
         alarms,
         members,
         integrity: Some(integrity),
+        avoids_leadership: member.avoids_leadership,
     }
 }

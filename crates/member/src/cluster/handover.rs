@@ -19,7 +19,7 @@ pub fn hand_over_leadership(member: &Member) {
     let mut candidates = member.members().voters_and_learners().0;
     candidates.retain(|id| *id != member.identity.member);
     while member.is_leader() && !candidates.is_empty() {
-        let Some(to) = member.peers.connected_longest(candidates.iter().copied()) else {
+        let Some(to) = member.peers.successor(candidates.iter().copied()) else {
             log_warn!(member.log, "leadership transfer failed", "error" => Error::Unhealthy.message());
             return;
         };

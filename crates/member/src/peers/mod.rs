@@ -43,9 +43,12 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// The member that has been connected longest: the one to transfer leadership to.
-    pub fn connected_longest(&self, members: impl Iterator<Item = u64>) -> Option<u64> {
+    /// The member to transfer leadership to: the one that has been connected longest. Members that
+    /// avoid leadership are the last choice.
+    pub fn successor(&self, members: impl Iterator<Item = u64>) -> Option<u64> {
         let since = members.filter_map(|id| Some((self.transport.active_since(id)?, id)));
-        since.min().map(|(_, id)| id)
+        let best =
+            since.min_by_key(|&(since, id)| (self.transport.avoids_leadership(id), since, id));
+        best.map(|(_, id)| id)
     }
 }

@@ -113,6 +113,7 @@ impl<'a> Stopped<'a> {
                 failed_snapshots,
             },
             election_ms: config.election_timeout,
+            avoids_leadership: config.avoid_leadership,
             request_timeout_ms: config.request_timeout_ms(),
             clock,
             log: log.clone(),

@@ -71,6 +71,7 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_raft_node::C
         heartbeat_ms: config.heartbeat_interval,
         election_ms: config.election_timeout,
         pre_vote: config.pre_vote,
+        avoids_leadership: config.avoid_leadership,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_catchup_entries,
         peer_queue_bytes: etch_raft_transport::Settings::APPEND_QUEUE_BYTES,
@@ -101,6 +102,7 @@ pub fn transport(
     let urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
     etch_raft_transport::Settings {
         version: ETCD.to_string(),
+        avoids_leadership: config.avoid_leadership,
         election_timeout: Duration::from_millis(config.election_timeout),
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,

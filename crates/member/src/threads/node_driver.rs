@@ -121,6 +121,7 @@ impl NodeDriver {
                 since_ms,
                 checks_terms: transport.checks_terms(member),
                 is_etcd: transport.is_etcd(member),
+                avoids_leadership: transport.avoids_leadership(member),
             })
         };
         let members = self.node.state().members();

@@ -27,6 +27,9 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
             let text = format!("{:x} is starting a new election at term {term}", node.id());
             log_info!(log.named("raft"), &text);
         }
+        Note::LeadershipAvoided(to) => {
+            log_info!(log, "handing over the leadership because of --avoid-leadership", "transferee-member-id" => format!("{to:x}"));
+        }
         Note::Role(role, term) => became(log, node.id(), *role, *term),
         Note::ClusterVersion { version, before } => {
             version_set(log, identity, *version, *before);

@@ -11,6 +11,8 @@ pub struct Connection {
     pub checks_terms: bool,
     /// Whether the member runs etcd.
     pub is_etcd: bool,
+    /// Whether the member runs with `--avoid-leadership`.
+    pub avoids_leadership: bool,
 }
 
 /// The connected members. Until the driver's first report, all members count as connected.
@@ -31,6 +33,11 @@ impl Connections {
     /// Whether `member` is known to check the terms of proposals.
     pub fn checks_terms(&self, member: u64) -> bool {
         self.0.iter().flatten().any(|to| to.member == member && to.checks_terms)
+    }
+
+    /// Whether `member` is known to run with `--avoid-leadership`.
+    pub fn avoids_leadership(&self, member: u64) -> bool {
+        self.0.iter().flatten().any(|to| to.member == member && to.avoids_leadership)
     }
 
     /// Whether a connected member runs etcd.

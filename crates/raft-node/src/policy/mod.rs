@@ -4,6 +4,7 @@
 
 pub mod ack_filter;
 pub mod apply_unsynced;
+pub mod avoid_leadership;
 pub mod fast_election;
 pub mod group_commit;
 pub mod leader_removal;

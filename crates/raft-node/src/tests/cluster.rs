@@ -3,6 +3,7 @@
 
 mod ack_filter;
 mod apply_unsynced;
+mod avoid_leadership;
 mod canceled;
 mod changes;
 mod fast_election;

@@ -178,6 +178,12 @@ fn remaining_after_one_poll(connections: Vec<Connection>) -> usize {
 #[test]
 fn leases_that_expire_together_are_revoked_without_a_pause_unless_a_member_runs_etcd() {
     assert_eq!(remaining_after_one_poll(Vec::new()), 0);
-    let etcd = Connection { member: 7, since_ms: 0, checks_terms: true, is_etcd: true };
+    let etcd = Connection {
+        member: 7,
+        since_ms: 0,
+        checks_terms: true,
+        is_etcd: true,
+        avoids_leadership: false,
+    };
     assert_eq!(remaining_after_one_poll(vec![etcd]), 4 * LEASES_PER_BATCH_MAX);
 }

@@ -11,6 +11,7 @@ use etch_raft_node::RaftStatus;
 use etch_state::mvcc::Store;
 use prost::Message as _;
 
+use super::avoiding::HANDOVER_BOUND;
 use super::member::{Caller, Command};
 use super::nemesis::FOR_GOOD;
 use super::workload::TTL_MAX;
@@ -141,7 +142,7 @@ impl World {
     /// watcher still receives events, or a full store is still being compacted. Both take time
     /// proportional to the history.
     fn due_since(&self, healed: u64) -> u64 {
-        let healed = healed.max(self.last_step_for_room);
+        let healed = healed.max(self.last_step_for_room).max(self.handover_awaited);
         match self.undrained_stream() {
             Some(_) => healed.max(self.last_event),
             None => healed,
@@ -171,6 +172,13 @@ impl World {
         }
         if let Some(why) = self.probe(leader).or_else(|| self.probe_replicas(leader)) {
             return Some(why);
+        }
+        if self.owes_handover(leader) {
+            let limit = self.history.healed_ns.unwrap_or(0) + HANDOVER_BOUND;
+            self.handover_awaited = self.now.min(limit);
+            // Keep writing, because a voter that was slow proves its recovery only through a write.
+            self.probe = Probe { client: self.probe.client, ..Probe::default() };
+            return Some(format!("member {leader} avoids leadership, and still leads"));
         }
         // All short leases must expire, since no client renews them any more.
         let process = self.members[leader].process.as_ref()?;

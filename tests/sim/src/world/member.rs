@@ -399,7 +399,13 @@ impl World {
         self.check_leftovers(member);
         let seed = self.rng.number();
         let is_observer = self.options.is_auto_join && member == OBSERVER;
-        let config = Config { id: identity.member, is_observer, seed, ..self.params.node.clone() };
+        let config = Config {
+            id: identity.member,
+            is_observer,
+            avoids_leadership: self.avoids_leadership(member),
+            seed,
+            ..self.params.node.clone()
+        };
         let node = Node::new(config, parts, self.now / MS);
         let rung = Arc::new(Rung::default());
         let origin = Origin::open(Arc::clone(&door), self.directory().member_dir());

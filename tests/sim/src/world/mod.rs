@@ -4,6 +4,7 @@
 //! log (`record`, `eras`), `--auto-join` (`auto_join`) and read replicas (`replicas`).
 
 mod auto_join;
+mod avoiding;
 mod backlog;
 mod cancel;
 mod catch_up;
@@ -259,6 +260,10 @@ struct World {
     /// The puts that were canceled while still queued on their member. They must never be applied.
     withdrawn: BTreeSet<Bytes>,
     healed: bool,
+    /// The handovers because of `--avoid-leadership` since the last fault.
+    calm_handovers: usize,
+    /// When a leader last had such a handover ahead of it, up to the limit for that handover.
+    handover_awaited: u64,
     /// Whether auth has been set up on all members, so that clients may start.
     is_open: bool,
     probe: healing::Probe,
@@ -341,6 +346,8 @@ impl World {
             all_disks_slow_until: 0,
             withdrawn: BTreeSet::new(),
             healed: false,
+            calm_handovers: 0,
+            handover_awaited: 0,
             is_open: false,
             probe: healing::Probe::default(),
             looks_at_files: 0,

@@ -65,6 +65,7 @@ impl World {
                 since_ms,
                 checks_terms,
                 is_etcd: self.members.iter().any(runs_etcd),
+                avoids_leadership: self.id_avoids_leadership(id),
             }
         };
         let connections = connected.iter().map(connection).collect();

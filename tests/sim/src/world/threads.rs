@@ -226,6 +226,10 @@ impl World {
                     return self.violation(format!("replica {member} campaigns"));
                 }
                 Note::Election(_) => "elections begun",
+                Note::LeadershipAvoided(to) => {
+                    self.check_handover(member, *to);
+                    "handovers to avoid leadership"
+                }
                 Note::ReadsWait(_) => "long waits of reads",
                 Note::ReadsTimedOut(_) => "reads that were not confirmed",
                 Note::SnapshotSaved(_) => "raft snapshots",

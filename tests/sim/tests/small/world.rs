@@ -105,6 +105,7 @@ fn config(id: u64) -> Config {
         heartbeat_ms: 100,
         election_ms: 1000,
         pre_vote: true,
+        avoids_leadership: false,
         snapshot_count: SNAPSHOT_COUNT,
         catchup_entries: 5,
         peer_queue_bytes: 64 << 20,

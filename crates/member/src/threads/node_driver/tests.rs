@@ -81,6 +81,7 @@ impl World {
             heartbeat_ms: 100,
             election_ms: 1000,
             pre_vote: true,
+            avoids_leadership: false,
             snapshot_count: 10_000,
             catchup_entries: 5,
             peer_queue_bytes: 64 << 20,

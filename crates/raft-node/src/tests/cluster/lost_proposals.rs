@@ -18,6 +18,7 @@ impl Cluster {
             since_ms: 0,
             checks_terms,
             is_etcd: false,
+            avoids_leadership: false,
         };
         let connections = others.map(to).collect();
         self.members[member].node.set_connected(connections);

@@ -3,23 +3,23 @@
 use super::*;
 
 /// A cluster with a given duration of WAL syncs for each member.
-struct Slow {
-    cluster: Cluster,
-    sync_ms: [u64; 3],
+pub(super) struct Slow {
+    pub(super) cluster: Cluster,
+    pub(super) sync_ms: [u64; 3],
     /// When the sync that runs on each member ends, and the last write that it covers.
     syncs: [Option<(u64, u64)>; 3],
     callers: u32,
 }
 
 impl Slow {
-    fn new(sync_ms: [u64; 3]) -> Self {
+    pub(super) fn new(sync_ms: [u64; 3]) -> Self {
         let mut cluster = Cluster::new();
         cluster.members.iter_mut().for_each(|member| member.log_stalls = true);
         Self { cluster, sync_ms, syncs: [None; 3], callers: 0 }
     }
 
     /// Runs these members for `ms`, each with a put every second. Returns how many puts succeeded.
-    fn load(&mut self, ms: u64, members: &[usize]) -> usize {
+    pub(super) fn load(&mut self, ms: u64, members: &[usize]) -> usize {
         self.cluster.members.iter_mut().for_each(|member| member.answers.clear());
         for step in 0..ms / 50 {
             for &number in members {
@@ -46,7 +46,7 @@ impl Slow {
         answers.filter(|(_, answer)| answer.is_ok()).count()
     }
 
-    fn term(&self) -> u64 {
+    pub(super) fn term(&self) -> u64 {
         self.cluster.members.iter().map(|member| member.node.view().term()).max().unwrap_or(0)
     }
 }
