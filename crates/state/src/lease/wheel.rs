@@ -2,6 +2,7 @@
 //! stale, for example after a renewal; the caller then inserts it again.
 
 use std::array;
+use std::mem::take;
 
 /// Milliseconds of one tick.
 const TICK_MS: u64 = 100;
@@ -24,9 +25,8 @@ struct Timed {
 pub(super) struct Wheel {
     /// All entries up to this tick have fired.
     current: u64,
+    /// An emptied slot frees its buffer. Otherwise each slot would in time grow to the largest burst of leases.
     levels: [[Vec<Timed>; SLOTS]; LEVELS],
-    /// A reusable buffer for the slot that is being emptied.
-    spare: Vec<Timed>,
 }
 
 impl Wheel {
@@ -35,7 +35,6 @@ impl Wheel {
         Box::new(Self {
             current: now_ms / TICK_MS,
             levels: array::from_fn(|_| array::from_fn(|_| Vec::new())),
-            spare: Vec::new(),
         })
     }
 
@@ -64,7 +63,7 @@ impl Wheel {
                 }
             }
             let slot = self.current as usize % SLOTS;
-            for timed in self.levels[0][slot].drain(..) {
+            for timed in take(&mut self.levels[0][slot]) {
                 due(timed.entry);
             }
         }
@@ -73,14 +72,8 @@ impl Wheel {
     /// Moves the entries of a level's current slot to the lower levels.
     fn cascade(&mut self, level: usize) {
         let slot = (self.current >> (BITS * level as u32)) as usize % SLOTS;
-        let mut moving = std::mem::take(&mut self.spare);
-        std::mem::swap(&mut moving, &mut self.levels[level][slot]);
-        for timed in moving.drain(..) {
+        for timed in take(&mut self.levels[level][slot]) {
             self.place(timed);
-        }
-        // A large buffer is freed, not reused.
-        if moving.capacity() <= 4096 {
-            self.spare = moving;
         }
     }
 }
@@ -89,6 +82,16 @@ impl Wheel {
 mod tests {
     use super::*;
     use crate::watch::tests::Rng;
+
+    #[test]
+    fn bursts_of_leases_leave_no_memory_behind() {
+        let mut wheel = Wheel::new(0);
+        for minute in 1..=10 {
+            (0..1000).for_each(|id| wheel.insert(minute * 60_000, (id, 0)));
+            wheel.advance(minute * 60_000, drop);
+        }
+        assert_eq!(wheel.levels.iter().flatten().map(Vec::capacity).sum::<usize>(), 0);
+    }
 
     #[test]
     fn comes_up_in_time_and_never_early() {
