@@ -84,8 +84,18 @@ impl Throttle {
     fn limit(&self, key: u64) -> Arc<Limit> {
         let now = Instant::now();
         let mut limits = lock(&self.limits);
+        let is_idle = |limit: &Arc<Limit>| Arc::strong_count(limit) == 1;
+        // Before the table grows, forget the clients that have no failure to remember.
+        if limits.len() == limits.capacity() {
+            limits.retain(|_, limit| {
+                let failures = lock(&limit.failures);
+                !is_idle(limit) || failures.clear_at > now || !failures.recent.is_empty()
+            });
+            // Leave room, so that a nearly full table is not searched at every login.
+            let kept = limits.len();
+            limits.reserve(kept);
+        }
         if limits.len() >= MAX_ENTRIES && !limits.contains_key(&key) {
-            let is_idle = |limit: &Arc<Limit>| Arc::strong_count(limit) == 1;
             limits.retain(|_, limit| !is_idle(limit) || lock(&limit.failures).clear_at > now);
             let idle = limits.iter().filter(|(_, limit)| is_idle(limit));
             if limits.len() >= MAX_ENTRIES
@@ -199,6 +209,22 @@ mod tests {
             log_in(&throttle, |_| "right".into())
         );
         assert!(outdated >= 5 && right == 0, "{outdated} s and {right} s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_clients_with_failures_stay_in_the_table() {
+        let throttle = Throttle::default();
+        throttle.begin("ann", None, "old").await.unwrap().fail();
+        let running = throttle.begin("bob", None, "old").await.unwrap();
+        tokio::time::sleep(2 * REFILL).await;
+        for user in 0..1000 {
+            throttle.begin(&user.to_string(), None, "right").await.unwrap();
+        }
+        assert!(lock(&throttle.limits).len() < 20);
+        running.fail();
+        for user in ["ann", "bob"] {
+            assert!(throttle.begin(user, None, "old").await.unwrap().is_repeated);
+        }
     }
 
     #[tokio::test(start_paused = true)]
