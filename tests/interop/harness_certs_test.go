@@ -32,6 +32,8 @@ type authority struct {
 	file string
 	cert *x509.Certificate
 	key  *ecdsa.PrivateKey
+	// extraLifetime is added to the hour for which certificates are valid.
+	extraLifetime time.Duration
 }
 
 // identity is a certificate and its key.
@@ -42,11 +44,17 @@ type identity struct {
 
 func newAuthority(t testing.TB, name string) *authority {
 	t.Helper()
-	a := &authority{dir: t.TempDir()}
+	return newLastingAuthority(t, name, 0)
+}
+
+// newLastingAuthority creates an authority for a test that may run for longer than an hour.
+func newLastingAuthority(t testing.TB, name string, extraLifetime time.Duration) *authority {
+	t.Helper()
+	a := &authority{dir: t.TempDir(), extraLifetime: extraLifetime}
 	a.key = ok[*ecdsa.PrivateKey](t)(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour + a.extraLifetime),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 	}
 	der := ok[[]byte](t)(x509.CreateCertificate(rand.Reader, template, template, &a.key.PublicKey, a.key))
@@ -76,7 +84,7 @@ func (a *authority) sign(t testing.TB, name string, edit func(*x509.Certificate)
 	key := ok[*ecdsa.PrivateKey](t)(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(nextSerial.Add(1)), Subject: pkix.Name{CommonName: name},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour + a.extraLifetime),
 		KeyUsage:    x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, DNSNames: []string{"localhost"},
