@@ -6,12 +6,12 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times stage refusal peers threads \
+        "clock comparison start_error thread_group files tasks metrics background proposal_times inbox mailbox lifecycle defrag lease_times stage refusal peers threads \
          member serving scrubber report cluster join auto_join damage start",
     ),
     (
         "server",
-        "memory health auth usage repair_log replica_state join_state http slow_requests vitals watchdog shared stop judgment limits_thread calls services console ports \
+        "memory health auth usage repair_log replica_state join_state http slow_requests vitals watchdog traces shared stop judgment limits_thread calls services console ports \
          gauges archive run host room auto_join replica features server cluster",
     ),
 ];

@@ -71,6 +71,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "archive-store",
             "client",
             "disk",
+            "net",
             "state",
             "raft-node",
             "raft-transport",

@@ -172,6 +172,21 @@ impl InternalEntry {
     }
 }
 
+/// Returns the request id in the header of a raft entry. This is cheaper than [`decode_entry`].
+pub fn entry_id(data: &[u8]) -> Option<u64> {
+    #[derive(prost::Message)]
+    struct OnlyHeader {
+        #[prost(message, optional, tag = "100")]
+        header: Option<OnlyId>,
+    }
+    #[derive(prost::Message)]
+    struct OnlyId {
+        #[prost(uint64, tag = "1")]
+        id: u64,
+    }
+    Some(<OnlyHeader as prost::Message>::decode(data).ok()?.header?.id)
+}
+
 /// Decodes the `InternalRaftRequest` in a raft entry, without copying or decoding its body.
 ///
 /// Unknown fields are skipped. etcd writes one request in each entry. If an entry has several

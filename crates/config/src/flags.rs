@@ -549,30 +549,30 @@ static LOGGING: &[Flag] = &[
 ];
 
 static TRACING: &[Flag] = &[
-    no_effect(
+    flag(
         "enable-distributed-tracing",
         Switch(|c| &mut c.tracing.enable),
-        "Send traces to a collector.",
+        "Send traces of requests to an OpenTelemetry collector.",
     ),
-    no_effect(
+    flag(
         "distributed-tracing-address",
         Text(|c| &mut c.tracing.address),
-        "The address of the collector.",
+        "The host and port at which the collector receives OTLP over gRPC, without TLS.",
     ),
-    no_effect(
+    flag(
         "distributed-tracing-service-name",
         Text(|c| &mut c.tracing.service_name),
         "The name of the cluster in traces.",
     ),
-    no_effect(
+    flag(
         "distributed-tracing-instance-id",
         Text(|c| &mut c.tracing.instance_id),
         "The name of this member in traces.",
     ),
-    no_effect(
+    flag(
         "distributed-tracing-sampling-rate",
         Signed(|c| &mut c.tracing.sampling_rate),
-        "The number of requests to trace per million.",
+        "The number of requests to trace per million. If a request has a traceparent header, that header decides instead.",
     ),
 ];
 

@@ -7,11 +7,13 @@ use std::task::Wake;
 use std::time::Duration;
 
 use etch_api::Error;
+use etch_raft_node::Milestone;
 use etch_raft_node::driver::{self, Callback, Idle};
 use etch_state::Reply;
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;
+use crate::proposal_times::ProposalTimes;
 
 /// The outcome of a call.
 pub type Outcome = Result<Reply, Error>;
@@ -38,7 +40,7 @@ pub enum Caller {
 impl etch_raft_node::Caller for Caller {
     fn has_ended(&self) -> bool {
         let is_set = |ended: &Option<Arc<CallEnded>>| {
-            ended.as_ref().is_some_and(|ended| ended.0.load(Ordering::Acquire))
+            ended.as_ref().is_some_and(|ended| ended.is_set.load(Ordering::Acquire))
         };
         match self {
             Caller::Net { ended, .. } => is_set(ended),
@@ -51,16 +53,36 @@ impl etch_raft_node::Caller for Caller {
         let Caller::Persistent(_, late) = self else { return None };
         Some(Caller::Task(late.take()?, None))
     }
+
+    fn reached(&self, milestone: Milestone) -> bool {
+        let (Caller::Net { ended: Some(call), .. } | Caller::Task(_, Some(call))) = self else {
+            return false;
+        };
+        let Some(times) = &call.times else { return false };
+        times.record(milestone);
+        true
+    }
 }
 
 /// A flag that tells whether a client's call has ended. The connection sets the flag through its
 /// `Wake` implementation, independently of the node.
 #[derive(Debug, Default)]
-pub struct CallEnded(AtomicBool);
+pub struct CallEnded {
+    is_set: AtomicBool,
+    /// The times of a traced call. They travel with the flag, so that a `Caller` stays small.
+    times: Option<Arc<ProposalTimes>>,
+}
+
+impl CallEnded {
+    /// Creates the flag of a running call. The progress of the call's proposal is recorded in `times`.
+    pub fn new(times: Option<Arc<ProposalTimes>>) -> Self {
+        Self { is_set: AtomicBool::new(false), times }
+    }
+}
 
 impl Wake for CallEnded {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Release);
+        self.is_set.store(true, Ordering::Release);
     }
 }
 

@@ -19,6 +19,7 @@ pub mod mailbox;
 mod member;
 pub mod metrics;
 pub mod peers;
+pub mod proposal_times;
 pub mod refusal;
 mod report;
 mod scrubber;

@@ -1,11 +1,11 @@
 //! Takes committed entries from raft, and orders the jobs that change the state. One job runs at a
 //! time; raft does not wait for it.
 
+use etch_api::internal::entry_id;
 use etch_mutant::mutant;
 use etch_state::mvcc::Step;
 use raft::eraftpb::Entry;
 
-use crate::Caller;
 use crate::job::{Done, Outcome, Task};
 use crate::node::Node;
 use crate::output::{Note, Output};
@@ -13,6 +13,7 @@ use crate::parts::FinishedJob;
 use crate::policy::apply_unsynced;
 use crate::tuning::JOB_BYTES_MAX;
 use crate::view::Position;
+use crate::{Caller, Milestone};
 
 impl<T: Caller> Node<T> {
     /// Gives the result of a finished job back to the node. The next turn processes the result.
@@ -57,6 +58,11 @@ impl<T: Caller> Node<T> {
     pub(crate) fn queue_for_apply(&mut self, entries: Vec<Entry>) {
         if entries.is_empty() {
             return;
+        }
+        if self.pending.is_followed() {
+            for id in entries.iter().filter_map(|entry| entry_id(&entry.data)) {
+                self.pending.report(id, Milestone::Committed);
+            }
         }
         self.applier.enqueue(entries);
         self.view.set_committed(self.raft.committed());

@@ -8,10 +8,10 @@ use etch_state::alarm::QUOTA_USER;
 use etch_state::{Applied, Effect};
 use prost::Message as _;
 
-use crate::Caller;
 use crate::node::Node;
 use crate::observer;
 use crate::output::{Note, Output};
+use crate::{Caller, Milestone};
 
 /// Returns whether some releases of etcd 3.5 and 3.6 may carry out a transaction that fails here
 /// with this error. These releases do not check all parts of a transaction.
@@ -38,6 +38,9 @@ impl<T: Caller> Node<T> {
             }
             if let (Some(since_ms), Some(kind)) = (self.pending.take_own(id), kind) {
                 out.own.push((kind, self.now_ms.saturating_sub(since_ms)));
+            }
+            if self.pending.is_followed() {
+                self.pending.report(id, Milestone::Applied);
             }
             let caller = self.pending.take(id).or_else(|| self.pending.take_late(id));
             let is_physical = self.deferred.remove_physical(id);

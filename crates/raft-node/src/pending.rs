@@ -9,6 +9,7 @@ use etch_state::auth::SORTS_LIKE_ETCD;
 
 use crate::seed::mix;
 use crate::tuning::LATE_CALLERS_MAX;
+use crate::{Caller, Milestone};
 
 /// Generates the request ids that match an applied entry with its caller: two bytes of the member's
 /// id, and a counter that starts at a random value. The clock alone would not do as a start value,
@@ -59,6 +60,22 @@ pub struct Pending<T> {
     unbound_before: u64,
     /// The callers that want the result of a request that has timed out, each with its deadline.
     late: BTreeMap<u64, (T, u64)>,
+    /// The highest id of a submitted request whose caller uses milestones.
+    last_followed: Option<u64>,
+}
+
+impl<T: Caller> Pending<T> {
+    /// Reports a milestone to the caller of the request `id`.
+    pub fn report(&mut self, id: u64, milestone: Milestone) {
+        if self.get(id).is_some_and(|(caller, _)| caller.reached(milestone)) {
+            self.last_followed = self.last_followed.max(Some(id));
+        }
+    }
+
+    /// Whether a caller that uses milestones may still be waiting.
+    pub fn is_followed(&self) -> bool {
+        self.last_followed.is_some_and(|id| self.position(id).is_some())
+    }
 }
 
 impl<T> Pending<T> {
@@ -74,6 +91,7 @@ impl<T> Pending<T> {
             own: BTreeMap::new(),
             unbound_before: 0,
             late: BTreeMap::new(),
+            last_followed: None,
         }
     }
 

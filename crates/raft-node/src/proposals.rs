@@ -15,7 +15,6 @@ use etch_mutant::mutant;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message};
 
-use crate::Caller;
 use crate::convert;
 use crate::node::Node;
 use crate::observer;
@@ -24,6 +23,7 @@ use crate::tuning::{
     BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX,
     UNCOMMITTED_BYTES_MAX,
 };
+use crate::{Caller, Milestone};
 
 impl<T: Caller> Node<T> {
     /// Proposes a request, given as its kind and its encoded body. A later turn gives the caller its result or an
@@ -143,6 +143,9 @@ impl<T: Caller> Node<T> {
             let term = match origin {
                 Origin::Caller(id) => {
                     last_id = Some(id);
+                    if entry.entry_type == EntryType::EntryNormal {
+                        self.pending.report(id, Milestone::Submitted);
+                    }
                     self.bind(id, &entry, proposal_term)
                 }
                 // invariant I19: the sender proposes the request again in a later term.

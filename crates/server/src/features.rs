@@ -7,6 +7,12 @@ pub fn check_features(config: &Config) -> anyhow::Result<()> {
     for (flag, is_given, feature, is_built) in [
         ("--archive-url", config.archive.has_url(), "archive", cfg!(feature = "archive")),
         ("--enable-pprof", config.enable_pprof, "pprof", cfg!(feature = "pprof")),
+        (
+            "--enable-distributed-tracing",
+            config.tracing.enable,
+            "tracing",
+            cfg!(feature = "tracing"),
+        ),
     ] {
         if is_given && !is_built {
             anyhow::bail!("{flag} needs the Cargo feature \"{feature}\" of etch-server");

@@ -15,8 +15,8 @@
 //! of the program `etch`. Neither handles signals or ends the process, and each has threads of its own, so the caller
 //! needs a runtime only for the client.
 //!
-//! The default features `archive` and `pprof` add continuous backup and CPU profiles. Without them, `--archive-url` and
-//! `--enable-pprof` are refused.
+//! The default features `archive`, `pprof` and `tracing` add continuous backup, CPU profiles and distributed tracing.
+//! Without them, `--archive-url`, `--enable-pprof` and `--enable-distributed-tracing` are refused.
 
 #![forbid(unsafe_code)]
 
@@ -41,6 +41,7 @@ mod services;
 mod shared;
 mod slow_requests;
 mod stop;
+mod traces;
 mod usage;
 mod vitals;
 mod watchdog;

@@ -48,6 +48,8 @@ use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
 use crate::process::join_state::JoinState;
 use crate::shared::{Shared, stop_limits};
+#[cfg(feature = "tracing")]
+use crate::traces::export::{self, ExportThread};
 use crate::{gauges, judgment, limits_thread, memory, stop};
 
 /// How long a removed member keeps its connections to the other members, as in etcd. The others may
@@ -117,7 +119,11 @@ pub fn serve(
     // Dropping `threads` joins the threads. Declare it first, so that on an error it is dropped
     // after every value that keeps a thread running.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
-    let shared = Arc::new(Shared::new(config, &stopped.member, join)?);
+    #[cfg(feature = "tracing")]
+    let (tracer, trace_export) = export::start(&config.tracing, &stopped.member)?.unzip();
+    #[cfg(not(feature = "tracing"))]
+    let tracer = None;
+    let shared = Arc::new(Shared::new(config, &stopped.member, join, tracer)?);
     let member = &shared.member;
     let acceptors = listeners.iter().filter_map(|listener| listener.port.tls.clone());
     let _ = shared.vitals.acceptors.set(acceptors.collect());
@@ -137,6 +143,8 @@ pub fn serve(
     let mut supervisor = Supervisor {
         #[cfg(feature = "archive")]
         archiver: Archiver::start(config, &shared)?,
+        #[cfg(feature = "tracing")]
+        trace_export,
         shared,
         running,
         peers: Clients::new(stop_limits(config)),
@@ -154,6 +162,8 @@ struct Supervisor {
     running: Running,
     #[cfg(feature = "archive")]
     archiver: Option<Archiver>,
+    #[cfg(feature = "tracing")]
+    trace_export: Option<ExportThread>,
     /// The connections on the peer ports. They close last, because a member that is still the leader
     /// must answer the lease renewals that the other members forward.
     peers: Arc<Clients>,
@@ -361,7 +371,11 @@ impl Supervisor {
         drop(shared.member.lifecycle.wait(grace, |progress| progress.is_halted));
         stop::end_peers(&shared, &peers);
         network.into_iter().for_each(Finished::wait);
+        #[cfg(feature = "tracing")]
+        let last_spans = self.trace_export.map(ExportThread::stop);
         running.stop();
+        #[cfg(feature = "tracing")]
+        last_spans.into_iter().for_each(Finished::wait);
         shared.usage.close();
     }
 }

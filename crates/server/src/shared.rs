@@ -22,6 +22,7 @@ use crate::memory::Memory;
 use crate::process::join_state::{JoinState, bare_status, random};
 use crate::process::replica_state::ReplicaFeedState;
 use crate::slow_requests::RecentSlowRequests;
+use crate::traces::Tracer;
 use crate::usage::UsageTracker;
 use crate::vitals;
 use crate::watchdog::Watchdog;
@@ -114,6 +115,8 @@ pub struct Shared {
     pub memory: Memory,
     /// The access log, the budgets and the traffic counts.
     pub usage: UsageTracker,
+    /// Starts the traces of calls, if distributed tracing is on.
+    pub tracer: Option<Tracer>,
     /// The newest slow requests.
     pub slow: RecentSlowRequests,
     /// The sources of `/etch/vitals`.
@@ -137,6 +140,7 @@ impl Shared {
         config: &Config,
         member: &Arc<Member>,
         join: Option<Arc<JoinState>>,
+        tracer: Option<Tracer>,
     ) -> anyhow::Result<Self> {
         let log = &member.log;
         let threads = &member.lifecycle.threads;
@@ -162,6 +166,7 @@ impl Shared {
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),
             usage: UsageTracker::new(config, &member.metrics, log, threads)?,
+            tracer,
             slow: RecentSlowRequests::default(),
             vitals: vitals::VitalsInputs::default(),
             watchdog: Watchdog::default(),

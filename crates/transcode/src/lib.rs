@@ -193,7 +193,8 @@ fn moved(uri: &Uri, path: &str) -> Uri {
     target.parse().unwrap_or_else(|_| uri.clone())
 }
 
-/// Builds a call's gRPC metadata from the `Grpc-Metadata-*`, `Authorization` and `Accept` headers.
+/// Builds a call's gRPC metadata from the `Grpc-Metadata-*`, `Authorization` and `Accept` headers,
+/// and the trace context.
 fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     const GIVEN: &str = "grpc-metadata-";
     let mut out = HeaderMap::new();
@@ -209,6 +210,7 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
             out.append(name, value.clone());
         }
     }
+    copy_trace_context(headers, &mut out);
     if let Some(token) = headers.get(AUTHORIZATION) {
         out.insert(AUTHORIZATION, token.clone());
     }
@@ -216,6 +218,18 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let accept = accept.cloned().unwrap_or(HeaderValue::from_static("*/*"));
     out.insert(GATEWAY_ACCEPT, accept);
     Ok(out)
+}
+
+/// Copies the W3C trace context, unless `to` has a trace context already.
+fn copy_trace_context(from: &HeaderMap, to: &mut HeaderMap) {
+    if !from.contains_key("traceparent") || to.contains_key("traceparent") {
+        return;
+    }
+    for name in ["traceparent", "tracestate"] {
+        if let Some(value) = from.get(name) {
+            to.insert(name, value.clone());
+        }
+    }
 }
 
 /// Returns the HTTP header name of a metadata key in Go's capitalization, such as

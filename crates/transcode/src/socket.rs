@@ -100,6 +100,7 @@ impl<H: Handler> JsonHandler<H> {
         let mut inner = http::Request::new(()).into_parts().0;
         inner.method = Method::POST;
         inner.uri = head.uri.clone();
+        crate::copy_trace_context(headers, &mut inner.headers);
         if let Some(token) = token(headers) {
             inner.headers.insert(AUTHORIZATION, token);
         }

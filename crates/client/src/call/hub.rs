@@ -38,7 +38,7 @@ impl<C> Hub<C> {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let options = CallOptions { timeout: None, ..options };
+        let options = CallOptions { timeout: None, trace_context: None, ..options };
         let mut tasks = self.lock();
         // Remove tasks that were dropped with their runtime, and so could not unregister.
         tasks.retain(|_, sender| !sender.is_closed());

@@ -52,6 +52,8 @@ pub struct CallOptions {
     pub(crate) seeks_leader: bool,
     /// A limit for the size of a unary response, in addition to the limit in the configuration.
     pub(crate) max_response_bytes: Option<usize>,
+    /// The W3C headers `traceparent` and `tracestate`.
+    pub(crate) trace_context: Option<Arc<[Option<MetadataValue<Ascii>>; 2]>>,
 }
 
 debug_fields!(CallOptions { timeout, require_leader, skip_damaged; token });
@@ -75,6 +77,14 @@ impl CallOptions {
     #[must_use]
     pub fn token(mut self, token: impl Into<Arc<str>>) -> CallOptions {
         self.token = Some(token.into());
+        self
+    }
+
+    /// Passes on the W3C trace context of the gRPC proxy's client. It may change in any release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trace_context(mut self, parent: &str, state: Option<&str>) -> CallOptions {
+        self.trace_context = Some(Arc::new([Some(parent), state].map(|text| text?.parse().ok())));
         self
     }
 }
@@ -142,6 +152,12 @@ impl Core {
         }
         if options.skip_damaged {
             metadata.insert("etch-skip-damaged", MetadataValue::from_static("true"));
+        }
+        if let Some([Some(parent), state]) = options.trace_context.as_deref() {
+            metadata.insert("traceparent", parent.clone());
+            if let Some(state) = state {
+                metadata.insert("tracestate", state.clone());
+            }
         }
         if let Some(token) = token {
             metadata.insert("token", token.clone());

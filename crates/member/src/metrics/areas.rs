@@ -71,6 +71,7 @@ area! {
         health_success: Counter = counter(), "etcd_server_health_success", "Successful checks of /health.";
         health_failures: Counter = counter(), "etcd_server_health_failures", "Failed checks of /health.";
         access_log_dropped: Counter = counter(), "etch_access_log_dropped_total", "Lines of the access log that could not be written.";
+        spans_dropped: Counter = counter(), "etch_tracing_spans_dropped_total", "Spans that were dropped, because the trace collector was unreachable or too slow, or has refused them.";
         cluster_healthy: Gauge = gauge(), "etch_cluster_healthy", "1 if this member has found the whole cluster healthy within the last 30 s, by the rules of etchctl cluster status. A replica has 1 while it follows a leader.";
         join_state: Gauges<1> = Gauges::new(["state"]), "etch_join_state", "1 for the current state of a process with --auto-join, --observer or --replica-of, 0 for the others.";
         limits_refused: Counters<1> = Counters::new(["limit"]), "etch_limits_refused_total", "Requests that a limit of the limits file has refused.";

@@ -162,8 +162,8 @@ async fn answered<Q: Message + Default + Name, A: Message>(
     Ok(answer.encode_to_vec().into())
 }
 
-/// Builds the options for a call to the cluster from the client's token, require-leader flag and
-/// remaining timeout.
+/// Builds the options for a call to the cluster from the client's token, require-leader flag, trace
+/// context and remaining timeout.
 fn options(call: &CallInfo, token: Option<&str>) -> CallOptions {
     let mut options = CallOptions::default();
     if let Some(token) = token {
@@ -171,6 +171,9 @@ fn options(call: &CallInfo, token: Option<&str>) -> CallOptions {
     }
     if let Some(deadline) = call.deadline() {
         options = options.timeout(deadline.saturating_duration_since(Instant::now()));
+    }
+    if let Some(parent) = call.metadata_str("traceparent") {
+        options = options.trace_context(parent, call.metadata_str("tracestate"));
     }
     options.require_leader(call.metadata_str("hasleader") == Some("true"))
 }

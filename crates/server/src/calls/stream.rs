@@ -2,7 +2,7 @@
 //! log, the budgets and the traffic counts. Watcher creations and lease renewals are reported as
 //! requests of their own.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -15,6 +15,7 @@ use etch_rpc::stop::Stage;
 
 use super::metadata::Metadata;
 use super::{NetThreadState, claim};
+use crate::traces::CallTrace;
 use crate::usage::budgets::{Admission, Paid, Permit, PermitKind};
 use crate::usage::{ClientIdentity, EndedRequest, RequestInfo};
 
@@ -27,6 +28,7 @@ pub struct StreamCall {
     end: Status,
     /// `None` unless the access log, the budgets or the traffic counts are enabled.
     usage: Option<RefCell<StreamUsage>>,
+    trace: Option<RefCell<Box<CallTrace>>>,
 }
 
 struct StreamUsage {
@@ -55,12 +57,14 @@ impl StreamCall {
                 paid: None,
             })
         };
+        let trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
         Self {
             info,
             method,
             net: Rc::clone(net),
             end: Status::new(Code::Canceled, "context canceled"),
             usage: tracker.records_streams().then(usage),
+            trace: trace.map(RefCell::new),
         }
     }
 
@@ -78,6 +82,11 @@ impl StreamCall {
             }
         }
         std::future::pending().await
+    }
+
+    /// Returns the spans of the call, if it is traced. The caller must not keep the guard.
+    pub fn trace(&self) -> Option<RefMut<'_, Box<CallTrace>>> {
+        self.trace.as_ref().map(RefCell::borrow_mut)
     }
 
     /// Counts a message from the client.
@@ -231,6 +240,9 @@ impl Drop for StreamCall {
     fn drop(&mut self) {
         // The client decides how long a stream lives, so its duration is not a latency.
         self.net.member.metrics.handled(self.method, self.end.code, 0);
+        if let Some(trace) = self.trace.take() {
+            trace.into_inner().end(&self.end);
+        }
         let Some(usage) = &self.usage else { return };
         let usage = usage.borrow();
         let tracker = &self.net.shared.usage;

@@ -23,6 +23,7 @@ use prost::Message as _;
 use super::lazy::LazyAnswer;
 use super::{NetThreadState, claim, reads, slow};
 use crate::memory::Reservation;
+use crate::traces::CallTrace;
 use crate::usage::budgets::{Permit, PermitKind};
 use crate::usage::traffic::LARGE;
 use crate::usage::{CallUsage, ClientIdentity, EndedRequest, RequestInfo};
@@ -49,6 +50,8 @@ pub struct Call {
     pub counts_as: Option<(Op, bool)>,
     /// Memory reserved for a potentially large response.
     pub reservation: Option<Rc<Reservation>>,
+    /// The spans of the call, if it is traced.
+    pub trace: Option<Box<CallTrace>>,
     /// Sends the response. It also keeps the original request.
     pub reply: Responder,
 }
@@ -56,7 +59,8 @@ pub struct Call {
 impl Call {
     /// Returns a flag that is set when the call ends.
     pub fn watch_end(&mut self) -> Arc<CallEnded> {
-        let ended = Arc::new(CallEnded::default());
+        let times = self.trace.as_mut().map(|trace| trace.proposal_times());
+        let ended = Arc::new(CallEnded::new(times));
         let waker = Waker::from(Arc::clone(&ended));
         // Opt out of cooperative scheduling: tokio would use the waker to make a busy task yield,
         // which would mark the call as ended.
@@ -110,7 +114,7 @@ impl NetThreadState {
     /// Proposes a call's request. The result ends the call.
     pub fn propose(&self, mut call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
         call.counts_as = Op::of(kind).map(|op| (op, true));
-        let caller = self.wait_for_entry(call);
+        let caller = self.wait_for_entry(call, &body);
         self.command(match user {
             None => Command::Propose(kind, body, caller),
             Some(user) => Command::ProposeAs(user, kind, body, caller),
@@ -120,7 +124,7 @@ impl NetThreadState {
     /// Proposes a physical compaction, whose caller waits until the history is removed.
     pub fn propose_physical(&self, mut call: Call, body: Bytes) {
         call.counts_as = Some((Op::Compaction, true));
-        let caller = self.wait_for_entry(call);
+        let caller = self.wait_for_entry(call, &body);
         self.command(Command::ProposePhysical(body, caller));
     }
 
@@ -139,7 +143,11 @@ impl NetThreadState {
     }
 
     /// Parks a call until its entry is applied. The node can see whether the call has ended.
-    fn wait_for_entry(&self, mut call: Call) -> Caller {
+    fn wait_for_entry(&self, mut call: Call, body: &Bytes) -> Caller {
+        if let Some(trace) = &mut call.trace {
+            trace.proposed(call.method, body);
+        }
+
         let ended = call.watch_end();
         self.wait(Waiter::Call(call), Some(ended))
     }
@@ -254,7 +262,8 @@ impl NetThreadState {
         Ok(())
     }
 
-    /// Reports an ended call to the access log, the budgets and the traffic counts. `answer` has the response's length.
+    /// Reports an ended call to its trace, the access log, the budgets and the traffic counts.
+    /// `answer` has the response's length.
     #[inline]
     fn usage(
         &self,
@@ -265,8 +274,11 @@ impl NetThreadState {
     ) {
         // Report the result that the client sees: it may have disconnected, or its deadline may have passed.
         let is_kept = call.usage.is_some() && self.shared.usage.records_all();
-        let lost = if is_kept { call.reply.lost() } else { None };
+        let lost = if is_kept || call.trace.is_some() { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
+        if let Some(trace) = call.trace.take() {
+            trace.end(answer.err().unwrap_or(&Status::OK));
+        }
         match (&call.usage, call.reply.asked()) {
             (Some(usage), Some(asked)) => {
                 self.report(call, &usage.subject, asked, answer, matches, now);

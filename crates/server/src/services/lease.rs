@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use crate::calls::NetThreadState;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::CallResponse;
+use crate::traces::operation;
 
 /// How often to poll until a new leader has applied the first entry of its term.
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -284,6 +285,8 @@ async fn answer(
     // Free the message early: it may be large, and many renewals wait concurrently.
     drop(message);
     let claim = call.claim();
+    // Boxed, so that the renewals that are not traced stay small.
+    let _span = call.trace().map(|trace| Box::new(trace.begin(operation::lease_renew(request.id))));
     let renewed = renew(net, &claim, request.id, forwards).await;
     let result = renewed.as_ref().map(Bytes::len);
     let subject = Subject { lease: request.id, ..Subject::default() };

@@ -132,8 +132,21 @@ pub fn unary(
     let claim = Claim::anonymous();
     let counts_as = None;
     let reservation = None;
-    let call =
-        Call { method, began_ms, claim, usage, sample_weight, counts_as, reservation, reply };
+    let mut trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
+    if let Some(trace) = &mut trace {
+        trace.begin_unary(method, &message);
+    }
+    let call = Call {
+        method,
+        began_ms,
+        claim,
+        usage,
+        sample_weight,
+        counts_as,
+        reservation,
+        trace,
+        reply,
+    };
     if let Err(status) = admit(net, method, &info, &message) {
         if status == Status::NOT_PROCESSED {
             dismiss();

@@ -15,6 +15,7 @@ use etch_state::txn;
 use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, internal, reserve};
+use crate::traces::operation;
 use crate::usage::budgets::{Permit, PermitKind};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
@@ -48,6 +49,7 @@ async fn stream_chunks(
         txn::StreamRefusal::Request(error) => error.into(),
         txn::StreamRefusal::Unimplemented(why) => Status::new(Code::Unimplemented, why),
     })?;
+    let _span = call.trace().map(|trace| Box::new(trace.begin(operation::range_stream(&request))));
     call.set_keys(&request.key, &request.range_end);
     if !request.serializable {
         net.member.linearize().await?;

@@ -27,6 +27,7 @@ use crate::calls::lazy::LazyAnswer;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, claim, internal};
+use crate::traces::operation;
 use crate::usage::budgets::{Permit, PermitKind};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
@@ -231,6 +232,11 @@ async fn send(
     out: &mut Vec<OutMessage>,
     sender: &StreamSender,
 ) -> Result<(), Status> {
+    if let Some(mut trace) = call.trace() {
+        for ended in out.iter().filter(|message| message.canceled) {
+            trace.end_watcher(ended.watch_id);
+        }
+    }
     let sent = BatchCounts::of(out);
     let began = Instant::now();
     if sent.events > 0 {
@@ -343,6 +349,9 @@ fn handle(
                 Err(status) if permission.is_ok() => state.refuse(status.to_string(), store),
                 _ => state.create(&create, permission, store),
             };
+            if let (Some(id), Some(mut trace)) = (id, call.trace()) {
+                trace.begin_watcher(id, operation::watch(&create));
+            }
             if let (Some(id), Ok(permits)) = (id, permits)
                 && !permits.is_empty()
             {
