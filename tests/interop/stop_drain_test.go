@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -161,7 +162,7 @@ func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
 			lease := newLease(t, c.client(t), 600)
 			connectCrowd(t, s, lease)
 			connectCrowd(t, sibling, lease)
-			checkHealthRegularly(t, s, sibling)
+			checkHealthRegularly(t, map[string][]*Server{"127.0.0.2": {s, sibling}})
 			fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
 			logs(t, s.Log, "still draining clients")
 			fine(t, sibling.cmd.Process.Signal(syscall.SIGTERM))
@@ -171,36 +172,49 @@ func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
 			}
 		})
 	}
-	t.Run("replica beside an unchecked replica", func(t *testing.T) {
-		t.Parallel()
-		c := runSources(t, 1)
-		s := startFront(t, c, "replica", "r0", slowDrain)
-		startFront(t, c, "replica", "r1")
-		connectCrowd(t, s, newLease(t, c.client(t), 600))
-		checkHealthRegularly(t, s)
-		s.Stop(t, syscall.SIGTERM)
-		logs(t, s.Log, "for the load balancer")
-	})
-	t.Run("member", func(t *testing.T) {
-		t.Parallel()
-		c := runCluster(t, []string{"etch", "etch", "etch"}, slowDrain)
-		s := c.members[0]
-		connectCrowd(t, s, newLease(t, c.client(t), 600))
-		checkHealthRegularly(t, s)
-		s.Stop(t, syscall.SIGTERM)
-		logs(t, s.Log, "no other member can take the clients")
-	})
 }
 
-// checkHealthRegularly acts as a balancer until the test ends. It returns when its checks have lasted for more than 4 s.
-func checkHealthRegularly(t *testing.T, servers ...*Server) {
+// Monitoring checks all processes, but the balancer checks only the process that stops.
+func TestDrainIsSkippedByTheOnlyProcessOfABalancer(t *testing.T) {
+	t.Parallel()
+	if os.Getenv("KUBERNETES_SERVICE_HOST") != "" {
+		t.Skip("a process in a pod does not tell its checkers apart")
+	}
+	for _, kind := range []string{"member", "replica", "grpc-proxy", "gateway"} {
+		t.Run(kind, func(t *testing.T) {
+			t.Parallel()
+			var c *cluster
+			var all []*Server
+			reason := "for the load balancer"
+			if kind == "member" {
+				c = runCluster(t, []string{"etch", "etch", "etch"}, slowDrain)
+				all, reason = c.members, "no other member can take the clients"
+			} else {
+				c = runSources(t, 1)
+				all = []*Server{startFront(t, c, kind, "r0", slowDrain), startFront(t, c, kind, "r1")}
+			}
+			connectCrowd(t, all[0], newLease(t, c.client(t), 600))
+			checkHealthRegularly(t, map[string][]*Server{"127.0.0.2": all[:1], "127.0.0.3": all})
+			all[0].Stop(t, syscall.SIGTERM)
+			logs(t, all[0].Log, reason)
+		})
+	}
+}
+
+// checkHealthRegularly checks servers from the given addresses until the test ends. It returns when its checks have lasted
+// for more than 4 s.
+func checkHealthRegularly(t *testing.T, bySender map[string][]*Server) {
 	var rounds atomic.Int64
 	go func() {
 		for ; t.Context().Err() == nil; sleepWhileActive(t.Context(), time.Second) {
-			for _, s := range servers {
-				if response, err := http.Get("http://" + s.own() + "/readyz"); err == nil {
-					io.Copy(io.Discard, response.Body)
-					response.Body.Close()
+			for sender, servers := range bySender {
+				dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(sender)}}
+				client := http.Client{Transport: &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: true}}
+				for _, s := range servers {
+					if response, err := client.Get("http://" + s.own() + "/readyz"); err == nil {
+						io.Copy(io.Discard, response.Body)
+						response.Body.Close()
+					}
 				}
 			}
 			rounds.Add(1)

@@ -1,14 +1,14 @@
 //! Finds out whether a load balancer can have another gateway or proxy for this process's clients.
 //! [`etch_rpc::stop::HealthChecks`] has the reason.
 //!
-//! A process whose health is checked announces itself to the members. Each member answers whether
-//! another process of that kind has done the same.
+//! A process whose health is checked announces itself and its checkers to the members. Each member
+//! answers whether other processes of that kind have announced the same checkers.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use etch_rpc::probe::{Front, FrontKind, HAS_SIBLING, NO_SIBLING};
-use etch_rpc::stop::HealthChecks;
+use etch_rpc::stop::{Checkers, HealthChecks};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -37,38 +37,42 @@ impl<E: Fn() -> Vec<(String, u16)>> Siblings<E> {
         let system = rustix::system::uname();
         let id =
             BuildHasherDefault::<DefaultHasher>::default().hash_one((system.nodename(), listen));
-        Self { front: Front { kind, id, is_stopping: false }, endpoints }
+        Self { front: Front { kind, id, is_stopping: false, checkers: None }, endpoints }
     }
 
     /// Announces this process for as long as its health is checked. Never returns.
     pub(crate) async fn announce(&self, checks: &HealthChecks) {
         loop {
-            while !checks.is_recent() {
-                checks.next().await;
+            while checks.recent().is_empty() {
+                checks.new_checker().await;
             }
             let is_known = |answer: &[u8]| answer == HAS_SIBLING || answer == NO_SIBLING;
-            let answers = self.ask(false).await;
+            let answers = self.ask(false, checks.recent()).await;
             let is_unsupported = !answers.is_empty() && !answers.iter().any(|a| is_known(a));
-            sleep(if is_unsupported { UNSUPPORTED_INTERVAL } else { INTERVAL }).await;
+            if is_unsupported {
+                sleep(UNSUPPORTED_INTERVAL).await;
+            } else {
+                let _ = timeout(INTERVAL, checks.new_checker()).await;
+            }
         }
     }
 
     /// Tells the members that this process is stopping.
     pub(crate) async fn withdraw(&self) {
         // After a timeout, the announcement expires by itself.
-        let _ = timeout(WITHDRAWAL_TIMEOUT, self.ask(true)).await;
+        let _ = timeout(WITHDRAWAL_TIMEOUT, self.ask(true, Checkers::default())).await;
     }
 
-    /// Completes when no member knows another running process of this kind.
-    pub(crate) async fn until_none_is_left(&self) {
-        while self.ask(true).await.iter().any(|answer| answer == HAS_SIBLING) {
+    /// Completes when no member knows other running processes of this kind for all `balancers`.
+    pub(crate) async fn until_none_is_left(&self, balancers: Checkers) {
+        while self.ask(true, balancers).await.iter().any(|answer| answer == HAS_SIBLING) {
             sleep(DRAINING_INTERVAL).await;
         }
     }
 
     /// Returns the answers that arrive in time.
-    async fn ask(&self, is_stopping: bool) -> Vec<Vec<u8>> {
-        let request = Front { is_stopping, ..self.front }.request();
+    async fn ask(&self, is_stopping: bool, checkers: Checkers) -> Vec<Vec<u8>> {
+        let request = Front { is_stopping, checkers: Some(checkers), ..self.front }.request();
         let ask = async |(host, port): (String, u16)| {
             let answer = sockets::probe(&host, port, request.as_bytes());
             timeout(ANSWER_TIMEOUT, answer).await.ok()?

@@ -61,17 +61,17 @@ pub(crate) async fn on_signal(
         signal = signals.next() => signal,
         () = siblings.announce(&clients.health_checks) => unreachable!("announcements never end"),
     };
-    let has_balancer = clients.health_checks.are_regular();
+    let balancers = clients.health_checks.balancers();
     log_info!(log, "received signal; shutting down", "signal" => signal);
     notify::stopping();
-    if clients.health_checks.is_recent() {
+    if !clients.health_checks.recent().is_empty() {
         siblings.withdraw().await;
     }
     prepare().await;
     let interruption = async {
         tokio::select! {
             _ = signals.next() => "asked to stop at once",
-            () = siblings.until_none_is_left(), if has_balancer => {
+            () = siblings.until_none_is_left(balancers.unwrap_or_default()), if balancers.is_some() => {
                 "the members know no other process for the load balancer"
             }
         }

@@ -187,7 +187,8 @@ impl Shared {
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
         let vitals = self.vitals.read(&self.member, &self.memory, self.quota(), read_ms);
-        Vitals { is_unchecked: !self.clients.health_checks.is_recent(), ..vitals }
+        let checkers = self.clients.health_checks.recent();
+        Vitals { is_unchecked: checkers.is_empty(), checkers: Some(checkers.0), ..vitals }
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.

@@ -5,13 +5,14 @@ use std::future::pending;
 use std::time::Duration;
 
 use etch_auto_join::ProbeResult;
-use etch_auto_join::health::Vitals;
+use etch_auto_join::health::Replica;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::probe;
 use etch_member::cluster::hand_over_leadership;
 use etch_member::lifecycle::End;
-use etch_rpc::stop::{Clients, REMOVED_CLOSE_TIME};
+use etch_member::serving::Serving;
+use etch_rpc::stop::{Checkers, Clients, REMOVED_CLOSE_TIME};
 use tokio::time::sleep;
 
 use crate::process::join_state::MemberPorts;
@@ -94,7 +95,10 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
         }
     };
     tokio::select! {
-        () = member.lifecycle.until(|progress| progress.skips_drain) => "asked to stop at once",
+        () = member.lifecycle.until(|progress| progress.skips_drain) => match member.serving() {
+            Serving::Removed => "the member was removed",
+            _ => "asked to stop at once",
+        },
         () = shared.nowhere_to_go.notified() => match member.mode.is_member() {
             true => "no other member can take the clients",
             false => "the members know no other replica for the load balancer",
@@ -106,11 +110,12 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
 /// Ends a drain when the clients have nowhere else to go. Never returns.
 pub async fn monitor(shared: &Shared, config: &Config) {
     shared.clients.draining().await;
-    let has_balancer = shared.clients.health_checks.are_regular();
+    let balancers = shared.clients.health_checks.balancers();
     loop {
-        let has_other = match shared.member.mode.is_member() {
-            true => has_other_voter(&shared.member, config, has_balancer).await,
-            false => !has_balancer || has_other_replica(shared, config).await,
+        let has_other = match (shared.member.mode.is_member(), balancers) {
+            (true, _) => has_other_voter(&shared.member, config, balancers).await,
+            (false, Some(balancers)) => checkers_of_replicas(shared, config).await.cover(balancers),
+            (false, None) => true,
         };
         if !has_other {
             shared.nowhere_to_go.notify_one();
@@ -120,8 +125,8 @@ pub async fn monitor(shared: &Shared, config: &Config) {
     }
 }
 
-/// Whether the members know another replica that is behind a load balancer, and can serve clients.
-async fn has_other_replica(shared: &Shared, config: &Config) -> bool {
+/// Returns the machines that check the other replicas, as far as the members know them.
+async fn checkers_of_replicas(shared: &Shared, config: &Config) -> Checkers {
     let member = &shared.member;
     let us = shared.join.as_ref().map(|join| join.replicas()[0].id);
     let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
@@ -130,28 +135,37 @@ async fn has_other_replica(shared: &Shared, config: &Config) -> bool {
         ProbeResult::Etch(status) => status.checks.as_ref(),
         ProbeResult::Etcd(_) | ProbeResult::Silent(_) => None,
     });
-    let mut replicas = checks.flat_map(|checks| &checks.replicas);
-    replicas.any(|replica| {
-        let is_out =
-            replica.is_stopping || replica.is_unchecked || replica.lag_ms > SIBLING_LAG_MAX_MS;
-        Some(replica.id) != us && !is_out
-    })
+    let others =
+        checks.flat_map(|checks| &checks.replicas).filter(|replica| Some(replica.id) != us);
+    others.filter_map(checkers_if_serving).collect()
 }
 
-/// Whether another voter runs, and is not stopping. If a load balancer checks this member, it must
-/// check that voter too.
-async fn has_other_voter(member: &Member, config: &Config, has_balancer: bool) -> bool {
+/// Returns the machines that check a replica, or `None` if the replica cannot take clients.
+fn checkers_if_serving(replica: &Replica) -> Option<Checkers> {
+    let is_serving = !replica.is_stopping && replica.lag_ms <= SIBLING_LAG_MAX_MS;
+    is_serving.then(|| reported_checkers(replica.checkers, replica.is_unchecked))
+}
+
+/// Reads the checkers from a status page. An older process reports only `is_unchecked`.
+fn reported_checkers(bits: Option<u32>, is_unchecked: bool) -> Checkers {
+    if is_unchecked { Checkers::default() } else { bits.map_or(Checkers::UNKNOWN, Checkers) }
+}
+
+/// Whether another voter runs, and is not stopping. Each of the `balancers` must check such a voter.
+async fn has_other_voter(member: &Member, config: &Config, balancers: Option<Checkers>) -> bool {
     let is_voter =
         |(id, _): &(u64, _)| member.members().get(*id).is_some_and(|row| !row.is_learner);
     let (ids, urls): (Vec<u64>, Vec<Vec<String>>) = member.other_members().filter(is_voter).unzip();
-    let takes_clients = |answer: &ProbeResult| match answer {
-        ProbeResult::Silent(_) => false,
-        ProbeResult::Etcd(_) => true,
+    let checkers_if_running = |answer: &ProbeResult| match answer {
+        ProbeResult::Silent(_) => None,
+        ProbeResult::Etcd(_) => Some(Checkers::UNKNOWN),
+        ProbeResult::Etch(status) if status.member.is_none() => None,
         ProbeResult::Etch(status) => {
-            let vitals = status.checks.as_ref().and_then(|checks| checks.vitals.as_ref());
-            let is_out =
-                |vitals: &Vitals| vitals.is_stopping || has_balancer && vitals.is_unchecked;
-            status.member.is_some() && !vitals.is_some_and(is_out)
+            match status.checks.as_ref().and_then(|checks| checks.vitals.as_ref()) {
+                Some(vitals) if vitals.is_stopping => None,
+                Some(vitals) => Some(reported_checkers(vitals.checkers, vitals.is_unchecked)),
+                None => Some(Checkers::UNKNOWN),
+            }
         }
     };
     let answers = probe(&member.peers.client, &urls.concat(), config).await;
@@ -160,5 +174,22 @@ async fn has_other_voter(member: &Member, config: &Config, has_balancer: bool) -
         answers.iter().filter(|answer| !matches!(answer, ProbeResult::Silent(_))).count();
     let reached =
         ids.iter().filter(|id| member.peers.transport.active_since(**id).is_some()).count();
-    reached > answered || answers.iter().any(takes_clients)
+    let mut running = answers.iter().filter_map(checkers_if_running);
+    reached > answered
+        || match balancers {
+            Some(balancers) => running.collect::<Checkers>().cover(balancers),
+            None => running.next().is_some(),
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frozen_replica_cannot_take_clients() {
+        let replica = |lag_ms| Replica { lag_ms, checkers: Some(2), ..Replica::default() };
+        assert_eq!(checkers_if_serving(&replica(100)), Some(Checkers(2)));
+        assert_eq!(checkers_if_serving(&replica(5000)), None);
+    }
 }

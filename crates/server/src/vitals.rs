@@ -58,6 +58,7 @@ impl VitalsInputs {
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             is_stopping: member.lifecycle.progress().is_ending(),
             is_unchecked: false,
+            checkers: None,
         }
     }
 }

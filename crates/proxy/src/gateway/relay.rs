@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use etch_rpc::stop::{GATEWAY_IDLE_TIME, HealthChecks, Stage, StopSignal};
+use etch_rpc::stop::{Checkers, GATEWAY_IDLE_TIME, HealthChecks, Stage, StopSignal};
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
@@ -32,7 +32,9 @@ impl Relay {
         let forward = poll_fn(|cx| {
             let before = self.up.moved;
             let polled = self.poll(cx);
-            checks.filter(|_| self.up.moved != before).inspect(|checks| checks.record());
+            if let Some(checks) = checks.filter(|_| self.up.moved != before) {
+                checks.record(Checkers::of_socket(&self.client));
+            }
             polled
         });
         tokio::select! {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_os::{log_warn, profile};
+use etch_rpc::stop::Checkers;
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::JsonHandler;
 use etch_transcode::page::{
@@ -40,6 +41,9 @@ pub(super) async fn answer(
         return refused;
     }
     let proxy = &front.proxy;
+    if matches!(head.uri.path(), "/health" | "/proxy/health" | "/readyz") {
+        proxy.shared.clients.health_checks.record(Checkers::of_peer(peer));
+    }
     etch_transcode::modernize(&mut head);
     let config = &proxy.shared.config;
     let is_json = config.serves_json && etch_transcode::is_for_gateway(&head);
@@ -164,7 +168,6 @@ fn health_page(proxy: &Proxy, health: Result<(), Unhealthy>) -> Response<Bytes> 
 /// Checks the proxy's health by reading a key from the cluster. A read that is denied for lack of a
 /// token or permission counts as healthy.
 async fn check_health(proxy: &Proxy) -> Result<(), Unhealthy> {
-    proxy.shared.clients.health_checks.record();
     if proxy.shared.clients.is_stopping() {
         return Err(Unhealthy::Stopping);
     }

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
-    FLUSH_TIME, HealthChecks, REDIAL_TIME, SETTLE_TIME, Stage, StopLimits, StopSignal, newcomer,
+    Checkers, FLUSH_TIME, HealthChecks, REDIAL_TIME, SETTLE_TIME, Stage, StopLimits, StopSignal,
+    newcomer,
 };
 
 /// How often a stop checks whether calls and connections have ended.
@@ -63,8 +64,8 @@ pub struct Client {
 
 impl Client {
     /// Records that this client is a health check.
-    pub fn record_health_check(&self) {
-        self.clients.health_checks.record();
+    pub fn record_health_check(&self, socket: &TcpStream) {
+        self.clients.health_checks.record(Checkers::of_socket(socket));
     }
 
     /// Delays a new gRPC connection if a stop may just have sent its client away. Returns `false` if the

@@ -1,56 +1,137 @@
-//! Notices that a load balancer checks the health of this process.
+//! Notices which load balancers check the health of this process.
 //!
 //! Such a balancer sends no client to a draining process. If the balancer has no other process, the
 //! dismissed clients cannot come back until the restart, and lose their leases. So a process whose
-//! health is checked drains only while another process of its kind is checked too, and is not stopping.
+//! health is checked drains only while its balancers also check other processes of its kind.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::Peer;
+
 /// The longest time between two checks of one balancer. Cloud balancers check every 30 s.
 const INTERVAL_MAX: Duration = Duration::from_secs(35);
+/// The longest interval of a *frequent* checker. A slower checker, such as a monitoring system, may
+/// not yet have reached the process that was restarted last.
+const FREQUENT_INTERVAL_MAX: Duration = Duration::from_secs(6);
 /// A shorter series of checks is probably from a script that waits for the process to start.
 const DURATION_MIN: Duration = Duration::from_secs(4);
+/// The number of bits for other machines. It is a prime, so that similar addresses get different bits.
+const ADDRESS_BITS: u128 = 31;
+
+/// In Kubernetes, each pod is checked by the kubelet of its node, but on behalf of the same Service.
+static IS_POD: LazyLock<bool> =
+    LazyLock::new(|| std::env::var_os("KUBERNETES_SERVICE_HOST").is_some());
+
+/// A set of machines that send health checks, with one bit for each. Two machines can share a bit.
+/// Processes exchange these sets, so the choice of the bits must not change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Checkers(pub u32);
+
+impl Checkers {
+    /// Stands for the checkers of a process that is too old to report them.
+    pub const UNKNOWN: Self = Self(u32::MAX);
+    const OWN_MACHINE: Self = Self(1 << ADDRESS_BITS);
+
+    /// Returns the sender of a request.
+    pub fn of_peer(peer: &Peer) -> Self {
+        Self::of(peer.remote, peer.local)
+    }
+
+    /// Returns the other end of a connection.
+    pub fn of_socket(socket: &TcpStream) -> Self {
+        Self::of(socket.peer_addr().ok(), socket.local_addr().ok())
+    }
+
+    fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
+        let [remote, local] = [remote, local].map(|end| end.map(|end| end.ip().to_canonical()));
+        let number = match remote.filter(|_| remote != local && !*IS_POD) {
+            None => return Self::OWN_MACHINE,
+            Some(IpAddr::V4(address)) => address.to_bits().into(),
+            Some(IpAddr::V6(address)) => address.to_bits(),
+        };
+        Self(1 << (number % ADDRESS_BITS))
+    }
+
+    /// Returns whether the set has no machine.
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns whether the processes with these checkers can take the clients of a process with
+    /// [`HealthChecks::balancers`].
+    pub fn cover(self, balancers: Self) -> bool {
+        !self.is_empty() && balancers.0 & !self.0 == 0
+    }
+}
+
+impl FromIterator<Self> for Checkers {
+    fn from_iter<I: IntoIterator<Item = Self>>(sets: I) -> Self {
+        Self(sets.into_iter().fold(0, |union, set| union | set.0))
+    }
+}
 
 /// The health checks that a process receives.
 #[derive(Default)]
 pub struct HealthChecks {
-    /// The first and the last check of the current series.
-    series: Mutex<Option<(Instant, Instant)>>,
-    arrived: Notify,
+    series: Mutex<BTreeMap<Checkers, Series>>,
+    began: Notify,
+}
+
+/// The checks of one machine, without a pause of more than [`INTERVAL_MAX`].
+struct Series {
+    first: Instant,
+    /// The first check after the last pause of more than [`FREQUENT_INTERVAL_MAX`].
+    frequent_since: Instant,
+    last: Instant,
 }
 
 impl HealthChecks {
     /// Records a check.
-    pub fn record(&self) {
+    pub fn record(&self, sender: Checkers) {
         let now = Instant::now();
-        let mut series = self.series();
-        let running = series.filter(|(_, last)| last.elapsed() <= INTERVAL_MAX);
-        *series = Some((running.map_or(now, |(first, _)| first), now));
-        self.arrived.notify_one();
+        let mut all = self.series();
+        let series = all.entry(sender).or_insert_with(|| {
+            self.began.notify_one();
+            Series { first: now, frequent_since: now, last: now }
+        });
+        if now - series.last > FREQUENT_INTERVAL_MAX {
+            series.frequent_since = now;
+        }
+        series.last = now;
     }
 
-    /// Returns whether checks arrive regularly.
-    pub fn are_regular(&self) -> bool {
-        self.series().is_some_and(|(first, last)| {
-            last - first >= DURATION_MIN && last.elapsed() <= INTERVAL_MAX
-        })
+    /// Returns the frequent checkers, or `None` if no machine checks this process regularly.
+    pub fn balancers(&self) -> Option<Checkers> {
+        let all = self.series();
+        let frequent = all.iter().filter(|(_, series)| {
+            series.last - series.frequent_since >= DURATION_MIN
+                && series.last.elapsed() <= FREQUENT_INTERVAL_MAX
+        });
+        let is_regular = all.values().any(|series| series.last - series.first >= DURATION_MIN);
+        is_regular.then(|| frequent.map(|(sender, _)| *sender).collect())
     }
 
-    /// Returns whether a check has arrived recently.
-    pub fn is_recent(&self) -> bool {
-        self.series().is_some_and(|(_, last)| last.elapsed() <= INTERVAL_MAX)
+    /// Returns the machines from which a check has arrived recently.
+    pub fn recent(&self) -> Checkers {
+        self.series().keys().copied().collect()
     }
 
-    /// Completes when a check has arrived since the previous call.
-    pub async fn next(&self) {
-        self.arrived.notified().await;
+    /// Completes when [`HealthChecks::recent`] has gained a machine since the previous call.
+    pub async fn new_checker(&self) {
+        self.began.notified().await;
     }
 
-    fn series(&self) -> MutexGuard<'_, Option<(Instant, Instant)>> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the series that have not ended.
+    fn series(&self) -> MutexGuard<'_, BTreeMap<Checkers, Series>> {
+        let mut all = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, series| series.last.elapsed() <= INTERVAL_MAX);
+        all
     }
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use etch_api::Method;
 
 pub use clients::{Client, Clients};
-pub use health_checks::HealthChecks;
+pub use health_checks::{Checkers, HealthChecks};
 pub use signal::{Stage, StopSignal};
 
 /// The default of `--drain-timeout`. With the other phases, a stop fits into Kubernetes' 30 s.

@@ -110,15 +110,18 @@ async fn the_ports_stay_open_while_a_call_runs() {
 #[tokio::test(start_paused = true)]
 async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
     let checks = HealthChecks::default();
-    for (pause, are_regular) in [(0, false), (2, false), (2, true), (30, true), (60, false)] {
+    let (sender, nobody) = (Checkers(4), Checkers(0));
+    for (pause, balancers) in
+        [(0, None), (2, None), (2, Some(sender)), (30, Some(nobody)), (60, None)]
+    {
         sleep(pause * SECOND).await;
-        checks.record();
-        assert_eq!(checks.are_regular(), are_regular, "after {pause} s");
+        checks.record(sender);
+        assert_eq!((checks.balancers(), checks.recent()), (balancers, sender), "after {pause} s");
     }
     sleep(10 * SECOND).await;
-    checks.record();
+    checks.record(sender);
     sleep(60 * SECOND).await;
-    assert!(!checks.are_regular());
+    assert_eq!((checks.balancers(), checks.recent()), (None, nobody));
 }
 
 #[tokio::test(start_paused = true)]

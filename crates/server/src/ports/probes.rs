@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_rpc::probe::{self, Front, FrontKind};
-use etch_rpc::stop::Client;
+use etch_rpc::stop::{Checkers, Client};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -15,8 +15,8 @@ use super::failover::FIRST_BYTES_TIMEOUT;
 
 /// How long a front counts as running after its request, which it repeats every 3 s.
 const FRONT_LIFETIME: Duration = Duration::from_secs(8);
-/// The most fronts of one kind that a member remembers. It only has to know whether any are left.
-const FRONTS_MAX: usize = 16;
+/// The most fronts of one kind that a member remembers.
+const FRONTS_MAX: usize = 256;
 
 /// The running fronts of each kind, beginning with the front that has announced itself last.
 #[derive(Debug, Default)]
@@ -25,22 +25,24 @@ pub struct Fronts(Mutex<BTreeMap<FrontKind, Vec<Announcement>>>);
 #[derive(Debug)]
 struct Announcement {
     sender: (Option<IpAddr>, u64),
+    checkers: Checkers,
     at: Instant,
 }
 
 impl Fronts {
-    /// Records a front, and returns whether another front of its kind is running.
+    /// Records a front, and returns whether its checkers also check other running fronts of its kind.
     fn announce(&self, front: Front, from: Option<IpAddr>, now: Instant) -> bool {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = kinds.entry(front.kind).or_default();
         let sender = (from, front.id);
         known.retain(|other| other.sender != sender && now - other.at < FRONT_LIFETIME);
-        let has_sibling = !known.is_empty();
+        let others: Checkers = known.iter().map(|other| other.checkers).collect();
         if !front.is_stopping {
-            known.insert(0, Announcement { sender, at: now });
+            let checkers = front.checkers.unwrap_or(Checkers::UNKNOWN);
+            known.insert(0, Announcement { sender, checkers, at: now });
             known.truncate(FRONTS_MAX);
         }
-        has_sibling
+        others.cover(front.checkers.unwrap_or_default())
     }
 }
 
@@ -56,7 +58,7 @@ pub(super) async fn answers_probe(
         return false;
     };
     let answer = if first[..len].starts_with(probe::REQUEST) {
-        client.record_health_check();
+        client.record_health_check(socket);
         if is_serving { probe::SERVING } else { probe::NOT_SERVING }
     } else if let Some(front) = Front::from_request(&first[..len]) {
         let from = socket.peer_addr().ok().map(|address| address.ip());
@@ -90,7 +92,7 @@ mod tests {
             (15, FrontKind::Gateway, 3, true, false),
         ] {
             let now = start + Duration::from_secs(second);
-            let front = Front { kind, id, is_stopping };
+            let front = Front { kind, id, is_stopping, checkers: None };
             assert_eq!(fronts.announce(front, None, now), has_sibling, "at {second} s");
         }
     }

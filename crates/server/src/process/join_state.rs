@@ -378,7 +378,8 @@ impl JoinState {
         us.revision = member.store.revision();
         us.is_stopping = member.lifecycle.progress().is_ending();
         let clients = self.current().clients.upgrade();
-        us.is_unchecked = !clients.is_some_and(|clients| clients.health_checks.is_recent());
+        let checkers = clients.map(|clients| clients.health_checks.recent()).unwrap_or_default();
+        (us.is_unchecked, us.checkers) = (checkers.is_empty(), Some(checkers.0));
         [us].into_iter().chain(member.peers.links.replicas()).collect()
     }
 
