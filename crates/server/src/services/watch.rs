@@ -39,6 +39,9 @@ const EAGER_BYTES_MAX: usize = 4 << 20;
 const COPY_BYTES_MAX: usize = 1024;
 /// The limit of queued responses to requests. At the limit no more requests are read (back pressure).
 const BACKLOG_MAX: usize = 64;
+/// How often a dismissed stream checks for a new compaction. A follower or replica may learn only
+/// after the dismissal of a compaction that the client's next server has already applied.
+const DISMISSED_POLL_INTERVAL_MS: u64 = 60;
 const NO_EVENTS: [i32; 2] = [FilterType::Noput as i32, FilterType::Nodelete as i32];
 
 /// A watch stream's registration with its network thread, removed on drop.
@@ -121,14 +124,13 @@ async fn run(
     let mut open = true;
     let stop = &call.info.peer().stop;
     let mut dismissed = pin!(stop.reached(Stage::Dismissed));
-    let mut is_dismissed = false;
     let mut turn = pin!(call.turn_in_drain().fuse());
     // The last poll stopped at a page that is not cached.
     let mut is_cold = false;
     loop {
         state.tick(net.member.clock.now_ms());
-        if !is_dismissed && stop.has_reached(Stage::Dismissed) {
-            is_dismissed = true;
+        let is_dismissed = stop.has_reached(Stage::Dismissed);
+        if is_dismissed {
             notify_quiet_watchers(net, call, &mut state);
         }
         let polled;
@@ -167,7 +169,8 @@ async fn run(
             }
             continue;
         }
-        let timeout_ms = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
+        let tick_ms = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
+        let timeout_ms = if is_dismissed { Some(DISMISSED_POLL_INTERVAL_MS) } else { tick_ms };
         tokio::select! {
             message = messages.next(), if reads => {
                 open = handle(net, call, &mut authorization, &mut state, message?)?;

@@ -156,6 +156,8 @@ pub struct StreamState {
     requested_at: Option<i64>,
     /// Watchers whose periodic progress notification is due.
     due: Vec<i64>,
+    /// The compacted revision at the last call of [`StreamState::notify_quiet_watchers`].
+    quiet_notified_at: Option<i64>,
     next_tick: u64,
     /// How many watchers want periodic progress.
     notifying: usize,
@@ -198,6 +200,7 @@ impl StreamState {
             manual: 0,
             requested_at: None,
             due: Vec::new(),
+            quiet_notified_at: None,
             notifying: 0,
         }
     }
@@ -302,8 +305,11 @@ impl StreamState {
 
     /// Before the stream is closed: makes a progress notification due for each watcher whose client would resume at a
     /// compacted revision, although it has missed nothing. Watchers that have not asked for progress notifications
-    /// are included only if `includes_all` is true.
+    /// are included only if `includes_all` is true. A further call has an effect only after another compaction.
     pub fn notify_quiet_watchers(&mut self, compacted: i64, includes_all: bool) {
+        if self.quiet_notified_at.replace(compacted) == Some(compacted) {
+            return;
+        }
         let is_quiet = |at: u32| {
             let watcher = self.watcher(at);
             watcher.resumes_at < compacted && (includes_all || watcher.progress.is_some())

@@ -29,6 +29,17 @@ fn no_kind_of_progress_goes_back_behind_a_delivered_event() {
 }
 
 #[test]
+fn a_dismissed_watcher_is_notified_once_for_each_compaction() {
+    let mut b = Bench::new(StreamConfig::default());
+    b.create(watch("a", ""));
+    b.put("x");
+    for (compacted, notifications) in [(0, 0), (2, 1), (2, 0)] {
+        b.stream.notify_quiet_watchers(compacted, true);
+        assert_eq!(headers(&mut b), vec![(2, vec![]); notifications]);
+    }
+}
+
+#[test]
 fn requested_progress_reaches_the_revision_that_the_client_could_read() {
     for start_revision in [0, 2] {
         let mut b = Bench::new(StreamConfig::default());
