@@ -126,10 +126,10 @@ func (p *controlPlane) storeMetric(t testing.TB, name string) float64 {
 	return (&Server{Program: p.store.Program, Port: p.metricsPort}).metricSum(t, name)
 }
 
-// storeCPU returns the time that the store's process has run in user and kernel mode.
-func (p *controlPlane) storeCPU(t testing.TB) time.Duration {
+// cpuTime returns the time that the process has run in user and kernel mode.
+func (s *Server) cpuTime(t testing.TB) time.Duration {
 	const tick = 10 * time.Millisecond
-	stat := string(ok[[]byte](t)(os.ReadFile(fmt.Sprintf("/proc/%d/stat", p.store.cmd.Process.Pid))))
+	stat := string(ok[[]byte](t)(os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.cmd.Process.Pid))))
 	// utime and stime are the 12th and 13th field after the program's name, which may contain spaces.
 	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
 	return time.Duration(ok[int](t)(strconv.Atoi(fields[11]))+ok[int](t)(strconv.Atoi(fields[12]))) * tick
@@ -146,13 +146,13 @@ func (p *controlPlane) measure(t testing.TB, phase string, work func()) apiMetri
 	p.peakAnonymousKiB = 0
 	p.peakResidentKiB = 0
 	machineBefore := sampleCPU(t)
-	cpuBefore := p.storeCPU(t)
+	cpuBefore := p.store.cpuTime(t)
 	writtenBefore := p.store.procValue(t, "io", "write_bytes")
 
 	work()
 
 	machine := sampleCPU(t)
-	cpu := p.storeCPU(t) - cpuBefore
+	cpu := p.store.cpuTime(t) - cpuBefore
 	written := p.store.procValue(t, "io", "write_bytes") - writtenBefore
 	after := p.readAPIMetrics(t)
 	counted := apiMetrics{

@@ -74,7 +74,9 @@ func startFleetCluster(t testing.TB, plan fleetPlan, program string, setup fleet
 		c.admins = append(c.admins, c.clientOf(t, s.own()))
 	}
 	c.transferTo(t, fleetLeader)
-	c.addUsers(t)
+	if plan.users > 0 {
+		c.addUsers(t)
+	}
 	c.startFronts(t, plan)
 	return c
 }

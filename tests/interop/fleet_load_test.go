@@ -54,14 +54,18 @@ type fleet struct {
 	compactTo int64 // the revision at the end of the previous event
 }
 
-// startFleet returns when every client has its watch and its session. The fleet stops with the test.
+// newFleet returns a fleet without clients. The fleet stops with the test.
+func newFleet(t testing.TB, plan fleetPlan, c *fleetCluster) *fleet {
+	f := &fleet{plan: plan, cluster: c, endpoints: c.clientEndpoints(), ctx: t.Context(), dialer: fleetDialer{slots: map[string]chan struct{}{}}}
+	t.Cleanup(f.running.Wait)
+	return f
+}
+
+// startFleet returns when every client has its watch and its session.
 func startFleet(t testing.TB, plan fleetPlan, c *fleetCluster) *fleet {
 	start := time.Now()
-	f := &fleet{
-		plan: plan, cluster: c, endpoints: c.clientEndpoints(), ctx: t.Context(), dialer: fleetDialer{slots: map[string]chan struct{}{}},
-		watches: make([]*fleetWatch, plan.clients), sessions: make([]*fleetSession, plan.clients),
-	}
-	t.Cleanup(f.running.Wait)
+	f := newFleet(t, plan, c)
+	f.watches, f.sessions = make([]*fleetWatch, plan.clients), make([]*fleetSession, plan.clients)
 	for i := range plan.clients / clientsPerContender / contendersPerLock {
 		f.locks = append(f.locks, &fleetLock{fleet: f, prefix: fmt.Sprint(fleetPrefix, "locks/", i), isElection: i%2 == 1})
 	}
@@ -95,10 +99,13 @@ func (f *fleet) connect(t testing.TB, i int, options ...grpc.DialOption) (client
 	first := i % len(f.endpoints)
 	config := clientv3.Config{
 		Endpoints: slices.Concat(f.endpoints[first:], f.endpoints[:first]),
-		TLS:       f.cluster.clientTLS, Username: f.cluster.user(i), Password: fleetPassword,
-		Context: f.ctx, DialTimeout: patience, Logger: zap.NewNop(),
+		TLS:       f.cluster.clientTLS,
+		Context:   f.ctx, DialTimeout: patience, Logger: zap.NewNop(),
 		DialOptions: append(options,
 			grpc.WithContextDialer(f.dialer.dial), grpc.WithReadBufferSize(4<<10), grpc.WithWriteBufferSize(4<<10)),
+	}
+	if f.plan.users > 0 {
+		config.Username, config.Password = f.cluster.user(i), fleetPassword
 	}
 	ctx, cancel := context.WithTimeout(f.ctx, patience)
 	defer cancel()
