@@ -13,6 +13,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // planeTable has a row for each figure and a column for each store.
@@ -135,6 +137,18 @@ func (s *Server) cpuTime(t testing.TB) time.Duration {
 	return time.Duration(ok[int](t)(strconv.Atoi(fields[11]))+ok[int](t)(strconv.Atoi(fields[12]))) * tick
 }
 
+// deviceWrites returns the bytes that all processes have written to the device of a directory. It returns 0 for a file
+// system without a single device.
+func deviceWrites(t testing.TB, dir string) int {
+	var info unix.Stat_t
+	fine(t, unix.Stat(dir, &info))
+	stat, err := os.ReadFile(fmt.Sprintf("/sys/dev/block/%d:%d/stat", unix.Major(info.Dev), unix.Minor(info.Dev)))
+	if err != nil {
+		return 0
+	}
+	return ok[int](t)(strconv.Atoi(strings.Fields(string(stat))[6])) * 512
+}
+
 func (p *controlPlane) sampleMemory(t testing.TB) {
 	p.peakAnonymousKiB = max(p.peakAnonymousKiB, p.store.procValue(t, "status", "RssAnon"))
 	p.peakResidentKiB = max(p.peakResidentKiB, p.store.procValue(t, "status", "VmRSS"))
@@ -147,13 +161,13 @@ func (p *controlPlane) measure(t testing.TB, phase string, work func()) apiMetri
 	p.peakResidentKiB = 0
 	machineBefore := sampleCPU(t)
 	cpuBefore := p.store.cpuTime(t)
-	writtenBefore := p.store.procValue(t, "io", "write_bytes")
+	writtenBefore := deviceWrites(t, p.store.Dir)
 
 	work()
 
 	machine := sampleCPU(t)
 	cpu := p.store.cpuTime(t) - cpuBefore
-	written := p.store.procValue(t, "io", "write_bytes") - writtenBefore
+	written := deviceWrites(t, p.store.Dir) - writtenBefore
 	after := p.readAPIMetrics(t)
 	counted := apiMetrics{
 		writes: after.writes.since(before.writes), reads: after.reads.since(before.reads),

@@ -1,6 +1,7 @@
-//! Measures the latency of small requests while another client lists a gigabyte in a loop.
+//! Measures the latency of small requests while another client lists a gigabyte. Each program
+//! serves one list in the same time, because a loop would give the faster program more load.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::server::Server;
 /// The `beside-lists` benchmark.
 pub const ROW: Row = Row {
     name: "beside-lists",
-    about: "1,000 gets and 500 puts a second beside a client that lists 1 GB in a loop",
+    about: "1,000 gets and 500 puts a second beside a client that lists 1 GB once",
     aims: &[(Measure::GetBeside, Aim::Own(2.0)), (Measure::PutBeside, Aim::Own(2.0))],
     run,
 };
@@ -28,6 +29,8 @@ pub const ROW: Row = Row {
 const VALUE: usize = 10 << 10;
 /// Keys of the small requests.
 const KEYS: u64 = 1_000;
+/// The measurement beside the list takes this many times `--seconds`, so that etcd finishes its list too.
+const LIST_TIME_FACTOR: u32 = 5;
 
 fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     loads::fill(server, scale.keys, VALUE)?;
@@ -44,7 +47,7 @@ fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
         (Measure::IdlePut, rest(1)),
         (Measure::GetBeside, beside[0] / rest(0)),
         (Measure::PutBeside, beside[1] / rest(1)),
-        (Measure::Listed, listed as f64 / scale.time.as_secs_f64() / 1e6),
+        (Measure::Listed, listed as f64 / (LIST_TIME_FACTOR * scale.time).as_secs_f64() / 1e6),
         (Measure::Anonymous, peak.anonymous as f64 / 1e6),
     ])
 }
@@ -68,10 +71,9 @@ fn small(server: &Server, time: Duration) -> anyhow::Result<[f64; 2]> {
     })
 }
 
-/// Runs `small` while another client lists the large values in a loop. Also returns the bytes
-/// listed.
+/// Runs `small` while another client lists the large values once. Also returns the bytes that were
+/// listed in that time.
 fn beside(server: &Server, scale: &Scale) -> anyhow::Result<([f64; 2], u64)> {
-    let ended = AtomicBool::new(false);
     let listed = AtomicU64::new(0);
     let request = pb::RangeRequest {
         key: requests::key_of(0).into(),
@@ -79,16 +81,10 @@ fn beside(server: &Server, scale: &Scale) -> anyhow::Result<([f64; 2], u64)> {
         ..Default::default()
     };
     thread::scope(|scope| {
-        let lists = scope.spawn(|| {
-            while !ended.load(Ordering::Relaxed) {
-                call::drain(server.addr(), RANGE, &request, &listed)?;
-            }
-            anyhow::Ok(())
-        });
-        let measured = small(server, scale.time);
+        let list = scope.spawn(|| call::drain(server.addr(), RANGE, &request, &listed));
+        let measured = small(server, LIST_TIME_FACTOR * scale.time);
         let listed = listed.load(Ordering::Relaxed);
-        ended.store(true, Ordering::Relaxed);
-        lists.join().map_err(|_| anyhow!("the lists have panicked"))??;
+        list.join().map_err(|_| anyhow!("the list has panicked"))??;
         Ok((measured?, listed))
     })
 }

@@ -21,12 +21,9 @@ const WATCHERS: usize = 20;
 
 /// The bytes that a member writes to its disk for each byte of a value, averaged over the members.
 pub const WRITTEN: Measure = Measure::Other("written for a byte of a value, mean member");
-/// [`WRITTEN`] of the member that writes the most.
-const WRITTEN_MAX: Measure = Measure::Other("written for a byte of a value, highest member");
 
 const ONE_MEMBER: &[(Measure, Aim)] = &[(Cpu, AtMost(0.18))];
-const THREE_MEMBERS: &[(Measure, Aim)] =
-    &[(Cpu, AtMost(0.15)), (WRITTEN, AtMost(0.8)), (WRITTEN_MAX, AtMost(0.8))];
+const THREE_MEMBERS: &[(Measure, Aim)] = &[(Cpu, AtMost(0.15)), (WRITTEN, AtMost(0.8))];
 
 /// All benchmarks with values of 12 kB.
 pub const ROWS: &[Row] = &[
@@ -104,18 +101,14 @@ fn puts(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
         "put --val-size={VALUE_BYTES} --total={total} --key-space-size=20000 --compact-interval=5s \
          --compact-index-delta={KEPT_REVISIONS} --conns=10 --clients=200"
     );
-    let before = server.usage_of_each()?;
     let window = Window::open(server)?;
     let speed = official::run(server, scale, &command)?;
     // The work that a follower has left belongs to these puts.
     server.wait_for_followers()?;
-    let after = server.usage_of_each()?;
     let mut sample = official::with_usage(speed, window, server, total)?;
-    let value_bytes = total as f64 * VALUE_BYTES as f64;
-    let written = after.iter().zip(before).map(|(after, before)| after.since(before).written);
-    let written: Vec<f64> = written.map(|bytes| bytes as f64 / value_bytes).collect();
-    sample.push((WRITTEN, written.iter().sum::<f64>() / written.len() as f64));
-    sample.push((WRITTEN_MAX, written.into_iter().fold(0.0, f64::max)));
+    let value_bytes = (server.members().len() * VALUE_BYTES) as f64;
+    let written = sample.iter().copied().find(|(measure, _)| *measure == Measure::Written);
+    sample.extend(written.map(|(_, bytes)| (WRITTEN, bytes / value_bytes)));
     Ok(sample)
 }
 

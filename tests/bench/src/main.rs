@@ -1,8 +1,6 @@
 //! Runs etcd and etch under the same loads on the same machine, and prints their results and
 //! ratios. Each benchmark is called a "row". See `docs/reference/benchmarks.md`.
 
-#![forbid(unsafe_code)]
-
 mod archive;
 mod beside;
 mod call;
@@ -10,6 +8,7 @@ mod catch_up;
 mod certs;
 mod closed;
 mod cluster;
+mod device;
 mod engine;
 mod flush;
 mod kubernetes;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::closed::Outcome;
+use crate::device;
 use crate::server::Server;
 use crate::usage::{Usage, own_cpu};
 
@@ -31,7 +32,7 @@ pub enum Measure {
     File,
     /// `Anonymous` plus `File` minus the size of `db`, in MB.
     BeyondStore,
-    /// The bytes written to disk per operation.
+    /// The bytes that the device receives per operation.
     Written,
     /// WAL syncs per 1,000 operations.
     LogFlushes,
@@ -125,30 +126,37 @@ pub type Sample = Vec<(Measure, f64)>;
 pub struct Window {
     usage: Usage,
     loader: Duration,
+    written: Option<u64>,
 }
 
 impl Window {
     /// Starts a measurement, and resets the server's peak memory.
     pub fn open(server: &Server) -> anyhow::Result<Window> {
         server.peak();
-        Ok(Window { usage: server.usage()?, loader: own_cpu()? })
+        Ok(Window {
+            usage: server.usage()?,
+            loader: own_cpu()?,
+            written: device::written(server.dir()),
+        })
     }
 
     /// Ends the measurement, and returns the resource use of `operations` that took `time`.
     pub fn close(self, server: &Server, operations: u64, time: Duration) -> anyhow::Result<Sample> {
         let used = server.usage()?.since(self.usage);
         let loader = own_cpu()?.saturating_sub(self.loader);
+        let written = device::written(server.dir()).zip(self.written).map(|(now, then)| now - then);
         let peak = server.peak();
         let each = |d: Duration| d.as_secs_f64() * 1e6 / operations as f64;
-        Ok(vec![
+        let mut sample = vec![
             (Measure::Cpu, each(used.cpu)),
             (Measure::LoaderCpu, each(loader)),
             (Measure::Anonymous, peak.anonymous as f64 / 1e6),
             (Measure::File, peak.file as f64 / 1e6),
-            (Measure::Written, used.written as f64 / operations as f64),
             (Measure::LogFlushes, used.log_flushes as f64 * 1e3 / operations as f64),
             (Measure::Commits, used.commits as f64 / time.as_secs_f64()),
-        ])
+        ];
+        sample.extend(written.map(|bytes| (Measure::Written, bytes as f64 / operations as f64)));
+        Ok(sample)
     }
 }
 

@@ -13,10 +13,10 @@ use etch_api::pb::etcdserverpb as pb;
 use rustix::fs::{Advice, fadvise};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::call;
 use crate::relay::Relay;
 use crate::server::STATUS;
 use crate::usage::Memory;
+use crate::{call, device};
 
 /// How long a process may take to end after a signal.
 const STOP: Duration = Duration::from_secs(60);
@@ -144,8 +144,11 @@ impl Member {
         }
     }
 
-    /// Evicts the member's files from the page cache. The member must not be running.
+    /// Evicts the member's files from the page cache. For a running member, this needs root.
     pub fn evict(&self) -> anyhow::Result<()> {
+        if let Some((child, _)) = &self.running {
+            device::evict_mapped_database(Pid::from_child(child))?;
+        }
         let evict = |dir: &str| -> std::io::Result<()> {
             for entry in fs::read_dir(self.dir.join("data/member").join(dir))? {
                 let file = File::open(entry?.path())?;

@@ -1,4 +1,4 @@
-//! What a process uses of the machine: processor time, memory, writes and flushes.
+//! What a process uses of the machine: processor time, memory and flushes.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,8 +20,6 @@ const LOOK: Duration = Duration::from_millis(20);
 pub struct Usage {
     /// User and system CPU time.
     pub cpu: Duration,
-    /// The bytes that the kernel wrote to the disk for the process.
-    pub written: u64,
     /// Flushes of the log.
     pub log_flushes: u64,
     /// Commits of the file `db`.
@@ -36,15 +34,13 @@ impl Usage {
             "etcd_disk_backend_commit_duration_seconds_count",
         ];
         let [log_flushes, commits] = metrics(addr, names)?.map(|count| count as u64);
-        let written = proc_line(pid, "io", "write_bytes:")?;
-        Ok(Usage { cpu: cpu(pid)?, written, log_flushes, commits })
+        Ok(Usage { cpu: cpu(pid)?, log_flushes, commits })
     }
 
     /// Returns the combined usage of two processes.
     pub fn plus(self, other: Usage) -> Usage {
         Usage {
             cpu: self.cpu + other.cpu,
-            written: self.written + other.written,
             log_flushes: self.log_flushes + other.log_flushes,
             commits: self.commits + other.commits,
         }
@@ -54,7 +50,6 @@ impl Usage {
     pub fn since(self, earlier: Usage) -> Usage {
         Usage {
             cpu: self.cpu.saturating_sub(earlier.cpu),
-            written: self.written.saturating_sub(earlier.written),
             log_flushes: self.log_flushes.saturating_sub(earlier.log_flushes),
             commits: self.commits.saturating_sub(earlier.commits),
         }

@@ -147,6 +147,12 @@ impl Run<'_> {
         let addr = self.server.addr();
         let all = self.objects;
         let time = self.time;
+        // The two programs leave different parts of the database in the page cache when they start.
+        if let Err(why) = self.server.evict_asked() {
+            println!(
+                "NOT CHECKED: that cold gets begin with an empty cache, which needs root: {why}"
+            );
+        }
         let few = all.min(HOT_OBJECTS);
         let warm =
             Lane { path: RANGE, connections: 4, streams: 4, requests: objects::gets(few, 1) };

@@ -403,12 +403,14 @@ impl Server {
         if let Some(front) = &self.front {
             return Ok(Usage { cpu: cpu(front.child.id())?, ..Usage::default() });
         }
-        Ok(self.usage_of_each()?.into_iter().fold(Usage::default(), Usage::plus))
+        self.running().try_fold(Usage::default(), |sum, (member, child, _)| {
+            Ok(sum.plus(Usage::read(child.id(), member.addr())?))
+        })
     }
 
-    /// Returns the resource use of each running member since its start.
-    pub fn usage_of_each(&self) -> anyhow::Result<Vec<Usage>> {
-        self.running().map(|(member, child, _)| Usage::read(child.id(), member.addr())).collect()
+    /// Evicts the files of the member that clients use from the page cache.
+    pub fn evict_asked(&self) -> anyhow::Result<()> {
+        self.members[self.asked].evict()
     }
 
     /// Returns and resets the peak memory: that of the proxy, or else the sum over all members.
