@@ -290,7 +290,8 @@ func countedSteps() []step {
 		call("large", "KV/Put", put("a", strings.Repeat("x", 1600<<10))),
 		alarm("on", pb.AlarmRequest_ACTIVATE), call("no-space", "KV/Put", put("a", "5")), call("alarm", "Maintenance/Status", &pb.StatusRequest{}),
 		alarm("off", pb.AlarmRequest_DEACTIVATE), alarm("on-again", pb.AlarmRequest_ACTIVATE),
-		call("downgrade", "Maintenance/Downgrade", &pb.DowngradeRequest{Action: pb.DowngradeRequest_ENABLE, Version: "3.6.0"}),
+		// With ENABLE, a timer in each program would decide whether the cluster version changes before the cancellation.
+		call("downgrade", "Maintenance/Downgrade", &pb.DowngradeRequest{Action: pb.DowngradeRequest_VALIDATE, Version: "3.6.0"}),
 		call("downgrade", "Maintenance/Downgrade", &pb.DowngradeRequest{Action: pb.DowngradeRequest_CANCEL}),
 	}
 }
