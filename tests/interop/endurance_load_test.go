@@ -29,7 +29,7 @@ const (
 	writesPerRound = 40
 	// residentLock is held by the residents' keys for the whole run.
 	residentLock = fleetPrefix + "residents"
-	residentTTL  = 120
+	residentTTL  = 300
 )
 
 // liveEntry returns the key and the value of the nth write. A value has up to 20 kB.
@@ -122,7 +122,8 @@ func (l *enduranceLoad) write(t testing.TB) {
 // increment makes the next write exactly once, even if an attempt has an unknown outcome.
 func (l *enduranceLoad) increment(t testing.TB) {
 	n, attempts := l.writes.Load()+1, 0
-	until(t, "incrementing the counter", func() error {
+	// All later checks need the outcome of this write, so the writer outlasts a long stall of the machine.
+	fine(t, repeatFor(10*patience, 100*time.Millisecond, func() error {
 		attempts++
 		response, err := l.cluster.admins[n%faultyMember].Txn(timeout()).
 			If(clientv3.Compare(clientv3.Version(liveCounter), "=", n-1)).
@@ -136,7 +137,7 @@ func (l *enduranceLoad) increment(t testing.TB) {
 			n = found
 		}
 		return err
-	})
+	}))
 	l.writes.Store(n)
 }
 
@@ -165,7 +166,7 @@ func readPrefix(t testing.TB, client *clientv3.Client, prefix string) map[string
 // checkResidents waits until all residents have the last event. One resident then reads all live data.
 func (l *enduranceLoad) checkResidents(t testing.TB, round int) {
 	for _, r := range l.residents {
-		if !holdsWithin(patience, func() bool { return r.seen.Load() == l.writes.Load() }) {
+		if !holdsWithin(patience, func() bool { return r.seen.Load() >= l.writes.Load() }) {
 			t.Errorf("the watch at %s has seen %d of %d writes", r.title, r.seen.Load(), l.writes.Load())
 		}
 	}

@@ -55,7 +55,7 @@ func TestEndurance(t *testing.T) {
 		}
 	}
 	for round := 1; round <= minEnduranceRounds || time.Since(samples.start) < length; round++ {
-		fault := faults[round%len(faults)]
+		fault, hadFailed := faults[round%len(faults)], t.Failed()
 		step := func(run func(testing.TB)) { runWithoutAbort(t, fmt.Sprintf("round %d (%s)", round, fault.title), run) }
 		step(c.renewCertificates)
 		var running sync.WaitGroup
@@ -68,7 +68,7 @@ func TestEndurance(t *testing.T) {
 		}
 		step(func(t testing.TB) { load.checkResidents(t, round) })
 		step(func(t testing.TB) { c.sample(t, samples) })
-		if round%roundsPerReport == 0 {
+		if round%roundsPerReport == 0 || t.Failed() && !hadFailed {
 			step(report)
 		}
 	}

@@ -4,6 +4,7 @@ package interop
 // round has a new user, so that a table in a server grows if it never forgets one of these.
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -208,7 +209,8 @@ func firstEventOf(watch clientv3.WatchChan) (*clientv3.Event, error) {
 func (v *visitor) lock(ctx context.Context, name string) error {
 	request := &v3lockpb.LockRequest{Name: []byte(name), Lease: int64(v.lease)}
 	_, err := v3lockpb.NewLockClient(v.client.ActiveConnection()).Lock(ctx, request)
-	return err
+	// The lock service gives all errors the code Unknown.
+	return rpctypes.Error(err)
 }
 
 // cleanUp takes a free lock, revokes the lease, and closes the connection.
@@ -234,7 +236,7 @@ func (v *visitor) waitForLock() error {
 	go func() { result <- v.lock(v.ctx, residentLock) }()
 	select {
 	case err := <-result:
-		return fmt.Errorf("the wait for the residents' lock has ended with the error %w", err)
+		return cmp.Or(err, errors.New("got the lock that the residents hold"))
 	case <-time.After(200 * time.Millisecond):
 		return nil
 	}
