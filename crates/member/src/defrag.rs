@@ -202,6 +202,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_large_value_at_the_end_moves_once_the_small_values_have_made_room() {
+        let disk = Arc::new(MemDisk::new());
+        let bolt = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
+        let mut batch = Batch::new();
+        for key in 0..6_000_u64 {
+            batch.put(Bucket::Key, key.to_be_bytes(), vec![1; 3_000].into());
+        }
+        bolt.commit(&mut batch).unwrap();
+        batch.put(Bucket::Key, u64::MAX.to_be_bytes(), vec![1; 1_400_000].into());
+        bolt.commit(&mut batch).unwrap();
+        // Runs of keys remain, so that the deletion leaves some leaves in their places.
+        for key in (0..5_900_u64).filter(|key| key % 200 >= 20) {
+            batch.delete(Bucket::Key, key.to_be_bytes());
+        }
+        bolt.commit(&mut batch).unwrap();
+        let full = bolt.size();
+        shrink_all(&*bolt).unwrap();
+        assert!(bolt.size() < full / 2, "{} of {full}", bolt.size());
+    }
+
     /// Under load some response is always reading from the database.
     #[test]
     fn a_defragmentation_does_not_end_with_the_first_step_that_meets_a_reader() {

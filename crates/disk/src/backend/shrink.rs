@@ -22,6 +22,9 @@ pub const CUT: u64 = 16 << 20;
 /// How many large nodes at the end of the file a commit may skip because they fit into no earlier
 /// free run.
 const PASSED_OVER: u32 = 64;
+/// An explicit step moves a node of up to this many pages even if it fits nowhere earlier, which merges
+/// the free runs around it. A larger node would use up each step, so the pages before it move first.
+const FORCED_PAGES_MAX: u64 = 32;
 
 impl Writer {
     /// Selects pages at the end of the file, adds their moves to `work`, and returns their number.
@@ -63,7 +66,7 @@ impl Writer {
             }
             before = head;
             let page = view.page(head)?;
-            if asked.is_none() && page.pages() > 1 {
+            if page.pages() > if asked.is_some() { FORCED_PAGES_MAX } else { 1 } {
                 match self.space.run_from(room, page.pages()).filter(|run| *run < head) {
                     // Reserve this run, so that the next large node looks for a different one.
                     Some(run) => room = run + page.pages(),
@@ -72,7 +75,7 @@ impl Writer {
                         continue;
                     }
                 }
-                if page.pages() > budget {
+                if asked.is_none() && page.pages() > budget {
                     self.saved = budget;
                     break;
                 }
