@@ -55,6 +55,7 @@ func TestReplicaRestartsInTheSameHistory(t *testing.T) {
 	t.Parallel()
 	c := runSources(t, 1)
 	r, client := startReplica(t, "r", c.peers), c.client(t)
+	putValue(t, client, "lasting", "")
 	for round := range 4 {
 		putValue(t, newClient(t, r.Server), "key", "before")
 		r.Stop(t, []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL}[round%2])
@@ -71,6 +72,23 @@ func TestReplicaRestartsInTheSameHistory(t *testing.T) {
 	fine(t, os.Truncate(databaseOf(r.files()), 1024))
 	r.Start(t)
 	r.says(t, "kept-1-rev-0.db")
+}
+
+// The new cluster has the same ID, a later position, and no write that could be compared.
+func TestReplicaRestartsInACompactedHistory(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1)
+	putValue(t, c.client(t), "key", "latest")
+	r := startReplica(t, "r", c.peers)
+	r.Stop(t, syscall.SIGTERM)
+	c.members[0].Stop(t, syscall.SIGKILL)
+	c.members[0].wipe(t)
+	c.start(t)
+	client := c.client(t)
+	putValue(t, client, "other", "")
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, "other", ""), clientv3.WithCompactPhysical()))
+	r.Start(t)
+	r.hasKept(t, "key", "latest")
 }
 
 // Each cluster has the same ID as the one before, and a later position. Only the writes show the other history.
@@ -122,7 +140,9 @@ func TestReplicaRestartsOnASmallDisk(t *testing.T) {
 		database := ok[*os.File](t)(os.OpenFile(databaseOf(r.files()), os.O_WRONLY, 0))
 		defer database.Close()
 		const keepSize = 1 // FALLOC_FL_KEEP_SIZE
-		fine(t, syscall.Fallocate(int(database.Fd()), keepSize, 0, 199<<20))
+		var disk syscall.Statfs_t
+		fine(t, syscall.Statfs(r.Dir, &disk))
+		fine(t, syscall.Fallocate(int(database.Fd()), keepSize, 1<<30, int64(disk.Bavail-2)*disk.Bsize))
 	}
 	r.Start(t)
 	fillDisk()
@@ -130,6 +150,13 @@ func TestReplicaRestartsOnASmallDisk(t *testing.T) {
 	r.keepsNothing(t)
 
 	fillDisk()
+	c.members[0].Stop(t, syscall.SIGTERM)
+	r.Launch(t)
+	r.isUnready(t, r.previousFile())
+	c.start(t)
+	r.says(t, "has no room")
+
+	r.Stop(t, syscall.SIGKILL)
 	r.setFlag("replica-of", runSources(t, 1).peers[0])
 	r.Launch(t)
 	r.hasKept(t, "key", "latest")

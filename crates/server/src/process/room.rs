@@ -24,7 +24,8 @@ pub(crate) fn check(config: &Config, database_bytes: u64) -> anyhow::Result<()> 
     check_directory(Path::new(&config.wal_dir), LOG_BYTES)
 }
 
-fn check_directory(dir: &Path, bytes: u64) -> anyhow::Result<()> {
+/// Checks that `bytes` can be written beside `dir`. Performs blocking I/O.
+pub(crate) fn check_directory(dir: &Path, bytes: u64) -> anyhow::Result<()> {
     let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed =
         |e: io::Error| anyhow!("cannot write to {}: {}", parent.display(), os_error_text(&e));

@@ -39,16 +39,14 @@ impl Replica {
         let copying = async {
             let config = self.configure(welcome);
             let cluster = welcome.cluster;
-            if self.check_room(&config, welcome).await.is_err() {
-                self.compare_previous(cluster, Evidence::Position(welcome.position)).await?;
-                self.check_room(&config, welcome).await?;
-            }
+            self.make_room(&config, welcome).await?;
             frames::send(to, [Frame::Node(Message::Copy)]).await?;
             self.download(from, has_begun).await.map_err(|why| match why {
                 End::Behind => TOO_MANY_WRITES.into(),
                 why => why,
             })?;
             self.compare_previous(cluster, Evidence::Database).await?;
+            self.check_room(&config, 0).await?;
             let recorded = self.on_disk(move |directory, _| directory.set_cluster(cluster));
             recorded.await.map_err(|error| self.write_error(&error))?;
             let identity = Identity { member: self.id, cluster };
@@ -63,9 +61,27 @@ impl Replica {
         }
     }
 
-    async fn check_room(&self, config: &Config, source: &Welcome) -> Result<(), End> {
-        let config = config.clone();
+    /// Checks the room for a download. Decides about the previous database now if both do not fit.
+    async fn make_room(&self, config: &Config, source: &Welcome) -> Result<(), End> {
         let bytes = source.database_bytes;
+        // The WAL needs its room only after the comparison.
+        let can_compare = self.on_disk(move |directory, _| {
+            let previous = directory.previous();
+            previous.exists() && room::check_directory(&previous, bytes).is_ok()
+        });
+        if can_compare.await {
+            return Ok(());
+        }
+        // A source that was absent may have been restored, which its position does not always show.
+        if self.offered.get().is_none() {
+            self.compare_previous(source.cluster, Evidence::Position(source.position)).await?;
+        }
+        self.check_room(config, bytes).await
+    }
+
+    /// Checks the room for a WAL and for a database of `bytes`.
+    async fn check_room(&self, config: &Config, bytes: u64) -> Result<(), End> {
+        let config = config.clone();
         let checked = self.on_disk(move |directory, _| {
             room::check(&config, bytes).map_err(|why| match &directory.kept_files()[..] {
                 [] => why.to_string(),

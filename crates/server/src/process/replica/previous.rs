@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use etch_disk::backend::{Snapshot, open_read_only};
 use etch_disk::fs::RealDisk;
-use etch_os::log_warn;
 use etch_os::logging::Logger;
+use etch_os::{log_info, log_warn};
 use etch_raft_node::replica::Position;
 use etch_state::offline;
 
@@ -61,6 +61,7 @@ pub(super) fn delete_or_keep(
 ) -> io::Result<()> {
     let is_same_cluster = directory.cluster().is_none_or(|ours| ours == cluster);
     if is_same_cluster && is_continued(directory, evidence).unwrap_or(false) {
+        log_info!(log, "deleting the replica's previous data, because the source continues its history", "compared-writes" => matches!(evidence, Evidence::Database));
         return fs::remove_file(directory.previous());
     }
     keep(directory, log)
@@ -87,9 +88,12 @@ fn is_continued(directory: &Directory, evidence: Evidence) -> io::Result<bool> {
         Evidence::Position(theirs) => Ok(theirs.is_some_and(|theirs| theirs.may_follow(ours))),
         Evidence::Database => {
             let (copy, theirs) = open(&directory.database())?;
-            Ok(theirs.may_follow(ours)
-                && offline::has_last_writes(&copy, &previous, ours.revision)?
-                && offline::has_last_writes(&previous, &copy, ours.revision)?)
+            let kept = offline::count_last_writes(&copy, &previous, ours.revision)?;
+            let known = offline::count_last_writes(&previous, &copy, ours.revision)?;
+            // If the cluster has compacted all writes of the previous database, nothing shows its history.
+            let is_shown =
+                kept.zip(known).is_some_and(|counts| counts != (0, 0) || ours.revision <= 1);
+            Ok(theirs.may_follow(ours) && is_shown)
         }
     }
 }
