@@ -53,9 +53,10 @@ pub(super) fn apply(
     bytes: &[u8],
     notes: &mut Vec<Note>,
 ) -> Result<(), FileError> {
-    let root = yaml::decode(bytes)
-        .and_then(|text| yaml::parse(&text))
-        .map_err(|Invalid { line, why }| FileError::Invalid(format!("{path}:{line}: {why}")))?;
+    let locate = |Invalid { line, why }| FileError::Invalid(format!("{path}:{line}: {why}"));
+    let text = yaml::decode(bytes).map_err(locate)?;
+    let root = yaml::parse(&text).map_err(locate)?;
+    note_later_documents(path, &text, notes);
     if matches!(root.value, Value::Null) {
         const EMPTY: &str = "the configuration file is empty: all settings have their defaults";
         notes.push(Note::new(Level::Warn, EMPTY, vec![("file", json!(path))]));
@@ -70,6 +71,24 @@ pub(super) fn apply(
         config.initial_cluster.clear();
     }
     Ok(())
+}
+
+/// Reports etch's own settings after the first YAML document. etcd ignores that text, even if it is invalid.
+fn note_later_documents(path: &str, text: &str, notes: &mut Vec<Note>) {
+    for document in yaml::documents(text).map_while(Result::ok).skip(1) {
+        let Value::Keys(entries) = &document.value else { continue };
+        for (key, _) in entries {
+            if let Some(flag) =
+                table::find(&key.text.to_lowercase()).filter(|flag| !flag.is_in_etcd)
+            {
+                let why = format!(
+                    "{path}:{}: {}: only the first YAML document is read",
+                    key.line, flag.name
+                );
+                notes.push(extension::ignored(flag.name, &why));
+            }
+        }
+    }
 }
 
 /// Returns `true` if the flag is set by a top-level key of the file, and not by a key in a nested

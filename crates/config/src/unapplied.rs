@@ -139,7 +139,7 @@ pub(super) fn report(config: &mut Config, found: Vec<Unapplied>, notes: &mut Vec
     // An invalid value has its warning already. A refusal must remain the last note.
     let unreported = found.iter().filter(|setting| setting.cause != Cause::Invalid);
     notes.splice(..0, unreported.map(|setting| extension::ignored(&setting.name, &setting.why)));
-    config.unapplied = found.into_iter().map(|setting| setting.why).collect();
+    config.unapplied.extend(found.into_iter().map(|setting| setting.why));
 }
 
 #[cfg(test)]
@@ -175,6 +175,15 @@ mod tests {
                 is_reported(flag, &key, |args| run_with_file(args, &format!("{key}: {{a: b}}")));
             }
         }
+    }
+
+    #[test]
+    fn the_rule_covers_a_second_document_and_a_forgotten_auto_join() {
+        let flag = table::find("auto-join-init").expect("a flag");
+        is_reported(flag, flag.name, |args| {
+            run_with_file(args, "name: a\n---\nauto-join-init: true")
+        });
+        is_reported(flag, "--auto-join-init", |args| run(args, &[("ETCD_AUTO_JOIN_INIT", "true")]));
     }
 
     #[test]

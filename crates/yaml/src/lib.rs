@@ -101,15 +101,17 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
 
 /// Reads the first document of a text. It is refused if its aliases make it too deep or too large.
 pub fn parse(text: &str) -> Result<Rc<Node>, Invalid> {
+    documents(text).next().unwrap_or_else(|| Ok(Rc::new(Node { line: 1, value: Value::Null })))
+}
+
+/// Reads the documents of a text one after the other. The caller must stop at the first error.
+pub fn documents(text: &str) -> impl Iterator<Item = Result<Rc<Node>, Invalid>> {
     let alias_budget = text.len().saturating_mul(ALIAS_FACTOR).saturating_add(ALIAS_BYTES);
     let mut builder = Builder { open: Vec::new(), anchors: HashMap::new(), alias_budget };
-    for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| explain(&error))?;
-        if let Some(root) = builder.take(event, span.start.line())? {
-            return Ok(root);
-        }
-    }
-    Ok(Rc::new(Node { line: 1, value: Value::Null }))
+    Parser::new_from_str(text).filter_map(move |event| match event {
+        Ok((event, span)) => builder.take(event, span.start.line()).transpose(),
+        Err(error) => Some(Err(explain(&error))),
+    })
 }
 
 fn explain(error: &ScanError) -> Invalid {

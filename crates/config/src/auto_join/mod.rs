@@ -222,7 +222,7 @@ impl Config {
         }
     }
 
-    fn warn_of_unused_credentials(&self, notes: &mut Vec<Note>) {
+    fn warn_of_unused_credentials(&mut self, notes: &mut Vec<Note>) {
         let names = self.given.iter().filter(|name| name.starts_with("auto-join-"));
         let names =
             names.filter(|name| self.mode().is_member() || !name.ends_with("password-file"));
@@ -230,6 +230,12 @@ impl Config {
         if !unused.is_empty() {
             let message = "these flags have no effect without --auto-join or --observer";
             notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
+            // With `--auto-join=false`, the operator has chosen to leave these flags unused.
+            if self.mode().is_member() && !self.given.contains("auto-join") {
+                let why = format!("{}: {message}", unused.join(", "));
+                notes.push(crate::extension::ignored(&unused[0], &why));
+                self.unapplied.push(why);
+            }
         }
     }
 }
