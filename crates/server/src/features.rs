@@ -22,5 +22,24 @@ pub fn check_features(config: &Config) -> anyhow::Result<()> {
     if config.archive.has_url() {
         etch_archive_store::Access::new(&config.archive.store)?;
     }
+    // A start only warns of these settings.
+    #[cfg(feature = "tracing")]
+    if config.check_config && config.tracing.enable {
+        crate::traces::export::check(&config.tracing)?;
+    }
     Ok(())
+}
+
+#[cfg(all(test, feature = "tracing"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unusable_collector_fails_the_check_but_not_the_start() {
+        for check_config in [false, true] {
+            let mut config = Config { check_config, ..Config::default() };
+            (config.tracing.enable, config.tracing.address) = (true, "https://127.0.0.1:1".into());
+            assert_eq!(check_features(&config).is_err(), check_config);
+        }
+    }
 }

@@ -86,6 +86,11 @@ pub fn start(tracing: &Tracing, member: &Member) -> anyhow::Result<Option<(Trace
     Ok(Some((tracer, ExportThread { running, finished })))
 }
 
+/// Fails if [`start`] would turn tracing off.
+pub fn check(tracing: &Tracing) -> anyhow::Result<()> {
+    Collector::new(&tracing.address).map(drop)
+}
+
 /// The collector's address, and the headers of each export.
 struct Collector {
     address: Address,
@@ -94,7 +99,8 @@ struct Collector {
 
 impl Collector {
     fn new(text: &str) -> anyhow::Result<Self> {
-        let address = Address::of_endpoint(text.strip_prefix("dns:///").unwrap_or(text), false)
+        let target = text.strip_prefix("dns:///").or(text.strip_prefix("passthrough:///"));
+        let address = Address::of_endpoint(target.unwrap_or(text), false)
             .map_err(|why| anyhow!("--distributed-tracing-address is not HOST:PORT: {why}"))?;
         // Keys and headers must not travel in plain text if the operator has asked for TLS.
         let has_certificate = variable("CERTIFICATE").or(variable("CLIENT_CERTIFICATE")).is_some();

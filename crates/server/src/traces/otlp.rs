@@ -11,6 +11,7 @@ use opentelemetry_proto::tonic::trace::v1::span::{Event, SpanKind};
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, SpanFlags, Status};
 use opentelemetry_sdk::resource::{EnvResourceDetector, ResourceDetector as _};
+use percent_encoding::percent_decode_str;
 use prost::Message as _;
 
 use super::span::{SpanRecord, Value};
@@ -27,7 +28,10 @@ pub fn resource(tracing: &Tracing) -> Resource {
     }
     for (name, value) in &EnvResourceDetector::new().detect() {
         if attributes.iter().all(|known| known.key != name.as_str()) {
-            attributes.push(text(name.as_str(), value.to_string()));
+            attributes.push(text(
+                name.as_str(),
+                percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned(),
+            ));
         }
     }
     Resource { attributes, ..Resource::default() }
