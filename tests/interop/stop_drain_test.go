@@ -201,6 +201,15 @@ func TestDrainIsSkippedByTheOnlyProcessOfABalancer(t *testing.T) {
 	}
 }
 
+// A gateway probes only the members to which it sends clients. Those probes must not make the member skip its drain.
+func TestGatewayIsNotTakenForABalancer(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"})
+	putValue(t, c.clientOf(t, startGateway(t, c.members[0].own()).addr), "key", "")
+	_, vitals := httpGet(t, c.peers[0]+"/etch/vitals")
+	hasParts(t, "the vitals", vitals, `"isUnchecked":true`)
+}
+
 // checkHealthRegularly checks servers from the given addresses until the test ends. It returns when its checks have lasted
 // for more than 4 s.
 func checkHealthRegularly(t *testing.T, bySender map[string][]*Server) {

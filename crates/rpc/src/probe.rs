@@ -4,8 +4,11 @@
 
 use crate::stop::Checkers;
 
-/// The request with which the gateway asks whether the member is serving.
+/// The request with which a load balancer asks whether the member is serving.
 pub const REQUEST: &[u8] = b"GET /etch/serving HTTP/1.0\r\n\r\n";
+/// The gateway's form of [`REQUEST`]. It is no sign of a load balancer: the gateway asks only when a client
+/// arrives, and uses a stopping member if it has no other. Older members ignore the additional line.
+pub const GATEWAY_REQUEST: &[u8] = b"GET /etch/serving HTTP/1.0\r\n\r\n\r\n";
 /// The response of a member that can serve clients.
 pub const SERVING: &[u8] = b"HTTP/1.0 200 Serving\r\n\r\n";
 /// The response of a member that cannot serve clients.

@@ -58,7 +58,9 @@ pub(super) async fn answers_probe(
         return false;
     };
     let answer = if first[..len].starts_with(probe::REQUEST) {
-        client.record_health_check(socket);
+        if first[..len] != *probe::GATEWAY_REQUEST {
+            client.record_health_check(socket);
+        }
         if is_serving { probe::SERVING } else { probe::NOT_SERVING }
     } else if let Some(front) = Front::from_request(&first[..len]) {
         let from = socket.peer_addr().ok().map(|address| address.ip());
