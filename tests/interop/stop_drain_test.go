@@ -149,6 +149,7 @@ func TestDrainEndsWithTheRemovalOfItsMember(t *testing.T) {
 	logs(t, s.Log, "still draining clients")
 	ok[*clientv3.MemberRemoveResponse](t)(other.MemberRemove(timeout(), id))
 	s.AwaitExit(t)
+	logs(t, s.Log, "the member was removed")
 }
 
 // A balancer sends no client to a draining process. So a drain ends when the balancer has no other process.

@@ -72,6 +72,8 @@ pub struct Progress {
     pub end: Option<End>,
     /// The stop should not send the clients away gradually, or no longer.
     pub skips_drain: bool,
+    /// The member was removed from the cluster, possibly after a stop had begun.
+    pub is_removed: bool,
     /// The first failure.
     pub fatal: Option<Fatal>,
     /// The member does nothing any more, and its threads end.
@@ -140,8 +142,7 @@ impl Lifecycle {
     pub fn request_end(&self, end: End) {
         self.update(|progress| {
             progress.end = progress.end.or(Some(end));
-            // A removed member cannot serve the clients that wait for their turn.
-            progress.skips_drain |= end == End::Removed;
+            progress.is_removed |= end == End::Removed;
         });
     }
 

@@ -11,7 +11,7 @@ use etch_member::Member;
 use etch_member::auto_join::probe;
 use etch_member::cluster::hand_over_leadership;
 use etch_member::lifecycle::End;
-use etch_member::serving::Serving;
+use etch_member::stage::Stage;
 use etch_rpc::stop::{Checkers, Clients, REMOVED_CLOSE_TIME};
 use tokio::time::sleep;
 
@@ -38,13 +38,17 @@ pub fn end_clients(shared: &Shared, end: Option<End>) {
             hand_over_leadership(member);
         }
     }
+    let is_removed = member.lifecycle.progress().is_removed;
+    if is_removed {
+        member.reach(Stage::Removed);
+    }
     shared.usage.budgets.stop();
     block_on(shared, async {
         tokio::select! {
             biased;
             () = clients.finish(&member.log) => {}
             // Only the removal itself can still complete. A leader may need an election timeout for it.
-            _ = shared.removal_calls.write(), if end == Some(End::Removed) => {}
+            _ = shared.removal_calls.write(), if is_removed => {}
         }
     });
     if let Some(join) = &shared.join {
@@ -52,9 +56,9 @@ pub fn end_clients(shared: &Shared, end: Option<End>) {
         // would otherwise hang in the backlog.
         join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
     }
-    match end {
-        Some(End::Removed) => block_on(shared, clients.close_within(REMOVED_CLOSE_TIME)),
-        _ => block_on(shared, clients.close()),
+    match is_removed {
+        true => block_on(shared, clients.close_within(REMOVED_CLOSE_TIME)),
+        false => block_on(shared, clients.close()),
     }
 }
 
@@ -95,10 +99,8 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
         }
     };
     tokio::select! {
-        () = member.lifecycle.until(|progress| progress.skips_drain) => match member.serving() {
-            Serving::Removed => "the member was removed",
-            _ => "asked to stop at once",
-        },
+        () = member.lifecycle.until(|progress| progress.skips_drain) => "asked to stop at once",
+        () = member.lifecycle.until(|progress| progress.is_removed) => "the member was removed",
         () = shared.nowhere_to_go.notified() => match member.mode.is_member() {
             true => "no other member can take the clients",
             false => "the members know no other replica for the load balancer",
