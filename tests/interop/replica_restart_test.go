@@ -55,10 +55,10 @@ func TestReplicaRestartsInTheSameHistory(t *testing.T) {
 	t.Parallel()
 	c := runSources(t, 1)
 	r, client := startReplica(t, "r", c.peers), c.client(t)
-	putValue(t, client, "lasting", "")
 	for round := range 4 {
 		putValue(t, newClient(t, r.Server), "key", "before")
-		r.Stop(t, []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL}[round%2])
+		putValue(t, newClient(t, r.Server), "lasting", "")
+		r.Stop(t, []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGTERM, syscall.SIGTERM}[round])
 		if round >= 2 {
 			revision := putValue(t, client, "key", "meanwhile")
 			ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
@@ -74,10 +74,11 @@ func TestReplicaRestartsInTheSameHistory(t *testing.T) {
 	r.says(t, "kept-1-rev-0.db")
 }
 
-// The new cluster has the same ID, a later position, and no write that could be compared.
+// The new cluster has the same ID, the same first write and a later position. It has compacted the write that differs.
 func TestReplicaRestartsInACompactedHistory(t *testing.T) {
 	t.Parallel()
 	c := runSources(t, 1)
+	putValue(t, c.client(t), "common", "")
 	putValue(t, c.client(t), "key", "latest")
 	r := startReplica(t, "r", c.peers)
 	r.Stop(t, syscall.SIGTERM)
@@ -85,6 +86,7 @@ func TestReplicaRestartsInACompactedHistory(t *testing.T) {
 	c.members[0].wipe(t)
 	c.start(t)
 	client := c.client(t)
+	putValue(t, client, "common", "")
 	putValue(t, client, "other", "")
 	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, "other", ""), clientv3.WithCompactPhysical()))
 	r.Start(t)

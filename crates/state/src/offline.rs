@@ -64,13 +64,10 @@ pub fn revision(snapshot: &Snapshot) -> io::Result<i64> {
     mvcc::stored_revision(snapshot, latest_revision(snapshot)?.max(1))
 }
 
-/// Looks in `snapshot` for the last 1,000 writes that `other` has up to `revision`, and returns how many
-/// are there. Returns `None` if a write differs, or is missing although `snapshot` cannot have compacted it.
-pub fn count_last_writes(
-    snapshot: &Snapshot,
-    other: &Snapshot,
-    revision: i64,
-) -> io::Result<Option<usize>> {
+/// Whether `snapshot` has the last 1,000 writes that `other` has up to `revision`. A write that
+/// `snapshot` may have compacted need not be there. Two histories that have forked before
+/// `revision` differ in these writes.
+pub fn has_last_writes(snapshot: &Snapshot, other: &Snapshot, revision: i64) -> io::Result<bool> {
     const COMPARED: usize = 1000;
     let compacted = mvcc::stored_revision(snapshot, 0)?;
     let mut rows = other.cursor(Bucket::Key)?;
@@ -78,19 +75,18 @@ pub fn count_last_writes(
         Some(_) => rows.prev()?,
         None => rows.last()?,
     };
-    let mut count = 0;
     for _ in 0..COMPARED {
         let Some((key, value)) = row else { break };
-        match snapshot.get(Bucket::Key, key)? {
-            Some(ours) if mvcc::KeyValue::decode(ours) == mvcc::KeyValue::decode(value) => {
-                count += 1
-            }
-            None if Revision::decode(key).is_some_and(|(at, _)| at.main <= compacted) => {}
-            _ => return Ok(None),
+        let agrees = match snapshot.get(Bucket::Key, key)? {
+            Some(ours) => mvcc::KeyValue::decode(ours) == mvcc::KeyValue::decode(value),
+            None => Revision::decode(key).is_some_and(|(at, _)| at.main <= compacted),
+        };
+        if !agrees {
+            return Ok(false);
         }
         row = rows.prev()?;
     }
-    Ok(Some(count))
+    Ok(true)
 }
 
 /// Visits the newest version of each key that exists, from the highest revision down. It needs no index, and about 32

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use etch_disk::backend::{Snapshot, open_read_only};
+use etch_disk::backend::{Bucket, Snapshot, open_read_only};
 use etch_disk::fs::RealDisk;
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
@@ -88,13 +88,20 @@ fn is_continued(directory: &Directory, evidence: Evidence) -> io::Result<bool> {
         Evidence::Position(theirs) => Ok(theirs.is_some_and(|theirs| theirs.may_follow(ours))),
         Evidence::Database => {
             let (copy, theirs) = open(&directory.database())?;
-            let kept = offline::count_last_writes(&copy, &previous, ours.revision)?;
-            let known = offline::count_last_writes(&previous, &copy, ours.revision)?;
-            // If the cluster has compacted all writes of the previous database, nothing shows its history.
-            let is_shown =
-                kept.zip(known).is_some_and(|counts| counts != (0, 0) || ours.revision <= 1);
-            Ok(theirs.may_follow(ours) && is_shown)
+            Ok(theirs.may_follow(ours)
+                && has_newest_row(&copy, &previous)?
+                && offline::has_last_writes(&copy, &previous, ours.revision)?
+                && offline::has_last_writes(&previous, &copy, ours.revision)?)
         }
+    }
+}
+
+/// Whether `copy` still has the revision of the newest write of `previous`. Otherwise the histories may
+/// have forked after the last write that can be compared.
+fn has_newest_row(copy: &Snapshot, previous: &Snapshot) -> io::Result<bool> {
+    match previous.cursor(Bucket::Key)?.last()? {
+        Some((revision, _)) => Ok(copy.get(Bucket::Key, revision)?.is_some()),
+        None => Ok(true),
     }
 }
 
