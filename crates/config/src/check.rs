@@ -27,7 +27,7 @@ pub(super) fn sources(command_line: &Config, env: &[(String, String)]) -> String
     let names: Vec<String> = given.collect();
     if names.is_empty() {
         return "only the defaults, because no setting was given. To check the service, run \
-                (set -a; . /etc/default/etcd; etch --check-config)"
+                (set -a; . /etc/default/etcd && etch --check-config)"
             .into();
     }
     names.join(", ")
