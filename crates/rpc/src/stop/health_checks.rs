@@ -22,7 +22,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(35);
 const FREQUENT_INTERVAL_MAX: Duration = Duration::from_secs(6);
 /// A shorter series of checks is probably from a script that waits for the process to start.
 const DURATION_MIN: Duration = Duration::from_secs(4);
-/// The number of bits for other machines. It is a prime, so that similar addresses get different bits.
+/// The number of bits for addresses. It is a prime, so that similar addresses get different bits.
 const ADDRESS_BITS: u128 = 31;
 
 /// In Kubernetes, each pod is checked by the kubelet of its node, but on behalf of the same Service.
@@ -37,7 +37,8 @@ pub struct Checkers(pub u32);
 impl Checkers {
     /// Stands for the checkers of a process that is too old to report them.
     pub const UNKNOWN: Self = Self(u32::MAX);
-    const OWN_MACHINE: Self = Self(1 << ADDRESS_BITS);
+    /// Marks a checker that other processes need not have: one on the same machine, or a slow one.
+    const OTHER: Self = Self(1 << ADDRESS_BITS);
 
     /// Returns the sender of a request.
     pub fn of_peer(peer: &Peer) -> Self {
@@ -49,14 +50,15 @@ impl Checkers {
         Self::of(socket.peer_addr().ok(), socket.local_addr().ok())
     }
 
-    fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
+    pub(super) fn of(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
         let [remote, local] = [remote, local].map(|end| end.map(|end| end.ip().to_canonical()));
-        let number = match remote.filter(|_| remote != local && !*IS_POD) {
-            None => return Self::OWN_MACHINE,
+        let number = match remote.filter(|_| !*IS_POD) {
+            None => return Self::OTHER,
             Some(IpAddr::V4(address)) => address.to_bits().into(),
             Some(IpAddr::V6(address)) => address.to_bits(),
         };
-        Self(1 << (number % ADDRESS_BITS))
+        let address_bit = 1 << (number % ADDRESS_BITS);
+        Self(if remote == local { address_bit | Self::OTHER.0 } else { address_bit })
     }
 
     /// Returns whether the set has no machine.
@@ -107,20 +109,28 @@ impl HealthChecks {
         series.last = now;
     }
 
-    /// Returns the frequent checkers, or `None` if no machine checks this process regularly.
+    /// Returns the frequent checkers on other machines, or `None` if no checks arrive regularly.
     pub fn balancers(&self) -> Option<Checkers> {
         let all = self.series();
-        let frequent = all.iter().filter(|(_, series)| {
-            series.last - series.frequent_since >= DURATION_MIN
+        let frequent = all.iter().filter(|(sender, series)| {
+            sender.0 & Checkers::OTHER.0 == 0
+                && series.last - series.frequent_since >= DURATION_MIN
                 && series.last.elapsed() <= FREQUENT_INTERVAL_MAX
         });
         let is_regular = all.values().any(|series| series.last - series.first >= DURATION_MIN);
         is_regular.then(|| frequent.map(|(sender, _)| *sender).collect())
     }
 
-    /// Returns the machines from which a check has arrived recently.
+    /// Returns the machines from which a check has arrived recently. A machine that has paused for
+    /// too long to be a frequent checker only keeps the set from being empty.
     pub fn recent(&self) -> Checkers {
-        self.series().keys().copied().collect()
+        let report = |(sender, series): (&Checkers, &Series)| match series.last.elapsed()
+            <= FREQUENT_INTERVAL_MAX
+        {
+            true => *sender,
+            false => Checkers::OTHER,
+        };
+        self.series().iter().map(report).collect()
     }
 
     /// Completes when [`HealthChecks::recent`] has gained a machine since the previous call.

@@ -149,3 +149,18 @@ async fn a_client_that_returns_slowly_gets_no_late_turn() {
     // The turns take 17.5 s, of which those in the first 12 s leave enough time.
     assert!(count(&all, Stage::Dismissed).abs_diff(1200) <= 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_balancer_may_share_its_machine_and_must_keep_checking() {
+    let address = |host| Some(([10, 0, 0, host], 1).into());
+    let [near, far] = <[HealthChecks; 2]>::default();
+    for _ in 0..5 {
+        sleep(SECOND).await;
+        near.record(Checkers::of(address(1), address(1)));
+        far.record(Checkers::of(address(1), address(2)));
+    }
+    let [of_near, of_far] = [&near, &far].map(|checks| checks.balancers().expect("regular checks"));
+    assert!(far.recent().cover(of_near) && near.recent().cover(of_far));
+    sleep(8 * SECOND).await;
+    assert!(!near.recent().cover(of_far) && !near.recent().is_empty());
+}
