@@ -259,7 +259,7 @@ func allowFiles(t *testing.T, n uint64) {
 func TestHostile(t *testing.T) {
 	allowFiles(t, 12_000)
 	// What the log keeps in memory for others is not what is measured here.
-	s := startServer(t, "etch", "--snapshot-count=500", "--snapshot-catchup-entries=500")
+	s := startServer(t, "etch", "--snapshot-count=500", "--snapshot-catchup-entries=500", fmt.Sprint("--threads=", runtime.NumCPU()))
 	half := halfOpen(t, s)
 	attack(t, s, "floods", 40, 15, func(t *testing.T) { controlFloods(t, s) })
 	attack(t, s, "headers", 60, 15, func(t *testing.T) { headerFloods(t, s) })

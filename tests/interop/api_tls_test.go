@@ -656,7 +656,8 @@ func TestTLSHalfHandshakes(t *testing.T) {
 	allowFiles(t, 2*many)
 	ca := newAuthority(t, "ours")
 	server := ca.sign(t, "server", nil)
-	s := secureServer(t, "etch", "--cert-file="+server.cert, "--key-file="+server.key, "--log-level=info")
+	// Each thread has its own limits for handshakes and for log lines.
+	s := secureServer(t, "etch", "--cert-file="+server.cert, "--key-file="+server.key, "--log-level=info", "--threads=2")
 	s.Start(t)
 	conn := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(credentials.NewTLS(ca.tlsConfig(t, identity{})))))
 	defer conn.Close()
