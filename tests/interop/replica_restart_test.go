@@ -151,10 +151,15 @@ func TestReplicaRestartsOnASmallDisk(t *testing.T) {
 	r.Start(t)
 	r.keepsNothing(t)
 
-	fillDisk()
+	r.Stop(t, syscall.SIGKILL)
 	c.members[0].Stop(t, syscall.SIGTERM)
 	r.Launch(t)
 	r.isUnready(t, r.previousFile())
+	var disk syscall.Statfs_t
+	fine(t, syscall.Statfs(r.Dir, &disk))
+	filler := ok[*os.File](t)(os.Create(filepath.Join(r.Dir, "filler")))
+	defer filler.Close()
+	fine(t, syscall.Fallocate(int(filler.Fd()), 0, 0, int64(disk.Bavail-2)*disk.Bsize))
 	c.start(t)
 	r.says(t, "has no room")
 
