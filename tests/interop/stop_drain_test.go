@@ -206,7 +206,9 @@ func TestDrainIsSkippedByTheOnlyProcessOfABalancer(t *testing.T) {
 func TestGatewayIsNotTakenForABalancer(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch"})
-	putValue(t, c.clientOf(t, startGateway(t, c.members[0].own()).addr), "key", "")
+	// A gateway with one endpoint sends no probes.
+	endpoints := fmt.Sprint(c.members[0].own(), ",127.0.0.1:", freePort(t))
+	putValue(t, c.clientOf(t, startGateway(t, endpoints).addr), "key", "")
 	_, vitals := httpGet(t, c.peers[0]+"/etch/vitals")
 	hasParts(t, "the vitals", vitals, `"isUnchecked":true`)
 }
