@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::bail;
 use etch_os::logging::Level;
-use serde_json::json;
 
 use crate::Config;
 use crate::note::Note;
@@ -127,7 +126,11 @@ impl Config {
     /// Validates the archive settings. An error stops the server even if the setting came from the
     /// environment or the configuration file, because the operator would otherwise rely on a backup
     /// that does not exist.
-    pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> anyhow::Result<()> {
+    pub(super) fn check_archive(
+        &mut self,
+        env: &[(String, String)],
+        notes: &mut Vec<Note>,
+    ) -> anyhow::Result<()> {
         let archive = &self.archive;
         if !archive.has_url() {
             let names = self
@@ -135,10 +138,9 @@ impl Config {
                 .iter()
                 .filter(|name| name.starts_with("archive-") && *name != "archive-url");
             let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
-            if !unused.is_empty() {
-                let message = "these flags have no effect without --archive-url";
-                notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
-            }
+            let is_turned_off = self.given.contains("archive-url")
+                || env.iter().any(|(name, _)| name == "ETCD_ARCHIVE_URL");
+            self.report_unused(&unused, "--archive-url", !is_turned_off, notes);
             return Ok(());
         }
         if archive.store.is_read_only {

@@ -160,7 +160,7 @@ pub(super) fn load(
         .and_then(|()| config.apply_auto_join(notes))
         .and_then(|()| config.finish_certs_dir(notes))
         .and_then(|()| unread::check(&mut config, &mut ignored, env, notes))
-        .and_then(|()| config.check_archive(notes))
+        .and_then(|()| config.check_archive(env, notes))
         .and_then(|()| check(&config))
         .and_then(|()| config.validate(notes));
     unapplied::report(&mut config, ignored, notes);

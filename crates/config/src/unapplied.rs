@@ -4,6 +4,8 @@
 //! The rule covers every flag that is declared with [`table::own`].
 
 use anyhow::{bail, ensure};
+use etch_os::logging::Level;
+use serde_json::json;
 
 use crate::note::{Note, NoteKind};
 use crate::parse::{ACTIONS, variable, without_line_break};
@@ -21,7 +23,7 @@ pub(super) enum Cause {
     Invalid,
     /// A flag or variable is given beside a configuration file, which results in another value.
     Hidden,
-    /// The name has the wrong separators, the wrong case, or the prefix `ETCH_`.
+    /// The name has the wrong separators, the wrong case, or the wrong prefix.
     Misspelt,
 }
 
@@ -45,6 +47,25 @@ impl Config {
             self.unapplied.join("; ")
         );
         Ok(())
+    }
+
+    /// Reports `flags`, which have no effect because the flag `main` is off. If `is_mistake` is
+    /// false, the operator has chosen to leave the flags unused, and gets only a warning.
+    pub(super) fn report_unused(
+        &mut self,
+        flags: &[String],
+        main: &str,
+        is_mistake: bool,
+        notes: &mut Vec<Note>,
+    ) {
+        let Some(first) = flags.first() else { return };
+        let message = format!("these flags have no effect without {main}");
+        let why = format!("{}: {message}", flags.join(", "));
+        notes.push(Note::new(Level::Warn, message, vec![("flags", json!(flags))]));
+        if is_mistake {
+            notes.push(extension::ignored(first, &why));
+            self.unapplied.push(why);
+        }
     }
 }
 
@@ -105,15 +126,16 @@ fn hidden(
 
 fn misspelt(flag: &'static Flag, env: &[(String, String)], notes: &[Note]) -> Option<Unapplied> {
     let letters = |name: &str| name.replace(['-', '_'], "").to_lowercase();
-    let wanted = letters(flag.name);
+    let spellings = ["", "etcd", "etch"].map(|prefix| format!("{prefix}{}", letters(flag.name)));
     let variable = variable(flag.name);
     let of_env = env.iter().find_map(|(name, value)| {
-        let rest = name.strip_prefix("ETCD_").or_else(|| name.strip_prefix("ETCH_"))?;
-        let is_meant = !value.is_empty() && *name != variable && letters(rest) == wanted;
+        // A variable without a prefix belongs to another program.
+        let is_meant =
+            !value.is_empty() && *name != variable && spellings[1..].contains(&letters(name));
         is_meant.then_some((name.as_str(), variable.as_str()))
     });
     let unknown = notes.iter().filter(|note| note.kind == NoteKind::UnknownKey);
-    let key = unknown.map(|note| note.text("key")).find(|key| letters(key) == wanted);
+    let key = unknown.map(|note| note.text("key")).find(|key| spellings.contains(&letters(key)));
     let (name, meant) = key.zip(Some(flag.name)).or(of_env)?;
     let why = format!("{name} is unknown (the setting is named {meant})");
     Some(Unapplied { flag, name: name.to_owned(), cause: Cause::Misspelt, why })
@@ -169,9 +191,10 @@ mod tests {
             if flag.set(&mut Config::default(), "?").is_err() {
                 is_reported(flag, &name, |args| run(args, &env[..1]));
             }
-            let name = name.replacen("ETCD", "ETCH", 1);
-            is_reported(flag, &name, |args| run(args, &[(&name, "1")]));
-            for key in [flag.name.to_owned(), format!("--{}", flag.name.replace('-', "_"))] {
+            for name in [name.replacen("ETCD", "ETCH", 1), name.to_lowercase()] {
+                is_reported(flag, &name, |args| run(args, &[(&name, "1")]));
+            }
+            for key in [name, flag.name.to_owned(), format!("--{}", flag.name.replace('-', "_"))] {
                 is_reported(flag, &key, |args| run_with_file(args, &format!("{key}: {{a: b}}")));
             }
         }
@@ -184,6 +207,18 @@ mod tests {
             run_with_file(args, "name: a\n---\nauto-join-init: true")
         });
         is_reported(flag, "--auto-join-init", |args| run(args, &[("ETCD_AUTO_JOIN_INIT", "true")]));
+    }
+
+    #[test]
+    fn the_rule_covers_a_forgotten_archive_url_but_not_an_empty_one() {
+        let flag = table::find("archive-key-file").expect("a flag");
+        let key = ("ETCD_ARCHIVE_KEY_FILE", "key");
+        is_reported(flag, "--archive-key-file", |args| run(args, &[key]));
+        for off in
+            [config(&["--archive-url="], &[key]), config(&[], &[key, ("ETCD_ARCHIVE_URL", "")])]
+        {
+            off.check_may_create_cluster().expect("the archive is turned off");
+        }
     }
 
     #[test]

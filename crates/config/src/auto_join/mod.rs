@@ -227,16 +227,8 @@ impl Config {
         let names =
             names.filter(|name| self.mode().is_member() || !name.ends_with("password-file"));
         let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
-        if !unused.is_empty() {
-            let message = "these flags have no effect without --auto-join or --observer";
-            notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
-            // With `--auto-join=false`, the operator has chosen to leave these flags unused.
-            if self.mode().is_member() && !self.given.contains("auto-join") {
-                let why = format!("{}: {message}", unused.join(", "));
-                notes.push(crate::extension::ignored(&unused[0], &why));
-                self.unapplied.push(why);
-            }
-        }
+        let is_mistake = self.mode().is_member() && !self.given.contains("auto-join");
+        self.report_unused(&unused, "--auto-join or --observer", is_mistake, notes);
     }
 }
 
