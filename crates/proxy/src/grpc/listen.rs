@@ -176,10 +176,11 @@ async fn connection<IO>(
 ) where
     IO: AsFd + AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    // Each phase is boxed, so that a connection takes only the memory of its current phase.
     let Some(tls) = &port.tls else {
-        return serve_protocol(proxy, port, stream, IO::as_fd, peer, permit).await;
+        return Box::pin(serve_protocol(proxy, port, stream, IO::as_fd, peer, permit)).await;
     };
-    let letting_in = tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip);
+    let letting_in = Box::pin(tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip));
     let accepted_socket = tokio::select! {
         accepted_socket = letting_in => accepted_socket,
         () = peer.stop.reached(Stage::Finishing) => return,
@@ -235,7 +236,7 @@ async fn serve_protocol<IO>(
             let peer = Rc::new(peer);
             let answer = async |head, body| pages::answer(&front, &peer, head, body).await;
             // Ignore errors: a failed connection affects only its client.
-            let _ = serve_http1(io, &Http1Limits::default(), &peer.stop, answer).await;
+            let _ = Box::pin(serve_http1(io, &Http1Limits::default(), &peer.stop, answer)).await;
         }
         // TLS on a plain port: the connection is closed.
         Protocol::Tls => {}

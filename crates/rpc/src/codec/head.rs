@@ -67,7 +67,8 @@ impl Head {
 
     pub(crate) fn build(fields: &[Field]) -> Result<Head, Malformed> {
         let mut pseudo = Pseudo::default();
-        let mut headers = HeaderMap::with_capacity(fields.len());
+        let regular = fields.iter().filter(|field| matches!(field.name, Name::Field(_)));
+        let mut headers = HeaderMap::with_capacity(regular.count());
         for field in fields {
             let place = match &field.name {
                 Name::Method => &mut pseudo.method,

@@ -1,6 +1,7 @@
 //! One connection: detects its protocol and chooses the handler.
 
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +93,8 @@ impl Opener {
             establish(stream, peer, &port, &self.handshakes).await
         };
         let established = tokio::select! {
-            established = establishing => established,
+            // Boxed, so that the memory for the handshake is freed afterwards.
+            established = Box::pin(establishing) => established,
             () = client.signal.reached(Stage::Finishing) => return,
             () = slot.evicted() => return,
         };
@@ -231,7 +233,7 @@ async fn serve_protocol(
             _ => Rc::clone(limits),
         };
         let failover = apis.failover.goaway(&peer, &dismissal);
-        either(serve_connection(io, Rc::new(handler), peer, limits), failover).await;
+        either(pin!(serve_connection(io, Rc::new(handler), peer, limits)), failover).await;
     } else {
         let pages = kind.pages();
         let stop = peer.stop.clone();
@@ -252,8 +254,10 @@ async fn serve_protocol(
             etch_os::system::limit_unsent(socket);
         }
         let io = Deadline::new(io, None, write);
+        // Boxed, so that gRPC connections do not reserve the memory for HTTP/1.1.
+        let serving = Box::pin(serve_port(io, &apis.site, pages, first, &stop));
         // Ignore errors: a failed connection affects only its client.
-        either(serve_port(io, &apis.site, pages, first, &stop), dismissal.happened()).await;
+        either(serving, dismissal.happened()).await;
     }
 }
 

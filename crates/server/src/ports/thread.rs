@@ -115,10 +115,10 @@ impl NetThread {
             tokio::select! {
                 Some(accepted) = self.accepted.recv() => {
                     let open = ConnectionGuard(Arc::clone(&self.connections));
-                    let serving = connection::serve(accepted, Rc::clone(&thread));
+                    let thread = Rc::clone(&thread);
                     connections.spawn_local(async move {
                         let _open = open;
-                        serving.await;
+                        connection::serve(accepted, thread).await;
                     });
                 }
                 Some(_) = connections.join_next() => {}

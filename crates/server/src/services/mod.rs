@@ -30,6 +30,7 @@ use etch_rpc::stop::Checkers;
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 use etch_state::auth::AuthInfo;
 use etch_state::txn;
+use futures_util::FutureExt as _;
 
 use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
@@ -400,13 +401,17 @@ async fn serve(
     if claim::has_pending_token(&net, &call.info) {
         claim::catch_up(&net).await;
     }
-    match method {
-        Method::Watch => watch::watch(net, call, messages, sender).await,
-        Method::LeaseKeepAlive => lease::keep_alive(net, call, messages, sender).await,
-        Method::RangeStream => range_stream::range_stream(net, call, messages, sender).await,
-        Method::Snapshot => snapshot::snapshot(net, call, messages, sender).await,
-        Method::Observe => election::observe(net, call, messages, sender).await,
-        Method::HealthWatch => net.shared.health.watch(&net.member, messages, sender).await,
+    // Boxed, so that a stream takes only the memory of its own method.
+    let serving = match method {
+        Method::Watch => watch::watch(net, call, messages, sender).boxed_local(),
+        Method::LeaseKeepAlive => lease::keep_alive(net, call, messages, sender).boxed_local(),
+        Method::RangeStream => {
+            range_stream::range_stream(net, call, messages, sender).boxed_local()
+        }
+        Method::Snapshot => snapshot::snapshot(net, call, messages, sender).boxed_local(),
+        Method::Observe => election::observe(net, call, messages, sender).boxed_local(),
+        Method::HealthWatch => net.shared.health.watch(&net.member, messages, sender).boxed_local(),
         other => unreachable!("{other:?} is not a stream"),
-    }
+    };
+    serving.await
 }
