@@ -244,7 +244,7 @@ func TestReplicaExplainsAFailedCopy(t *testing.T) {
 	for i := range 20 {
 		putValue(t, client, fmt.Sprint("key", i), value)
 	}
-	link := fleetLink{Listen: fmt.Sprint("127.0.0.1:", freePort(t)), Target: strings.TrimPrefix(c.peers[0], "http://"), Rate: 500_000}
+	link := fleetLink{Listen: fmt.Sprint("127.0.0.1:", freePort(t)), Target: strings.TrimPrefix(c.peers[0], "http://"), Rate: 150_000}
 	link.start(t)
 	r := newReplica(t, "r", []string{"http://" + link.Listen})
 	r.Launch(t)

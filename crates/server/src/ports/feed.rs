@@ -256,8 +256,11 @@ async fn serve(
         Err(why) = send(net, trust, outbox, &to) => why,
         () = member.lifecycle.until(|progress| progress.is_ending()) => "the source stops".into(),
     };
+    // On a narrow link, the reason waits behind other frames for longer than `CLOSE_TIMEOUT`. The peer
+    // port's write timeout ends this task if the replica stops reading.
+    let (sender, reason) = (to.clone(), end(why.clone()));
+    tokio::task::spawn_local(async move { frames::send(&sender, [reason]).await });
     let closing = async {
-        let _ = frames::send(&to, [end(why.clone())]).await;
         let _ = receiving.await;
         drop(to);
         // The read index request travels behind the replica's last proposals, so this waits until
