@@ -139,12 +139,13 @@ func (c *cluster) leader(t testing.TB, except ...int) int {
 	t.Helper()
 	client := c.clientExcept(t, except...)
 	defer client.Close()
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+	for start := time.Now(); time.Since(start) < patience; time.Sleep(10 * time.Millisecond) {
 		for i, s := range c.members {
 			if slices.Contains(except, i) {
 				continue
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			// Each call connects and logs in, which can take more than a second on a busy machine.
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second+time.Since(start)/4)
 			r, err := client.Status(ctx, s.own())
 			cancel()
 			if err == nil && r.Leader == r.Header.MemberId {
