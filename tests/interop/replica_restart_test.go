@@ -91,6 +91,27 @@ func TestReplicaRestartsInACompactedHistory(t *testing.T) {
 	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, "other", ""), clientv3.WithCompactPhysical()))
 	r.Start(t)
 	r.hasKept(t, "key", "latest")
+	r.says(t, "-uncompared.db")
+}
+
+// The new history has the same keys and a longer log, but lacks a role.
+func TestReplicaRestartsInAHistoryWithoutARole(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1)
+	putValue(t, c.client(t), "key", "latest")
+	ok[*clientv3.AuthRoleAddResponse](t)(c.client(t).RoleAdd(timeout(), "lost"))
+	r := startReplica(t, "r", c.peers)
+	r.Stop(t, syscall.SIGTERM)
+	c.members[0].Stop(t, syscall.SIGKILL)
+	c.members[0].wipe(t)
+	c.start(t)
+	client := c.client(t)
+	putValue(t, client, "key", "latest")
+	for range 10 {
+		ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 600))
+	}
+	r.Start(t)
+	r.hasKept(t, "key", "latest")
 }
 
 // Each cluster has the same ID as the one before, and a later position. Only the writes show the other history.

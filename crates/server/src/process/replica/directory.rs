@@ -25,9 +25,10 @@ const LOCK: &str = "replica.lock";
 const CLUSTER_ID: &str = "cluster-id";
 /// The kept files of etch 0.2. They are reported, but only the operator deletes them.
 const FORMERLY_KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
-/// The maximum number of kept files. The oldest file always stays: after many attempts at a restore,
-/// only that file has the writes from before the disaster.
+/// The maximum number of kept files.
 const KEPT_MAX: usize = 3;
+/// Ends the name of a file that is kept only because a compaction has prevented the comparison.
+const UNCOMPARED: &str = "-uncompared.db";
 /// The size of a database is a multiple of this number, so a remainder is the checksum.
 const SECTOR_BYTES: u64 = 512;
 
@@ -117,20 +118,19 @@ impl Directory {
     }
 
     /// Turns the previous database into a kept file, and returns the path of that file.
-    pub fn keep_previous(&self, revision: i64) -> io::Result<PathBuf> {
+    pub fn keep_previous(&self, revision: i64, is_uncompared: bool) -> io::Result<PathBuf> {
         self.make_snapshot()?;
         let number = self.numbered()?.last().map_or(1, |(last, _)| last.saturating_add(1));
-        let path = self.path.join(format!("kept-{number}-rev-{revision}.db"));
+        let ending = if is_uncompared { UNCOMPARED } else { ".db" };
+        let path = self.path.join(format!("kept-{number}-rev-{revision}{ending}"));
         fs::rename(self.previous(), &path)?;
         File::open(&self.path)?.sync_all()?;
         Ok(path)
     }
 
-    /// Returns the kept files that exceed [`KEPT_MAX`]: those between the oldest and the newest.
+    /// Returns the kept files that exceed [`KEPT_MAX`].
     pub fn surplus_files(&self) -> io::Result<Vec<PathBuf>> {
-        let files = self.numbered()?;
-        let surplus = files.len().saturating_sub(KEPT_MAX);
-        Ok(files.into_iter().skip(1).take(surplus).map(|(_, path)| path).collect())
+        Ok(surplus(self.numbered()?.into_iter().map(|(_, path)| path).collect()))
     }
 
     /// Returns the paths of all kept files, oldest first.
@@ -144,8 +144,8 @@ impl Directory {
     /// Lists the files that [`Self::keep_previous`] has named, with their numbers, oldest first.
     fn numbered(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let number_of = |name: &str| -> Option<u64> {
-            let (number, revision) =
-                name.strip_prefix("kept-")?.strip_suffix(".db")?.split_once("-rev-")?;
+            let stem = name.strip_suffix(UNCOMPARED).or(name.strip_suffix(".db"))?;
+            let (number, revision) = stem.strip_prefix("kept-")?.split_once("-rev-")?;
             revision.parse::<i64>().and(number.parse()).ok()
         };
         let mut files = Vec::new();
@@ -165,7 +165,38 @@ impl Directory {
     }
 }
 
+/// Chooses the files to delete from `files`, which are sorted by age.
+///
+/// The newest and the oldest file stay. After many attempts at a restore, only the oldest file has the
+/// writes from before the disaster. Ordinary restarts can leave uncompared files, so these go first,
+/// and the oldest of the other files stays too.
+fn surplus(files: Vec<PathBuf>) -> Vec<PathBuf> {
+    let differs = |path: &PathBuf| !path.to_string_lossy().ends_with(UNCOMPARED);
+    let staying = [files.first(), files.iter().find(|path| differs(path)), files.last()];
+    let mut others: Vec<PathBuf> =
+        files.iter().filter(|path| !staying.contains(&Some(*path))).cloned().collect();
+    others.sort_by_key(differs);
+    others.truncate(files.len().saturating_sub(KEPT_MAX));
+    others
+}
+
 fn create(dir: &Path, name: &str) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uncompared_files_never_displace_the_first_file_of_a_disaster() {
+        // `d` is a file that differs from its source, and `u` is an uncompared file.
+        for (kinds, deleted) in [("dddd", 1), ("uuuu", 1), ("uduu", 2), ("uddd", 2), ("dduu", 2)] {
+            let name = |(i, kind)| format!("{i}{}", if kind == 'u' { UNCOMPARED } else { ".db" });
+            let files: Vec<PathBuf> = kinds.char_indices().map(name).map(PathBuf::from).collect();
+            assert_eq!(surplus(files.clone()), files[deleted..=deleted], "{kinds}");
+            assert!(surplus(files[..KEPT_MAX].to_vec()).is_empty());
+        }
+    }
 }

@@ -25,6 +25,15 @@ pub(super) enum Evidence {
     Position(Option<Position>),
 }
 
+/// How the history of a source relates to the previous database.
+#[derive(PartialEq)]
+enum History {
+    Continued,
+    /// No difference was found, but the source has compacted the newest write of the previous database.
+    Uncompared,
+    Different,
+}
+
 /// Makes the database of the stopped node the previous database, and deletes the node's other files.
 pub(super) fn set_aside(directory: &Directory, log: &Logger) -> io::Result<()> {
     if directory.has_complete_database()? {
@@ -60,20 +69,28 @@ pub(super) fn delete_or_keep(
     log: &Logger,
 ) -> io::Result<()> {
     let is_same_cluster = directory.cluster().is_none_or(|ours| ours == cluster);
-    if is_same_cluster && is_continued(directory, evidence).unwrap_or(false) {
+    let history = match is_same_cluster {
+        true => compare(directory, evidence).unwrap_or(History::Different),
+        false => History::Different,
+    };
+    if history == History::Continued {
         log_info!(log, "deleting the replica's previous data, because the source continues its history", "compared-writes" => matches!(evidence, Evidence::Database));
         return fs::remove_file(directory.previous());
     }
-    keep(directory, log)
+    keep_as(directory, history, log)
 }
 
 /// Keeps the previous database for the operator, if there is one.
 pub(super) fn keep(directory: &Directory, log: &Logger) -> io::Result<()> {
+    keep_as(directory, History::Different, log)
+}
+
+fn keep_as(directory: &Directory, history: History, log: &Logger) -> io::Result<()> {
     if !directory.previous().try_exists()? {
         return Ok(());
     }
     let revision = revision(directory);
-    let path = directory.keep_previous(revision)?;
+    let path = directory.keep_previous(revision, history == History::Uncompared)?;
     log_warn!(log, "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes", "path" => path.display().to_string(), "revision" => revision);
     for path in directory.surplus_files()? {
         fs::remove_file(&path)?;
@@ -82,18 +99,23 @@ pub(super) fn keep(directory: &Directory, log: &Logger) -> io::Result<()> {
     Ok(())
 }
 
-fn is_continued(directory: &Directory, evidence: Evidence) -> io::Result<bool> {
+fn compare(directory: &Directory, evidence: Evidence) -> io::Result<History> {
     let (previous, ours) = open(&directory.previous())?;
-    match evidence {
-        Evidence::Position(theirs) => Ok(theirs.is_some_and(|theirs| theirs.may_follow(ours))),
-        Evidence::Database => {
-            let (copy, theirs) = open(&directory.database())?;
-            Ok(theirs.may_follow(ours)
-                && has_newest_row(&copy, &previous)?
-                && offline::has_last_writes(&copy, &previous, ours.revision)?
-                && offline::has_last_writes(&previous, &copy, ours.revision)?)
-        }
+    if let Evidence::Position(theirs) = evidence {
+        let follows = theirs.is_some_and(|theirs| theirs.may_follow(ours));
+        return Ok(if follows { History::Continued } else { History::Different });
     }
+    let (copy, theirs) = open(&directory.database())?;
+    let agrees = theirs.may_follow(ours)
+        // The revision of the users and roles is stored in big-endian order.
+        && copy.get(Bucket::Auth, b"authRevision")? >= previous.get(Bucket::Auth, b"authRevision")?
+        && offline::has_last_writes(&copy, &previous, ours.revision)?
+        && offline::has_last_writes(&previous, &copy, ours.revision)?;
+    Ok(match agrees {
+        true if has_newest_row(&copy, &previous)? => History::Continued,
+        true => History::Uncompared,
+        false => History::Different,
+    })
 }
 
 /// Whether `copy` still has the revision of the newest write of `previous`. Otherwise the histories may
