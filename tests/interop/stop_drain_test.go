@@ -214,7 +214,7 @@ func TestGatewayIsNotTakenForABalancer(t *testing.T) {
 }
 
 // checkHealthRegularly checks servers from the given addresses until the test ends. It returns when its checks have lasted
-// for more than 4 s.
+// for more than 4 s, and the servers have had time to report that.
 func checkHealthRegularly(t *testing.T, bySender map[string][]*Server) {
 	var rounds atomic.Int64
 	go func() {
@@ -232,7 +232,7 @@ func checkHealthRegularly(t *testing.T, bySender map[string][]*Server) {
 			rounds.Add(1)
 		}
 	}()
-	eventually(t, "six rounds of health checks", func() bool { return rounds.Load() >= 6 })
+	eventually(t, "nine rounds of health checks", func() bool { return rounds.Load() >= 9 })
 }
 
 // startedCalls returns how many calls of a method a member has received.

@@ -69,7 +69,9 @@ impl Checkers {
     /// Returns whether the processes with these checkers can take the clients of a process with
     /// [`HealthChecks::balancers`].
     pub fn cover(self, balancers: Self) -> bool {
-        !self.is_empty() && balancers.0 & !self.0 == 0
+        let [has, needs] = [self, balancers].map(|set| set.0 & !Self::OTHER.0);
+        // A frequent checker on the same machine may be a balancer. Its counterpart can have any address.
+        !self.is_empty() && needs & !has == 0 && (balancers.is_empty() || has != 0)
     }
 }
 
@@ -94,6 +96,13 @@ struct Series {
     last: Instant,
 }
 
+impl Series {
+    fn is_frequent(&self) -> bool {
+        self.last - self.frequent_since >= DURATION_MIN
+            && self.last.elapsed() <= FREQUENT_INTERVAL_MAX
+    }
+}
+
 impl HealthChecks {
     /// Records a check.
     pub fn record(&self, sender: Checkers) {
@@ -103,30 +112,34 @@ impl HealthChecks {
             self.began.notify_one();
             Series { first: now, frequent_since: now, last: now }
         });
+        let was_frequent = series.is_frequent();
         if now - series.last > FREQUENT_INTERVAL_MAX {
             series.frequent_since = now;
         }
         series.last = now;
+        if series.is_frequent() && !was_frequent {
+            self.began.notify_one();
+        }
     }
 
-    /// Returns the frequent checkers on other machines, or `None` if no checks arrive regularly.
+    /// Returns the frequent checkers, or `None` if no checks arrive regularly. A checker on the same
+    /// machine has no address in the result, and a checker whose address is unknown is left out.
     pub fn balancers(&self) -> Option<Checkers> {
         let all = self.series();
-        let frequent = all.iter().filter(|(sender, series)| {
-            sender.0 & Checkers::OTHER.0 == 0
-                && series.last - series.frequent_since >= DURATION_MIN
-                && series.last.elapsed() <= FREQUENT_INTERVAL_MAX
+        let frequent = all
+            .iter()
+            .filter(|(sender, series)| **sender != Checkers::OTHER && series.is_frequent());
+        let balancers = frequent.map(|(sender, _)| match sender.0 & Checkers::OTHER.0 {
+            0 => *sender,
+            _ => Checkers::OTHER,
         });
         let is_regular = all.values().any(|series| series.last - series.first >= DURATION_MIN);
-        is_regular.then(|| frequent.map(|(sender, _)| *sender).collect())
+        is_regular.then(|| balancers.collect())
     }
 
-    /// Returns the machines from which a check has arrived recently. A machine that has paused for
-    /// too long to be a frequent checker only keeps the set from being empty.
+    /// Returns the frequent checkers. Any other recent check only keeps the set from being empty.
     pub fn recent(&self) -> Checkers {
-        let report = |(sender, series): (&Checkers, &Series)| match series.last.elapsed()
-            <= FREQUENT_INTERVAL_MAX
-        {
+        let report = |(sender, series): (&Checkers, &Series)| match series.is_frequent() {
             true => *sender,
             false => Checkers::OTHER,
         };

@@ -116,7 +116,8 @@ async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
     {
         sleep(pause * SECOND).await;
         checks.record(sender);
-        assert_eq!((checks.balancers(), checks.recent()), (balancers, sender), "after {pause} s");
+        assert_eq!(checks.balancers(), balancers, "after {pause} s");
+        assert_eq!(checks.recent().cover(sender), balancers == Some(sender), "after {pause} s");
     }
     sleep(10 * SECOND).await;
     checks.record(sender);
@@ -162,5 +163,7 @@ async fn a_balancer_may_share_its_machine_and_must_keep_checking() {
     let [of_near, of_far] = [&near, &far].map(|checks| checks.balancers().expect("regular checks"));
     assert!(far.recent().cover(of_near) && near.recent().cover(of_far));
     sleep(8 * SECOND).await;
+    far.record(Checkers::of(address(1), address(2)));
+    assert!(!far.recent().cover(of_near), "a single check is not from a balancer");
     assert!(!near.recent().cover(of_far) && !near.recent().is_empty());
 }
