@@ -1,8 +1,9 @@
 //! Lets the periodic lease renewals of many clients share messages and confirmations.
 //!
 //! A renewal that travels alone wakes threads in all members. So, while renewals are frequent, a
-//! renewal waits for the end of the current time *slot*. Only a stream that renews one lease again,
-//! well before the lease expires, waits in this way.
+//! renewal waits for the end of the current time *slot*. Only a connection that renews one lease
+//! again, well before the lease expires, waits in this way. A client that renews several leases in
+//! turn must not wait for each of them, even if each lease has its own stream.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +43,7 @@ impl RenewalSlots {
     }
 }
 
-/// The last response of one keep-alive stream: its lease, its TTL and its time.
+/// The last keep-alive response of one connection: its lease, its TTL and its time.
 #[derive(Debug, Default)]
 pub struct PreviousRenewal(Cell<Option<(i64, Duration, Instant)>>);
 
