@@ -167,15 +167,14 @@ impl Directory {
 
 /// Chooses the files to delete from `files`, which are sorted by age.
 ///
-/// The newest and the oldest file stay. After many attempts at a restore, only the oldest file has the
-/// writes from before the disaster. Ordinary restarts can leave uncompared files, so these go first,
-/// and the oldest of the other files stays too.
+/// Ordinary restarts can leave uncompared files, so these go first. The oldest file of each kind goes
+/// last: after many attempts at a restore, only that file has the writes from before the disaster.
+/// The newest file always stays.
 fn surplus(files: Vec<PathBuf>) -> Vec<PathBuf> {
     let differs = |path: &PathBuf| !path.to_string_lossy().ends_with(UNCOMPARED);
-    let staying = [files.first(), files.iter().find(|path| differs(path)), files.last()];
-    let mut others: Vec<PathBuf> =
-        files.iter().filter(|path| !staying.contains(&Some(*path))).cloned().collect();
-    others.sort_by_key(differs);
+    let oldest = [true, false].map(|kind| files.iter().find(|path| differs(path) == kind));
+    let mut others = files[..files.len().saturating_sub(1)].to_vec();
+    others.sort_by_key(|path| (differs(path), oldest.contains(&Some(path))));
     others.truncate(files.len().saturating_sub(KEPT_MAX));
     others
 }
@@ -190,9 +189,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uncompared_files_never_displace_the_first_file_of_a_disaster() {
+    fn uncompared_files_are_deleted_first() {
         // `d` is a file that differs from its source, and `u` is an uncompared file.
-        for (kinds, deleted) in [("dddd", 1), ("uuuu", 1), ("uduu", 2), ("uddd", 2), ("dduu", 2)] {
+        for (kinds, deleted) in [("dddd", 1), ("uuuu", 1), ("uduu", 2), ("uddu", 0), ("dduu", 2)] {
             let name = |(i, kind)| format!("{i}{}", if kind == 'u' { UNCOMPARED } else { ".db" });
             let files: Vec<PathBuf> = kinds.char_indices().map(name).map(PathBuf::from).collect();
             assert_eq!(surplus(files.clone()), files[deleted..=deleted], "{kinds}");
