@@ -22,6 +22,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(35);
 const FREQUENT_INTERVAL_MAX: Duration = Duration::from_secs(6);
 /// A shorter series of checks is probably from a script that waits for the process to start.
 const DURATION_MIN: Duration = Duration::from_secs(4);
+/// Fewer checks are probably from an operator.
+const COUNT_MIN: u64 = 3;
 /// The number of bits for addresses. It is a prime, so that similar addresses get different bits.
 const ADDRESS_BITS: u128 = 31;
 
@@ -93,12 +95,15 @@ struct Series {
     first: Instant,
     /// The first check after the last pause of more than [`FREQUENT_INTERVAL_MAX`].
     frequent_since: Instant,
+    /// The number of checks since `frequent_since`.
+    count: u64,
     last: Instant,
 }
 
 impl Series {
     fn is_frequent(&self) -> bool {
-        self.last - self.frequent_since >= DURATION_MIN
+        self.count >= COUNT_MIN
+            && self.last - self.frequent_since >= DURATION_MIN
             && self.last.elapsed() <= FREQUENT_INTERVAL_MAX
     }
 }
@@ -110,13 +115,14 @@ impl HealthChecks {
         let mut all = self.series();
         let series = all.entry(sender).or_insert_with(|| {
             self.began.notify_one();
-            Series { first: now, frequent_since: now, last: now }
+            Series { first: now, frequent_since: now, count: 0, last: now }
         });
         let was_frequent = series.is_frequent();
         if now - series.last > FREQUENT_INTERVAL_MAX {
-            series.frequent_since = now;
+            (series.frequent_since, series.count) = (now, 0);
         }
         series.last = now;
+        series.count += 1;
         if series.is_frequent() && !was_frequent {
             self.began.notify_one();
         }

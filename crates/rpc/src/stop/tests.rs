@@ -112,7 +112,7 @@ async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
     let checks = HealthChecks::default();
     let (sender, nobody) = (Checkers(4), Checkers(0));
     for (pause, balancers) in
-        [(0, None), (2, None), (2, Some(sender)), (30, Some(nobody)), (60, None)]
+        [(0, None), (2, None), (2, Some(sender)), (30, Some(nobody)), (5, Some(nobody)), (60, None)]
     {
         sleep(pause * SECOND).await;
         checks.record(sender);
