@@ -37,6 +37,8 @@ use crate::shared::Shared;
 const FEEDS_MAX: usize = 128;
 /// How long a source that ends a link waits for the replica's last proposals.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a replica may take to read the last frames of a link that has ended.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The refusal of a server with `--replica-feed=off`.
 const FEED_IS_OFF: &str = "it feeds no replicas (--replica-feed=off)";
 
@@ -215,6 +217,7 @@ pub(super) fn open(
                 log_info!(log, "a replica has connected", "replica" => name, "remote" => remote);
                 let why = serve(&net, &trust, &mut from, to).await;
                 log_info!(log, "a replica has disconnected", "replica" => name, "reason" => why.to_string());
+                linger(&net.member, from).await;
             }
             Err(refusal) => {
                 if let Frame::Untrusted(why) = &refusal {
@@ -225,6 +228,16 @@ pub(super) fn open(
         }
     });
     Response::new(Box::pin(response))
+}
+
+/// Discards the replica's frames until the replica hangs up. Closing a socket with unread input would
+/// send a TCP reset, and the replica would lose the frames that are still on their way.
+async fn linger(member: &Member, mut from: Receiver) {
+    let discarding = async { while frames::receive(&mut from).await.is_ok() {} };
+    tokio::select! {
+        _ = timeout(LINGER_TIMEOUT, discarding) => {}
+        () = member.lifecycle.until(|progress| progress.is_ending()) => {}
+    }
 }
 
 async fn admit(
