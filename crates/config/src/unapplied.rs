@@ -194,7 +194,11 @@ mod tests {
             for name in [name.replacen("ETCD", "ETCH", 1), name.to_lowercase()] {
                 is_reported(flag, &name, |args| run(args, &[(&name, "1")]));
             }
-            for key in [name, flag.name.to_owned(), format!("--{}", flag.name.replace('-', "_"))] {
+            for key in [
+                name.to_lowercase(),
+                flag.name.to_owned(),
+                format!("--{}", flag.name.replace('-', "_")),
+            ] {
                 is_reported(flag, &key, |args| run_with_file(args, &format!("{key}: {{a: b}}")));
             }
         }
