@@ -13,7 +13,6 @@ use http::HeaderMap;
 
 use crate::codec::head::Head;
 use crate::plain::{self, PlainBody};
-use crate::renewal_slots::PreviousRenewal;
 use crate::responder::Responder;
 use crate::stats::Stats;
 use crate::status::Status;
@@ -63,8 +62,6 @@ pub struct Peer {
     pub noted_name: Option<String>,
     /// Tells the connection and its calls how far a stop has come.
     pub stop: StopSignal,
-    /// The last lease renewal on any stream of the connection.
-    pub previous_renewal: PreviousRenewal,
 }
 
 /// A call's request headers, its connection's peer and its deadline.

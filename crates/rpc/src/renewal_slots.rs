@@ -1,15 +1,18 @@
 //! Lets the periodic lease renewals of many clients share messages and confirmations.
 //!
 //! A renewal that travels alone wakes threads in all members. So, while renewals are frequent, a
-//! renewal waits for the end of the current time *slot*. Only a connection that renews one lease
-//! again, well before the lease expires, waits in this way. A client that renews several leases in
-//! turn must not wait for each of them, even if each lease has its own stream.
+//! renewal waits for the end of the current time *slot*. Only the stream of `KeepAlive` in etcd's Go
+//! client waits in this way, when the stream renews one lease again, well before the lease expires.
+//! That client sends these renewals from a timer. On other streams, one thread may renew many leases
+//! in turn, and the waits would add up.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
+
+use crate::call::CallInfo;
 
 /// The length of a slot, and so the longest wait.
 const SLOT: Duration = Duration::from_millis(50);
@@ -43,21 +46,33 @@ impl RenewalSlots {
     }
 }
 
-/// The last keep-alive response of one connection: its lease, its TTL and its time.
-#[derive(Debug, Default)]
-pub struct PreviousRenewal(Cell<Option<(i64, Duration, Instant)>>);
+/// The last response of one keep-alive stream.
+#[derive(Debug)]
+pub struct PreviousRenewal {
+    is_from_timer: bool,
+    /// The lease, the TTL and the time of the response.
+    response: Cell<Option<(i64, Duration, Instant)>>,
+}
 
 impl PreviousRenewal {
+    /// Returns the state of a new stream.
+    pub fn new(call: &CallInfo) -> PreviousRenewal {
+        // The stream of `KeepAlive` requires a leader, unlike a stream that an application opens.
+        let is_from_timer = call.metadata("hasleader").is_some()
+            && call.metadata_str("user-agent").is_some_and(|agent| agent.contains("grpc-go/"));
+        PreviousRenewal { is_from_timer, response: Cell::default() }
+    }
+
     /// Records a response. `ttl` is in seconds.
     pub fn set(&self, lease: i64, ttl: i64) {
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
-        self.0.set(Some((lease, ttl, Instant::now())));
+        self.response.set(self.is_from_timer.then(|| (lease, ttl, Instant::now())));
     }
 
     /// Returns whether `lease` is the previous lease, and has at least 40 % of its TTL left. Forgets
     /// the previous response, so that further requests of a burst do not wait.
     fn is_repeated_early(&self, lease: i64) -> bool {
-        self.0.take().is_some_and(|(previous, ttl, at)| {
+        self.response.take().is_some_and(|(previous, ttl, at)| {
             previous == lease && (PAUSE_MIN..ttl / 5 * 3).contains(&at.elapsed())
         })
     }
@@ -65,7 +80,29 @@ impl PreviousRenewal {
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
     use super::*;
+
+    const LEADER: (&str, &str) = ("hasleader", "true");
+    const GRPC_GO: (&str, &str) = ("user-agent", "application/1 grpc-go/1.76.0");
+    const GO_CLIENT: &[(&str, &str)] = &[LEADER, GRPC_GO];
+
+    fn stream(headers: &[(&str, &str)]) -> PreviousRenewal {
+        let headers = headers.iter().map(|(k, v)| (k.parse().unwrap(), v.parse().unwrap()));
+        PreviousRenewal::new(&CallInfo::new(headers.collect(), Rc::default(), None))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_renewals_of_the_go_client_may_wait() {
+        let rust_client = &[LEADER, ("user-agent", "etch-client/0.3.0")];
+        for headers in [GO_CLIENT, rust_client, &[GRPC_GO], &[]] {
+            let previous = stream(headers);
+            previous.set(7, 10);
+            sleep(Duration::from_millis(3500)).await;
+            assert_eq!(previous.is_repeated_early(7), headers == GO_CLIENT, "{headers:?}");
+        }
+    }
 
     #[test]
     fn frequent_renewals_leave_together_and_rare_renewals_at_once() {
@@ -80,7 +117,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_early_repetition_of_one_lease_may_wait() {
-        let previous = PreviousRenewal::default();
+        let previous = stream(GO_CLIENT);
         for (ttl, pause_ms, lease, may_wait) in [
             (10, 3500, 7, true),
             (10, 3500, 8, false),

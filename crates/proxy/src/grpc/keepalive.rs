@@ -14,7 +14,7 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use etch_api::{Error, Method};
 use etch_rpc::client::Call;
-use etch_rpc::{CallInfo, MessageStream, Payload, Status, StreamSender};
+use etch_rpc::{CallInfo, MessageStream, Payload, PreviousRenewal, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -181,7 +181,7 @@ pub(super) async fn serve(
     let Subscription { shared, client, .. } =
         &Subscription::new(proxy, &Forwarded::of(&call).caller);
     let counts = &proxy.shared.calls;
-    let previous = &call.peer().previous_renewal;
+    let previous = PreviousRenewal::new(&call);
     let mut has_more = true;
     while has_more || client.open.get() > 0 {
         tokio::select! {
@@ -193,7 +193,7 @@ pub(super) async fn serve(
                 };
                 counts.received(Method::LeaseKeepAlive, 1);
                 let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
-                proxy.shared.renewal_slots.wait(previous, request.id).await;
+                proxy.shared.renewal_slots.wait(&previous, request.id).await;
                 shared.queue.borrow_mut().ask(request.id, client);
                 shared.has_work.notify_one();
             }

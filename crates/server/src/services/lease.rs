@@ -214,10 +214,10 @@ pub async fn keep_alive(
 }
 
 /// The state that the concurrent renewals of one stream share.
-struct KeepAliveState<'a> {
+struct KeepAliveState {
     /// Permits for the renewals that are forwarded outside a batch.
     forwards: Semaphore,
-    previous: &'a PreviousRenewal,
+    previous: PreviousRenewal,
     /// Whether the stream is from the gRPC proxy, where its renewals have already waited for a slot.
     by_proxy: bool,
 }
@@ -230,7 +230,7 @@ async fn keep_alives(
 ) -> Result<(), Status> {
     let state = KeepAliveState {
         forwards: Semaphore::new(FORWARDED_MAX),
-        previous: &call.info.peer().previous_renewal,
+        previous: PreviousRenewal::new(&call.info),
         by_proxy: Metadata::of(&call.info).by_proxy,
     };
     // A sole leader waits for no other member, so it answers sequentially.
@@ -289,7 +289,7 @@ fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
 async fn answer(
     net: &Rc<NetThreadState>,
     call: &StreamCall,
-    state: &KeepAliveState<'_>,
+    state: &KeepAliveState,
     message: Bytes,
 ) -> Result<Bytes, Status> {
     let received = message.len();
@@ -298,7 +298,7 @@ async fn answer(
     // Free the message early: it may be large, and many renewals wait concurrently.
     drop(message);
     if !state.by_proxy && !net.member.view.is_sole_leader() {
-        net.shared.renewal_slots.wait(state.previous, request.id).await;
+        net.shared.renewal_slots.wait(&state.previous, request.id).await;
     }
     let began = call.begin_request();
     let claim = call.claim();
@@ -315,7 +315,7 @@ async fn renew(
     net: &Rc<NetThreadState>,
     claim: &Claim,
     id: i64,
-    state: &KeepAliveState<'_>,
+    state: &KeepAliveState,
 ) -> Result<Bytes, Status> {
     let revision = net.frontend().check_renewal(claim, id)?;
     let renewed = local_or_forward(
