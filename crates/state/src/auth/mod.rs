@@ -29,7 +29,7 @@ pub use grant::GrantPlan;
 pub use manage::{check_name_length, enable_root};
 pub use order::SORTS_LIKE_ETCD;
 pub use tokens::SimpleTokens;
-pub use view::{User, View, is_enabled_in};
+pub use view::{User, View, is_enabled_in, revision_in};
 
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";

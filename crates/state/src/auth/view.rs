@@ -105,15 +105,20 @@ pub fn is_enabled_in(snapshot: &Snapshot) -> io::Result<bool> {
     Ok(snapshot.get(Bucket::Auth, ENABLED)?.is_some_and(|value| value == [1]))
 }
 
+/// Returns the revision of the users and roles, if the file has one.
+pub fn revision_in(snapshot: &Snapshot) -> io::Result<Option<u64>> {
+    let Some(value) = snapshot.get(Bucket::Auth, REVISION)? else { return Ok(None) };
+    let bytes =
+        value.try_into().map_err(|_| damaged("the auth revision is not a number".to_owned()))?;
+    Ok(Some(u64::from_be_bytes(bytes)))
+}
+
 impl View {
     /// Loads the view from the committed file.
     pub(crate) fn load(snapshot: &Snapshot) -> io::Result<Self> {
         let mut view = Self { enabled: is_enabled_in(snapshot)?, ..Self::default() };
-        if let Some(value) = snapshot.get(Bucket::Auth, REVISION)? {
-            let bytes = value.try_into();
-            view.revision = bytes
-                .map(u64::from_be_bytes)
-                .map_err(|_| damaged("the auth revision is not a number".to_owned()))?;
+        if let Some(revision) = revision_in(snapshot)? {
+            view.revision = revision;
         }
         let mut rows = snapshot.cursor(Bucket::AuthRoles)?;
         while let Some((key, value)) = rows.next()? {

@@ -12,7 +12,7 @@ use etch_disk::fs::RealDisk;
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_raft_node::replica::Position;
-use etch_state::offline;
+use etch_state::{auth, offline};
 
 use super::directory::Directory;
 
@@ -107,8 +107,7 @@ fn compare(directory: &Directory, evidence: Evidence) -> io::Result<History> {
     }
     let (copy, theirs) = open(&directory.database())?;
     let agrees = theirs.may_follow(ours)
-        // The revision of the users and roles is stored in big-endian order.
-        && copy.get(Bucket::Auth, b"authRevision")? >= previous.get(Bucket::Auth, b"authRevision")?
+        && auth::revision_in(&copy)? >= auth::revision_in(&previous)?
         && offline::has_last_writes(&copy, &previous, ours.revision)?
         && offline::has_last_writes(&previous, &copy, ours.revision)?;
     Ok(match agrees {
