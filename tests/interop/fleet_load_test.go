@@ -139,7 +139,7 @@ func (f *fleet) addClient(t testing.TB, i int) error {
 	f.running.Go(watch.run)
 	f.running.Go(session.run)
 	if !holdsWithin(patience, func() bool { return watch.isOpen.Load() && session.hasRenewedSince(time.Time{}) }) {
-		return fmt.Errorf("client %d has no watch or no session\n%s", i, f.tally.take().describeCauses())
+		return fmt.Errorf("client %d has no watch or no session (watch open: %v)\n%s", i, watch.isOpen.Load(), f.tally.take().describeCauses())
 	}
 	return nil
 }

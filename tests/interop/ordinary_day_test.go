@@ -24,6 +24,9 @@ var (
 
 const ordinaryPutInterval = 50 * time.Millisecond
 
+// ordinaryStartsPerPeriod limits the new clients in one period of the renewals, so that their handshakes overload no server.
+const ordinaryStartsPerPeriod = 400
+
 // threadUsage is what the threads of one name have used.
 type threadUsage struct {
 	cpu  time.Duration
@@ -97,14 +100,15 @@ func (f *fleet) measureOrdinaryDay(t *testing.T) (row ordinaryRow) {
 	return row
 }
 
-// growTo adds clients. Their starts are spread over a period of the renewals, as those of independent programs would be.
+// growTo adds clients. Their starts are spread over whole periods of the renewals, as those of independent programs would be.
 func (f *fleet) growTo(t testing.TB, clients int) {
 	first, more := len(f.watches), clients-len(f.watches)
 	if more <= 0 || clients < len(f.endpoints) {
 		t.Fatalf("-ordinary-clients must rise, and begin with at least %d", len(f.endpoints))
 	}
 	f.watches, f.sessions = append(f.watches, make([]*fleetWatch, more)...), append(f.sessions, make([]*fleetSession, more)...)
-	pace := time.Tick(f.plan.ttl / 3 / time.Duration(more))
+	periods := time.Duration(1 + (more-1)/ordinaryStartsPerPeriod)
+	pace := time.Tick(periods * f.plan.ttl / 3 / time.Duration(more))
 	fine(t, forEachIndex(more, 32, func(i int) error {
 		<-pace
 		return f.addClient(t, first+i)
