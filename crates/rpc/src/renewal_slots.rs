@@ -2,9 +2,12 @@
 //!
 //! A renewal that travels alone wakes threads in all members. So, while renewals are frequent, a
 //! renewal waits for the end of the current time *slot*. Only the stream of `KeepAlive` in etcd's Go
-//! client waits in this way, when the stream renews one lease again, well before the lease expires.
-//! That client sends these renewals from a timer. On other streams, one thread may renew many leases
-//! in turn, and the waits would add up.
+//! client waits in this way, because that client renews from a timer. On other streams, one thread
+//! may renew many leases in turn, and the waits would add up.
+//!
+//! An application's own stream can have the same headers. So a renewal must also arrive when that
+//! timer is due. Waits that add up make the following renewals too late for this rule, and thus
+//! lengthen the time between two renewals by about [`TIMER_SPREAD`] at most.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +19,8 @@ use crate::call::CallInfo;
 
 /// The length of a slot, and so the longest wait.
 const SLOT: Duration = Duration::from_millis(50);
-/// A client that renews again within this time probably waits for each response.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// Go's timer is due after a third of the TTL, and is polled every 500 ms. The rest is for the network.
+const TIMER_SPREAD: Duration = Duration::from_millis(600);
 
 /// The slots of one process.
 #[derive(Debug, Default)]
@@ -31,7 +34,7 @@ impl RenewalSlots {
     pub async fn wait(&self, previous: &PreviousRenewal, lease: i64) {
         // The wall clock only makes the slots of all members end together. A wrong clock costs
         // additional confirmations, and does not lengthen the wait.
-        if previous.is_repeated_early(lease)
+        if previous.is_due(lease)
             && let Some(rest) = self.enter(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
         {
             sleep(rest).await;
@@ -49,7 +52,7 @@ impl RenewalSlots {
 /// The last response of one keep-alive stream.
 #[derive(Debug)]
 pub struct PreviousRenewal {
-    is_from_timer: bool,
+    has_go_headers: bool,
     /// The lease, the TTL and the time of the response.
     response: Cell<Option<(i64, Duration, Instant)>>,
 }
@@ -57,23 +60,24 @@ pub struct PreviousRenewal {
 impl PreviousRenewal {
     /// Returns the state of a new stream.
     pub fn new(call: &CallInfo) -> PreviousRenewal {
-        // The stream of `KeepAlive` requires a leader, unlike a stream that an application opens.
-        let is_from_timer = call.metadata("hasleader").is_some()
+        // The stream of `KeepAlive` always requires a leader.
+        let has_go_headers = call.metadata("hasleader").is_some()
             && call.metadata_str("user-agent").is_some_and(|agent| agent.contains("grpc-go/"));
-        PreviousRenewal { is_from_timer, response: Cell::default() }
+        PreviousRenewal { has_go_headers, response: Cell::default() }
     }
 
     /// Records a response. `ttl` is in seconds.
     pub fn set(&self, lease: i64, ttl: i64) {
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
-        self.response.set(self.is_from_timer.then(|| (lease, ttl, Instant::now())));
+        self.response.set(self.has_go_headers.then(|| (lease, ttl, Instant::now())));
     }
 
-    /// Returns whether `lease` is the previous lease, and has at least 40 % of its TTL left. Forgets
-    /// the previous response, so that further requests of a burst do not wait.
-    fn is_repeated_early(&self, lease: i64) -> bool {
+    /// Returns whether `lease` is the previous lease, is due by Go's timer, and has at least 40 % of
+    /// its TTL left. Forgets the previous response, so that further requests of a burst do not wait.
+    fn is_due(&self, lease: i64) -> bool {
         self.response.take().is_some_and(|(previous, ttl, at)| {
-            previous == lease && (PAUSE_MIN..ttl / 5 * 3).contains(&at.elapsed())
+            let due = ttl / 3..(ttl / 3 + TIMER_SPREAD).min(ttl / 5 * 3);
+            previous == lease && due.contains(&at.elapsed())
         })
     }
 }
@@ -100,7 +104,7 @@ mod tests {
             let previous = stream(headers);
             previous.set(7, 10);
             sleep(Duration::from_millis(3500)).await;
-            assert_eq!(previous.is_repeated_early(7), headers == GO_CLIENT, "{headers:?}");
+            assert_eq!(previous.is_due(7), headers == GO_CLIENT, "{headers:?}");
         }
     }
 
@@ -116,19 +120,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_early_repetition_of_one_lease_may_wait() {
+    async fn only_the_timely_repetition_of_one_lease_may_wait() {
         let previous = stream(GO_CLIENT);
         for (ttl, pause_ms, lease, may_wait) in [
             (10, 3500, 7, true),
             (10, 3500, 8, false),
-            (10, 1, 7, false),
-            (10, 9000, 7, false),
+            (60, 3500, 7, false),
+            (10, 4000, 7, false),
+            (1, 800, 7, false),
             (0, 3500, 7, false),
         ] {
-            assert!(!previous.is_repeated_early(7), "the last request has no response");
+            assert!(!previous.is_due(7), "the last request has no response");
             previous.set(7, ttl);
             sleep(Duration::from_millis(pause_ms)).await;
-            assert_eq!(previous.is_repeated_early(lease), may_wait, "{lease} after {pause_ms} ms");
+            assert_eq!(previous.is_due(lease), may_wait, "{lease} after {pause_ms} ms");
         }
     }
 }
