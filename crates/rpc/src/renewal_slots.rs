@@ -6,16 +6,16 @@
 //! may renew many leases in turn, and the waits would add up.
 //!
 //! An application's own stream can have the same headers. So a renewal must also arrive when that
-//! timer is due. Waits that add up make the following renewals too late for this rule, and thus
-//! lengthen the time between two renewals by about [`TIMER_SPREAD`] at most.
+//! timer is due, and its connection must have renewed no other lease in the meantime.
 
 use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
 
-use crate::call::CallInfo;
+use crate::call::{CallInfo, Peer};
 
 /// The length of a slot, and so the longest wait.
 const SLOT: Duration = Duration::from_millis(50);
@@ -50,11 +50,11 @@ impl RenewalSlots {
 }
 
 /// The last response of one keep-alive stream.
-#[derive(Debug)]
 pub struct PreviousRenewal {
+    peer: Rc<Peer>,
     has_go_headers: bool,
-    /// The lease, the TTL and the time of the response.
-    response: Cell<Option<(i64, Duration, Instant)>>,
+    /// The TTL and the time of the response.
+    response: Cell<Option<(Duration, Instant)>>,
 }
 
 impl PreviousRenewal {
@@ -63,29 +63,29 @@ impl PreviousRenewal {
         // The stream of `KeepAlive` always requires a leader.
         let has_go_headers = call.metadata("hasleader").is_some()
             && call.metadata_str("user-agent").is_some_and(|agent| agent.contains("grpc-go/"));
-        PreviousRenewal { has_go_headers, response: Cell::default() }
+        PreviousRenewal { peer: Rc::clone(&call.peer), has_go_headers, response: Cell::default() }
     }
 
     /// Records a response. `ttl` is in seconds.
     pub fn set(&self, lease: i64, ttl: i64) {
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
-        self.response.set(self.has_go_headers.then(|| (lease, ttl, Instant::now())));
+        self.peer.last_renewed_lease.set(lease);
+        self.response.set(self.has_go_headers.then(|| (ttl, Instant::now())));
     }
 
-    /// Returns whether `lease` is the previous lease, is due by Go's timer, and has at least 40 % of
-    /// its TTL left. Forgets the previous response, so that further requests of a burst do not wait.
+    /// Returns whether `lease` is the connection's last lease, is due by Go's timer, and has at
+    /// least 40 % of its TTL left. Forgets the previous response, so that further requests of a burst
+    /// do not wait.
     fn is_due(&self, lease: i64) -> bool {
-        self.response.take().is_some_and(|(previous, ttl, at)| {
+        self.response.take().is_some_and(|(ttl, at)| {
             let due = ttl / 3..(ttl / 3 + TIMER_SPREAD).min(ttl / 5 * 3);
-            previous == lease && due.contains(&at.elapsed())
+            self.peer.last_renewed_lease.get() == lease && due.contains(&at.elapsed())
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::rc::Rc;
-
     use super::*;
 
     const LEADER: (&str, &str) = ("hasleader", "true");
@@ -105,6 +105,19 @@ mod tests {
             previous.set(7, 10);
             sleep(Duration::from_millis(3500)).await;
             assert_eq!(previous.is_due(7), headers == GO_CLIENT, "{headers:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_streams_of_one_connection_renew_in_turn_without_waiting() {
+        let first = stream(GO_CLIENT);
+        let second = PreviousRenewal { peer: Rc::clone(&first.peer), ..stream(GO_CLIENT) };
+        for _ in 0..2 {
+            for (previous, lease) in [(&first, 7), (&second, 8)] {
+                assert!(!previous.is_due(lease));
+                previous.set(lease, 10);
+            }
+            sleep(Duration::from_millis(3500)).await;
         }
     }
 
