@@ -159,7 +159,10 @@ impl World {
                     Err(why) => self.close(link, from, End::Failed(why.to_string())),
                 },
                 mut message => {
-                    self.pass_old_etch(members, &mut message);
+                    // A closed end receives nothing, and its member may run another release by now.
+                    if !ends[1 - from].is_closed {
+                        self.pass_old_etch(members, &mut message);
+                    }
                     self.count_traffic(link, from, &message);
                     self.send_frame(link, 1 - from, Frame::Node(message));
                 }
