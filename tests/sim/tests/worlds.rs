@@ -175,7 +175,8 @@ fn wrong_bases_are_neither_verified_nor_restored() {
 
 #[test]
 fn the_archive_is_right_or_says_so_after_mishaps() {
-    for seed in 300..340 {
+    // Pruning by the wall clock shows in only one seed of about fifty.
+    for seed in 300..400 {
         let report = run(&archive(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }
