@@ -55,11 +55,13 @@ fn run(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
 /// Sends small gets and puts at fixed rates for `time`. Returns the p99 latency of the gets and of the puts,
 /// in microseconds.
 fn small(server: &Server, time: Duration) -> anyhow::Result<[f64; 2]> {
+    // Some of etcd's puts can time out beside the list. Leaving them out only favors etcd.
+    let send = if server.is_etch() { closed::run_open } else { closed::offer };
     let load = |path, requests: fn() -> closed::Requests, rate| {
         let addr = server.addr();
         move || {
             let mut engine = Engine::connect(addr, 10)?;
-            closed::run_open(&mut engine, path, requests(), rate, time).map(|o| o.percentile(99.0))
+            send(&mut engine, path, requests(), rate, time).map(|o| o.percentile(99.0))
         }
     };
     let puts = load(PUT, || requests::puts_elsewhere(KEYS, 256, 11), 500.0);
