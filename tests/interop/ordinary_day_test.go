@@ -79,8 +79,8 @@ func (f *fleet) measureOrdinaryDay(t *testing.T) (row ordinaryRow) {
 		}
 		return latencies
 	}
-	// In the warm-up, each client renews its lease once.
-	write(f.plan.ttl/3 + renewalPollInterval)
+	// In the warm-up, each client renews its lease twice, so that the server knows the client's period.
+	write(2 * (f.plan.ttl/3 + renewalPollInterval))
 	threadsBefore, cpuBefore, start := readThreads(t, processes), cpu(), time.Now()
 	latencies := write(*ordinaryTimeFlag)
 	seconds := time.Since(start).Seconds()

@@ -53,7 +53,7 @@ pub use limits::Limits;
 pub use local::LocalStream;
 pub use payload::{CollectedResponse, MessageBuf, Payload, PayloadSource, Run, RunBuf};
 pub use plain::{BoxError, PlainBody};
-pub use renewal_slots::{PreviousRenewal, RenewalSlots};
+pub use renewal_slots::{RenewalHistory, RenewalSlots};
 pub use responder::{Asked, LocalReply, Responder};
 pub use sniff::{Protocol, Rewind, sniff};
 pub use stats::{Counter, Stats};

@@ -5,8 +5,9 @@
 //! client waits in this way, because that client renews from a timer. On other streams, one thread
 //! may renew many leases in turn, and the waits would add up.
 //!
-//! An application's own stream can have the same headers. So a renewal must also arrive when that
-//! timer is due, and its connection must have renewed no other lease in the meantime.
+//! An application's own streams can have the same headers, and a server cannot see that their
+//! connections belong together. So a renewal must also be *punctual*: it must keep the period of its
+//! stream. If a wait delays the next renewals of a thread, those renewals are late, and do not wait.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,8 +20,13 @@ use crate::call::{CallInfo, Peer};
 
 /// The length of a slot, and so the longest wait.
 const SLOT: Duration = Duration::from_millis(50);
-/// Go's timer is due after a third of the TTL, and is polled every 500 ms. The rest is for the network.
-const TIMER_SPREAD: Duration = Duration::from_millis(600);
+/// How much a punctual renewal may differ from its period. A delay of one slot must exceed this.
+const TOLERANCE: Duration = Duration::from_millis(20);
+/// The number of punctual renewals that do not wait after the period of their stream has changed.
+const PROBATION: u8 = 3;
+/// One in this many renewals of a stream never waits. Otherwise a constant wait would become part of
+/// the schedule of a thread, whose next renewal would be punctual again and add another wait.
+const SKIP_INTERVAL: u8 = 16;
 
 /// The slots of one process.
 #[derive(Debug, Default)]
@@ -31,10 +37,10 @@ pub struct RenewalSlots {
 
 impl RenewalSlots {
     /// Waits for the end of the slot if the renewal of `lease` is periodic, and renewals are frequent.
-    pub async fn wait(&self, previous: &PreviousRenewal, lease: i64) {
+    pub async fn wait(&self, history: &RenewalHistory, lease: i64) {
         // The wall clock only makes the slots of all members end together. A wrong clock costs
         // additional confirmations, and does not lengthen the wait.
-        if previous.is_due(lease)
+        if history.arrive(lease)
             && let Some(rest) = self.enter(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
         {
             sleep(rest).await;
@@ -49,38 +55,71 @@ impl RenewalSlots {
     }
 }
 
-/// The last response of one keep-alive stream.
-pub struct PreviousRenewal {
+/// The timing of the renewals of one keep-alive stream.
+pub struct RenewalHistory {
     peer: Rc<Peer>,
     has_go_headers: bool,
-    /// The TTL and the time of the response.
-    response: Cell<Option<(Duration, Instant)>>,
+    /// The TTL in the response to the last request.
+    ttl: Cell<Option<Duration>>,
+    last_arrival: Cell<Option<Instant>>,
+    period: Cell<Option<Duration>>,
+    probation_left: Cell<u8>,
+    arrivals: Cell<u8>,
 }
 
-impl PreviousRenewal {
+impl RenewalHistory {
     /// Returns the state of a new stream.
-    pub fn new(call: &CallInfo) -> PreviousRenewal {
-        // The stream of `KeepAlive` always requires a leader.
-        let has_go_headers = call.metadata("hasleader").is_some()
-            && call.metadata_str("user-agent").is_some_and(|agent| agent.contains("grpc-go/"));
-        PreviousRenewal { peer: Rc::clone(&call.peer), has_go_headers, response: Cell::default() }
+    pub fn new(call: &CallInfo) -> RenewalHistory {
+        RenewalHistory {
+            peer: Rc::clone(&call.peer),
+            // The stream of `KeepAlive` always requires a leader.
+            has_go_headers: call.metadata("hasleader").is_some()
+                && call.metadata_str("user-agent").is_some_and(|agent| agent.contains("grpc-go/")),
+            ttl: Cell::default(),
+            last_arrival: Cell::default(),
+            period: Cell::default(),
+            probation_left: Cell::default(),
+            arrivals: Cell::default(),
+        }
     }
 
     /// Records a response. `ttl` is in seconds.
-    pub fn set(&self, lease: i64, ttl: i64) {
-        let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
+    pub fn answer(&self, lease: i64, ttl: i64) {
         self.peer.last_renewed_lease.set(lease);
-        self.response.set(self.has_go_headers.then(|| (ttl, Instant::now())));
+        self.ttl.set(ttl.try_into().ok().map(Duration::from_secs));
     }
 
-    /// Returns whether `lease` is the connection's last lease, is due by Go's timer, and has at
-    /// least 40 % of its TTL left. Forgets the previous response, so that further requests of a burst
-    /// do not wait.
-    fn is_due(&self, lease: i64) -> bool {
-        self.response.take().is_some_and(|(ttl, at)| {
-            let due = ttl / 3..(ttl / 3 + TIMER_SPREAD).min(ttl / 5 * 3);
-            self.peer.last_renewed_lease.get() == lease && due.contains(&at.elapsed())
-        })
+    /// Records a request, and returns whether the request may wait. The lease must be the last one
+    /// that its connection has renewed, and must have between 40 % and two thirds of its TTL left.
+    fn arrive(&self, lease: i64) -> bool {
+        if !self.has_go_headers {
+            return false;
+        }
+        let (now, ttl) = (Instant::now(), self.ttl.take());
+        let Some(before) = self.last_arrival.replace(Some(now)) else { return false };
+        let interval = now - before;
+        // The lease ID spreads the skips of streams that began together.
+        let turn = self.arrivals.replace(self.arrivals.get().wrapping_add(1)) ^ lease as u8;
+        self.keeps_period(interval)
+            && !turn.is_multiple_of(SKIP_INTERVAL)
+            && self.peer.last_renewed_lease.get() == lease
+            && ttl.is_some_and(|ttl| (ttl / 3..ttl / 5 * 3).contains(&interval))
+    }
+
+    /// Records an interval between two requests. Returns whether the second request is punctual, and
+    /// the stream is not on probation.
+    fn keeps_period(&self, interval: Duration) -> bool {
+        match self.period.get() {
+            Some(period) if period.abs_diff(interval) <= TOLERANCE => {
+                let left = self.probation_left.get();
+                self.probation_left.set(left.saturating_sub(1));
+                return left == 0;
+            }
+            Some(_) => self.probation_left.set(PROBATION),
+            None => {}
+        }
+        self.period.set(Some(interval));
+        false
     }
 }
 
@@ -92,32 +131,79 @@ mod tests {
     const GRPC_GO: (&str, &str) = ("user-agent", "application/1 grpc-go/1.76.0");
     const GO_CLIENT: &[(&str, &str)] = &[LEADER, GRPC_GO];
 
-    fn stream(headers: &[(&str, &str)]) -> PreviousRenewal {
+    fn stream(headers: &[(&str, &str)]) -> RenewalHistory {
         let headers = headers.iter().map(|(k, v)| (k.parse().unwrap(), v.parse().unwrap()));
-        PreviousRenewal::new(&CallInfo::new(headers.collect(), Rc::default(), None))
+        RenewalHistory::new(&CallInfo::new(headers.collect(), Rc::default(), None))
+    }
+
+    /// Renews one lease after each pause, and returns which renewals may wait.
+    async fn renew(history: &RenewalHistory, ttl: i64, pauses_ms: &[u64]) -> Vec<usize> {
+        let mut waiting = Vec::new();
+        for (i, &pause_ms) in pauses_ms.iter().enumerate() {
+            sleep(Duration::from_millis(pause_ms)).await;
+            waiting.extend(history.arrive(15).then_some(i));
+            history.answer(15, ttl);
+        }
+        waiting
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_the_renewals_of_the_go_client_may_wait() {
-        let rust_client = &[LEADER, ("user-agent", "etch-client/0.3.0")];
-        for headers in [GO_CLIENT, rust_client, &[GRPC_GO], &[]] {
-            let previous = stream(headers);
-            previous.set(7, 10);
-            sleep(Duration::from_millis(3500)).await;
-            assert_eq!(previous.is_due(7), headers == GO_CLIENT, "{headers:?}");
+        assert_eq!(renew(&stream(GO_CLIENT), 10, &[3500; 4]).await, [2, 3]);
+        let rust_client = [LEADER, ("user-agent", "etch-client/0.3.0")];
+        for headers in [&rust_client[..], &[GRPC_GO], &[]] {
+            assert!(renew(&stream(headers), 10, &[3500; 4]).await.is_empty(), "{headers:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn early_and_urgent_renewals_do_not_wait() {
+        for ttl in [60, 5, 0, -1] {
+            assert!(renew(&stream(GO_CLIENT), ttl, &[3500; 4]).await.is_empty(), "{ttl}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_stream_waits_again_after_its_probation() {
+        let pauses_ms = [0, 3500, 3510, 3550, 3500, 3500, 3500, 3500, 3500];
+        assert_eq!(renew(&stream(GO_CLIENT), 10, &pauses_ms).await, [2, 8]);
+    }
+
+    /// Lets one thread renew a lease on each stream in turn, from a ticker. Returns the longest sum
+    /// of the waits of one round.
+    async fn renew_in_turn(streams: &[RenewalHistory], round_trip_ms: u64) -> Duration {
+        let (slots, start) = (RenewalSlots::default(), Instant::now());
+        let mut ticker = tokio::time::interval(Duration::from_millis(10_500));
+        let mut longest = Duration::ZERO;
+        for _ in 0..100 {
+            ticker.tick().await;
+            let mut sum = Duration::ZERO;
+            for (history, lease) in streams.iter().zip(1..) {
+                // Other clients keep the slots in use.
+                slots.enter(start.elapsed());
+                let wait = history.arrive(lease).then(|| slots.enter(start.elapsed()).unwrap());
+                sum += wait.unwrap_or_default();
+                sleep(wait.unwrap_or_default() + Duration::from_millis(round_trip_ms)).await;
+                history.answer(lease, 30);
+            }
+            longest = longest.max(sum);
+        }
+        longest
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_streams_of_one_connection_renew_in_turn_without_waiting() {
         let first = stream(GO_CLIENT);
-        let second = PreviousRenewal { peer: Rc::clone(&first.peer), ..stream(GO_CLIENT) };
-        for _ in 0..2 {
-            for (previous, lease) in [(&first, 7), (&second, 8)] {
-                assert!(!previous.is_due(lease));
-                previous.set(lease, 10);
-            }
-            sleep(Duration::from_millis(3500)).await;
+        let second = RenewalHistory { peer: Rc::clone(&first.peer), ..stream(GO_CLIENT) };
+        assert_eq!(renew_in_turn(&[first, second], 1).await, Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_waits_of_a_thread_with_many_connections_do_not_add_up() {
+        for round_trip_ms in [1, 10, 35] {
+            let streams: Vec<_> = (0..100).map(|_| stream(GO_CLIENT)).collect();
+            let sum = renew_in_turn(&streams, round_trip_ms).await;
+            assert!(!sum.is_zero() && sum <= 5 * SLOT, "{sum:?} at {round_trip_ms} ms");
         }
     }
 
@@ -130,23 +216,5 @@ mod tests {
         };
         let departures = [1000, 1010, 1049, 1070, 1300, 500].map(departure);
         assert_eq!(departures, [1000, 1050, 1050, 1100, 1300, 500]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_the_timely_repetition_of_one_lease_may_wait() {
-        let previous = stream(GO_CLIENT);
-        for (ttl, pause_ms, lease, may_wait) in [
-            (10, 3500, 7, true),
-            (10, 3500, 8, false),
-            (60, 3500, 7, false),
-            (10, 4000, 7, false),
-            (1, 800, 7, false),
-            (0, 3500, 7, false),
-        ] {
-            assert!(!previous.is_due(7), "the last request has no response");
-            previous.set(7, ttl);
-            sleep(Duration::from_millis(pause_ms)).await;
-            assert_eq!(previous.is_due(lease), may_wait, "{lease} after {pause_ms} ms");
-        }
     }
 }

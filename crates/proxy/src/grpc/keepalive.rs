@@ -14,7 +14,7 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use etch_api::{Error, Method};
 use etch_rpc::client::Call;
-use etch_rpc::{CallInfo, MessageStream, Payload, PreviousRenewal, Status, StreamSender};
+use etch_rpc::{CallInfo, MessageStream, Payload, RenewalHistory, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -181,7 +181,7 @@ pub(super) async fn serve(
     let Subscription { shared, client, .. } =
         &Subscription::new(proxy, &Forwarded::of(&call).caller);
     let counts = &proxy.shared.calls;
-    let previous = PreviousRenewal::new(&call);
+    let history = RenewalHistory::new(&call);
     let mut has_more = true;
     while has_more || client.open.get() > 0 {
         tokio::select! {
@@ -193,14 +193,14 @@ pub(super) async fn serve(
                 };
                 counts.received(Method::LeaseKeepAlive, 1);
                 let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
-                proxy.shared.renewal_slots.wait(&previous, request.id).await;
+                proxy.shared.renewal_slots.wait(&history, request.id).await;
                 shared.queue.borrow_mut().ask(request.id, client);
                 shared.has_work.notify_one();
             }
             () = client.wake.notified() => {
                 let answers = client.answers.take();
                 if let Some(Ok(last)) = answers.last().cloned().map(LeaseKeepAliveResponse::decode) {
-                    previous.set(last.id, last.ttl);
+                    history.answer(last.id, last.ttl);
                 }
                 let ended = client.ended.borrow().clone();
                 client.open.set(client.open.get() - answers.len());

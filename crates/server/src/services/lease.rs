@@ -15,7 +15,7 @@ use etch_member::cluster::leader;
 use etch_member::cluster::routes::RENEW_SINGLY;
 use etch_member::inbox::Command;
 use etch_raft_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
-use etch_rpc::{MessageStream, PreviousRenewal, StreamSender};
+use etch_rpc::{MessageStream, RenewalHistory, StreamSender};
 use etch_state::watch::Wake;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt as _};
@@ -217,7 +217,7 @@ pub async fn keep_alive(
 struct KeepAliveState {
     /// Permits for the renewals that are forwarded outside a batch.
     forwards: Semaphore,
-    previous: PreviousRenewal,
+    history: RenewalHistory,
     /// Whether the stream is from the gRPC proxy, where its renewals have already waited for a slot.
     by_proxy: bool,
 }
@@ -230,7 +230,7 @@ async fn keep_alives(
 ) -> Result<(), Status> {
     let state = KeepAliveState {
         forwards: Semaphore::new(FORWARDED_MAX),
-        previous: PreviousRenewal::new(&call.info),
+        history: RenewalHistory::new(&call.info),
         by_proxy: Metadata::of(&call.info).by_proxy,
     };
     // A sole leader waits for no other member, so it answers sequentially.
@@ -298,7 +298,7 @@ async fn answer(
     // Free the message early: it may be large, and many renewals wait concurrently.
     drop(message);
     if !state.by_proxy && !net.member.view.is_sole_leader() {
-        net.shared.renewal_slots.wait(&state.previous, request.id).await;
+        net.shared.renewal_slots.wait(&state.history, request.id).await;
     }
     let began = call.begin_request();
     let claim = call.claim();
@@ -330,7 +330,7 @@ async fn renew(
         },
     );
     let ttl = renewed.await?;
-    state.previous.set(id, ttl);
+    state.history.answer(id, ttl);
     let mut out = BytesMut::new();
     net.shared.encode(&renewal_reply(revision, id, ttl), &mut out);
     Ok(out.freeze())
