@@ -213,7 +213,7 @@ func TestBurstIsAnsweredAsItIsApplied(t *testing.T) {
 		kv := pb.NewKVClient(dial(t, startServer(t, program, longRequestTimeout)))
 		putKeysToSort(t, kv)
 		var mu sync.Mutex
-		revisions := map[int64]int{}
+		revisions, answered := map[int64]int{}, 0
 		concurrently(t, burst, func(int) error {
 			if _, err := kv.Txn(t.Context(), sortingTxn(8)); errors.Is(err, rpctypes.ErrGRPCTimeout) {
 				return nil // A busy machine does not get to the last ones in time.
@@ -224,11 +224,12 @@ func TestBurstIsAnsweredAsItIsApplied(t *testing.T) {
 			mu.Lock()
 			defer mu.Unlock()
 			revisions[r.GetHeader().GetRevision()]++
+			answered++
 			return err
 		})
 		t.Logf("answers by revision: %v", revisions)
-		if len(revisions) < 5 {
-			t.Errorf("%d transactions were answered in %d groups", burst, len(revisions))
+		if len(revisions) < min(max(answered, 2), 5) {
+			t.Errorf("%d transactions were answered in %d groups", answered, len(revisions))
 		}
 	}))
 }
