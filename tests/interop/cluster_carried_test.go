@@ -65,7 +65,7 @@ var ofOne = regexp.MustCompile(`Cluster/Member(List|Add|Update)|Maintenance/Hash
 	`etcdctl .*(member list|endpoint status|move-leader|-w protobuf)`)
 
 // TestCarried has clusters and proxies answer as a single etcd does. All carried tests take minutes in each arrangement,
-// so -short without -nightly runs all of them only on a cluster of etch.
+// so -short without -nightly runs only some of the tests, in three arrangements.
 func TestCarried(t *testing.T) {
 	if behind != "" {
 		t.Skip("this process already runs one of the arrangements")
@@ -74,13 +74,13 @@ func TestCarried(t *testing.T) {
 	if !includesNightly() {
 		t.Parallel()
 	}
-	carry(t, "", "etch,etch,etch", carried)
-	carry(t, "", "etch,etcd,etcd", plusNightly(carriedTables, carriedClients...))
+	carry(t, "", "etch,etch,etch", plusNightly(carriedTables, carriedClients...))
 	carry(t, "grpc-proxy", "etch", plusNightly(carriedTables, carriedClients...))
 	if !includesNightly() {
 		carry(t, "replica", "etch", []string{"TestTablePut", "TestTableLease", "TestTableAuth", "TestTableWatchLive", "TestJSONAsAUser"})
 		return
 	}
+	carry(t, "", "etch,etcd,etcd", carried)
 	carry(t, "", "etch,etch,etcd", carried)
 	carry(t, "grpc-proxy", "etch,etch,etch", carried)
 	// The gateway does not parse messages, so the tables would add nothing.

@@ -22,7 +22,7 @@ var (
 	fleetEventsFlag        = flag.String("fleet-events", "", "the events of TestFleet, separated by commas: names, planned, unplanned")
 	fleetProgramsFlag      = flag.String("fleet-programs", "", "the programs of TestFleet (default etch,etcd; etch in the short form)")
 	fleetDistanceFlag      = flag.Duration("fleet-distance", 0, "the round-trip time between the members of TestFleet")
-	fleetRoutesFlag        = flag.String("fleet-routes", "", "what the clients of TestFleet connect to: direct, gateway, proxy, replicas (default direct; all in the short form)")
+	fleetRoutesFlag        = flag.String("fleet-routes", "", "what the clients of TestFleet connect to: direct, gateway, proxy, replicas (default direct; all in the nightly short form)")
 	fleetFrontDistanceFlag = flag.Duration("fleet-front-distance", 0, "the round-trip time from the gateways, proxies or replicas of TestFleet to the members")
 	fleetRestartGapFlag    = flag.Duration("fleet-restart-gap", time.Second, "the time between the return of one process and the stop of the next in TestFleet")
 	fleetConnectionsFlag   = flag.String("fleet-connections", "mixed", "the connections of each client of TestFleet: one, all (one to each endpoint), or mixed (half of the clients each)")
@@ -91,7 +91,7 @@ func TestFleet(t *testing.T) {
 	if testing.Short() || os.Getenv("ETCH_MEASURE") == "" {
 		t.Parallel()
 		plan = shortFleetPlan()
-		routes = "direct,gateway,proxy,replicas"
+		routes = strings.Join(plusNightly([]string{"direct"}, "gateway", "proxy", "replicas"), ",")
 	}
 	plan.clients = cmp.Or(*fleetClientsFlag, plan.clients)
 	plan.distance = *fleetDistanceFlag
