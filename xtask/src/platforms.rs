@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{anyhow, bail};
 
-use crate::{cargo_command, dist, finish, smoke, target_dir};
+use crate::{cargo_command, finish, smoke, target_dir};
 
 const HELP: &str = "\
 cargo xtask platforms [arm64] [macos] [windows]      (default: all)
@@ -23,6 +23,7 @@ x86_64-pc-windows-msvc.
 ";
 
 const ARM64: &str = "aarch64-unknown-linux-gnu";
+const QEMU: &str = "qemu-aarch64 -L /usr/aarch64-linux-gnu";
 
 /// Checks the platforms that the arguments name.
 pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
@@ -53,22 +54,24 @@ fn type_check(root: &Path, target: &str, package: &str) -> anyhow::Result<()> {
     finish(check, &format!("cargo clippy --target {target}"))
 }
 
+/// Links dynamically, unlike `cargo xtask dist`. An unoptimized program has more entries in its global offset table
+/// than the static glibc for arm64 can address.
 fn arm64(root: &Path) -> anyhow::Result<()> {
-    let program = dist::build_for(root, ARM64, "try")?;
-    let mut test = cargo_command(root, &["test", "--profile", "try", "--target", ARM64]);
-    test.args(["--package", "etch-disk"])
-        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
-        .env(
-            "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER",
-            "qemu-aarch64 -L /usr/aarch64-linux-gnu",
-        );
-    finish(test, "the tests of etch-disk under qemu")?;
+    for (verb, package) in [("build", "etch"), ("test", "etch-disk")] {
+        let mut cargo = cargo_command(root, &[verb, "--profile", "try", "--target", ARM64]);
+        cargo
+            .args(["--locked", "--package", package])
+            .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
+            .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER", QEMU);
+        finish(cargo, &format!("cargo {verb} --package {package} --target {ARM64}"))?;
+    }
+    let program = target_dir(root).join(ARM64).join("try").join("etch");
 
     // The qemu wrapper preserves `argv[0]`, by which etch selects the tool to run.
     let emulated = target_dir(root).join(ARM64).join("qemu").join("etch");
     script(
         &emulated,
-        &format!("#!/bin/sh\nexec qemu-aarch64 -0 \"$0\" '{}' \"$@\"\n", program.display()),
+        &format!("#!/bin/sh\nexec {QEMU} -0 \"$0\" '{}' \"$@\"\n", program.display()),
     )?;
     smoke::cluster(&emulated)?;
     for name in ["open.sh", "archive.sh"] {
