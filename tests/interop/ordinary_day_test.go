@@ -79,7 +79,7 @@ func (f *fleet) measureOrdinaryDay(t *testing.T) (row ordinaryRow) {
 		}
 		return latencies
 	}
-	// In the warm-up, each client renews its lease twice, so that the server knows the client's period.
+	// In the warm-up, each client renews its lease twice.
 	write(2 * (f.plan.ttl/3 + renewalPollInterval))
 	threadsBefore, cpuBefore, start := readThreads(t, processes), cpu(), time.Now()
 	latencies := write(*ordinaryTimeFlag)

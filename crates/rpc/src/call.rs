@@ -1,7 +1,6 @@
 //! The interface between this crate and a server: [`Handler`], which the server implements, and
 //! [`CallInfo`], which describes a call.
 
-use std::cell::Cell;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -63,8 +62,6 @@ pub struct Peer {
     pub noted_name: Option<String>,
     /// Tells the connection and its calls how far a stop has come.
     pub stop: StopSignal,
-    /// The lease of the last keep-alive response on any stream of the connection.
-    pub last_renewed_lease: Cell<i64>,
 }
 
 /// A call's request headers, its connection's peer and its deadline.

@@ -12,7 +12,6 @@ use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
-use etch_rpc::RenewalSlots;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_state::Reply;
 use tokio::sync::Notify;
@@ -127,8 +126,6 @@ pub struct Shared {
     monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Arc<Clients>,
-    /// The time slots in which frequent lease renewals are collected.
-    pub renewal_slots: RenewalSlots,
     /// Notified if a draining member or replica finds that no other process can take its clients.
     pub nowhere_to_go: Notify,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
@@ -175,7 +172,6 @@ impl Shared {
             watchdog: Watchdog::default(),
             monitored: Mutex::default(),
             clients,
-            renewal_slots: RenewalSlots::default(),
             nowhere_to_go: Notify::new(),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::decode::decode_streamed;
-use etch_api::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use etch_api::pb::etcdserverpb::LeaseKeepAliveRequest;
 use etch_api::{Error, Method};
 use etch_rpc::client::Call;
-use etch_rpc::{CallInfo, MessageStream, Payload, RenewalHistory, Status, StreamSender};
+use etch_rpc::{CallInfo, MessageStream, Payload, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -181,7 +181,6 @@ pub(super) async fn serve(
     let Subscription { shared, client, .. } =
         &Subscription::new(proxy, &Forwarded::of(&call).caller);
     let counts = &proxy.shared.calls;
-    let history = RenewalHistory::new(&call);
     let mut has_more = true;
     while has_more || client.open.get() > 0 {
         tokio::select! {
@@ -193,15 +192,11 @@ pub(super) async fn serve(
                 };
                 counts.received(Method::LeaseKeepAlive, 1);
                 let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
-                proxy.shared.renewal_slots.wait(&history, request.id).await;
                 shared.queue.borrow_mut().ask(request.id, client);
                 shared.has_work.notify_one();
             }
             () = client.wake.notified() => {
                 let answers = client.answers.take();
-                if let Some(Ok(last)) = answers.last().cloned().map(LeaseKeepAliveResponse::decode) {
-                    history.answer(last.id, last.ttl);
-                }
                 let ended = client.ended.borrow().clone();
                 client.open.set(client.open.get() - answers.len());
                 counts.sent(Method::LeaseKeepAlive, answers.len() as u64);

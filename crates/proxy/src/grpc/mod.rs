@@ -40,7 +40,7 @@ use etch_os::metrics::Grpc;
 use etch_os::{log_info, log_warn, notify};
 use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
-use etch_rpc::{Limits, RenewalSlots, Status};
+use etch_rpc::{Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
 use etch_transcode::Common;
 use tokio::net::TcpListener;
@@ -87,7 +87,6 @@ struct Shared {
     threads: Vec<Thread>,
     log: Logger,
     clients: Arc<Clients>,
-    renewal_slots: RenewalSlots,
 }
 
 /// The proxy's per-thread state.
@@ -188,7 +187,6 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
         keys: Keys::new(&config.namespace),
         json: json(&config.limits),
         order: config.ordering.then(Order::default),
-        renewal_slots: RenewalSlots::default(),
         clients: Clients::new(StopLimits::proxy(config.drain_timeout)),
         config,
         tls,

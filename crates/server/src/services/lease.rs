@@ -15,7 +15,7 @@ use etch_member::cluster::leader;
 use etch_member::cluster::routes::RENEW_SINGLY;
 use etch_member::inbox::Command;
 use etch_raft_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
-use etch_rpc::{MessageStream, RenewalHistory, StreamSender};
+use etch_rpc::{MessageStream, StreamSender};
 use etch_state::watch::Wake;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt as _};
@@ -24,7 +24,6 @@ use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use crate::calls::NetThreadState;
-use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::CallResponse;
 use crate::traces::operation;
@@ -213,34 +212,22 @@ pub async fn keep_alive(
     }
 }
 
-/// The state that the concurrent renewals of one stream share.
-struct KeepAliveState {
-    /// Permits for the renewals that are forwarded outside a batch.
-    forwards: Semaphore,
-    history: RenewalHistory,
-    /// Whether the stream is from the gRPC proxy, where its renewals have already waited for a slot.
-    by_proxy: bool,
-}
-
 async fn keep_alives(
     net: &Rc<NetThreadState>,
     call: &StreamCall,
     messages: &mut MessageStream,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    let state = KeepAliveState {
-        forwards: Semaphore::new(FORWARDED_MAX),
-        history: RenewalHistory::new(&call.info),
-        by_proxy: Metadata::of(&call.info).by_proxy,
-    };
+    // Permits for the renewals that are forwarded outside a batch.
+    let forwards = Semaphore::new(FORWARDED_MAX);
     // A sole leader waits for no other member, so it answers sequentially.
     while net.member.view.is_sole_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
-        send(call, sender, answer(net, call, &state, message).await?).await?;
+        send(call, sender, answer(net, call, &forwards, message).await?).await?;
     }
     let own = Semaphore::new(RENEWALS_PER_STREAM);
     let mut answers = pin!(answers(messages, &own, &net.extra_renewals, |message| answer(
-        net, call, &state, message
+        net, call, &forwards, message
     )));
     while let Some(answer) = answers.next().await {
         send(call, sender, answer?).await?;
@@ -289,7 +276,7 @@ fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
 async fn answer(
     net: &Rc<NetThreadState>,
     call: &StreamCall,
-    state: &KeepAliveState,
+    forwards: &Semaphore,
     message: Bytes,
 ) -> Result<Bytes, Status> {
     let received = message.len();
@@ -297,14 +284,11 @@ async fn answer(
     let request: pb::LeaseKeepAliveRequest = decode_streamed(&message)?;
     // Free the message early: it may be large, and many renewals wait concurrently.
     drop(message);
-    if !state.by_proxy && !net.member.view.is_sole_leader() {
-        net.shared.renewal_slots.wait(&state.history, request.id).await;
-    }
     let began = call.begin_request();
     let claim = call.claim();
     // Boxed, so that the renewals that are not traced stay small.
     let _span = call.trace().map(|trace| Box::new(trace.begin(operation::lease_renew(request.id))));
-    let renewed = renew(net, &claim, request.id, state).await;
+    let renewed = renew(net, &claim, request.id, forwards).await;
     let result = renewed.as_ref().map(Bytes::len);
     let subject = Subject { lease: request.id, ..Subject::default() };
     call.end_request(began, &claim, &subject, received, result);
@@ -315,7 +299,7 @@ async fn renew(
     net: &Rc<NetThreadState>,
     claim: &Claim,
     id: i64,
-    state: &KeepAliveState,
+    forwards: &Semaphore,
 ) -> Result<Bytes, Status> {
     let revision = net.frontend().check_renewal(claim, id)?;
     let renewed = local_or_forward(
@@ -324,13 +308,12 @@ async fn renew(
             if let Some(ttl) = net.renewals.renew(id).await? {
                 return Ok(ttl);
             }
-            let _permit = state.forwards.acquire().await;
+            let _permit = forwards.acquire().await;
             // Boxed, so that the renewals in batches do not carry this large future.
             Box::pin(leader::renew(&net.member, id)).await
         },
     );
     let ttl = renewed.await?;
-    state.history.answer(id, ttl);
     let mut out = BytesMut::new();
     net.shared.encode(&renewal_reply(revision, id, ttl), &mut out);
     Ok(out.freeze())
