@@ -82,6 +82,7 @@ pub struct Reads<T> {
     rounds: VecDeque<Round<T>>,
     /// The duration of the last round that was answered.
     round_trip_ms: u64,
+    last_success_ms: Option<u64>,
     /// Confirmed readers, each with the index that must be applied before it reads.
     confirmed: Vec<(u64, Reader<T>)>,
     /// The number of read-index responses that came late, and of requests that timed out.
@@ -101,6 +102,7 @@ impl<T> Default for Reads<T> {
             peers: VecDeque::new(),
             rounds: VecDeque::new(),
             round_trip_ms: 0,
+            last_success_ms: None,
             confirmed: Vec::new(),
             slow: 0,
             failed: 0,
@@ -129,6 +131,17 @@ impl<T> Reads<T> {
     /// The deadline of the oldest renewal that no majority has confirmed yet.
     pub fn oldest_renewal_deadline(&self) -> Option<u64> {
         self.unconfirmed().find(|reader| reader.lease.is_some()).map(|reader| reader.deadline_ms)
+    }
+
+    /// When the last successful round of this term began.
+    pub fn last_success_ms(&self) -> Option<u64> {
+        self.last_success_ms
+    }
+
+    /// Forgets the last successful round, after a change of the term or the leader.
+    pub fn forget_success(&mut self) {
+        mutant!(RenewalWindowOutlivesTerm, return);
+        self.last_success_ms = None;
     }
 
     /// Queues a read-index request of another member or a read replica. Above `PEER_READS_MAX`, the
@@ -177,6 +190,7 @@ impl<T> Reads<T> {
             let readers = mem::take(&mut self.waiting);
             let peers = mem::take(&mut self.peers);
             self.rounds.push_back(Round { id: ask(), asked_ms: now_ms, readers, peers });
+            mutant!(RenewalWindowWithoutMajority, self.last_success_ms = Some(now_ms));
         }
     }
 
@@ -199,6 +213,8 @@ impl<T> Reads<T> {
                 continue;
             };
             self.round_trip_ms = now_ms.saturating_sub(self.rounds[at].asked_ms);
+            self.last_success_ms = Some(self.rounds[at].asked_ms);
+            mutant!(RenewalWindowFromResponse, self.last_success_ms = Some(now_ms));
             for round in self.rounds.drain(..=at) {
                 self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
                 round.peers.into_iter().for_each(|peer| tell(peer, index));

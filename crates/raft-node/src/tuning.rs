@@ -125,6 +125,9 @@ pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
 /// is noticed at another, so two intervals must fit in the 500 ms within which etcd revokes a
 /// lease.
 pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
+/// The longest renewal window (see `renewals.rs`). The limit keeps the window below the election
+/// timeouts of the other members, if this member's timeout is much longer.
+pub const RENEWAL_WINDOW_MAX_MS: u64 = 300;
 /// The maximum number of expired leases that the leader revokes in one batch, and likewise of lease
 /// checkpoints. A client's write waits behind one such batch.
 pub const LEASES_PER_BATCH_MAX: usize = 200;

@@ -45,6 +45,7 @@ impl<T: Caller> Node<T> {
         self.release_commit(out);
         self.start_job(out);
         self.release_reads(out);
+        self.publish_renewal_window();
         self.send_on_links(out);
         self.outbox.flush_responses(out);
         self.assert_invariants(out);
@@ -278,6 +279,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         self.view.set_term(term);
+        self.reads.forget_success();
         if leader != 0 {
             self.fast_election.leader_elected(self.now_ms, term);
         }

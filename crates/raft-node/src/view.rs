@@ -32,6 +32,7 @@ pub struct View {
     slow_reads: AtomicU64,
     failed_reads: AtomicU64,
     refused_txns: AtomicU64,
+    renewal_window_end_ms: AtomicU64,
     /// The term and index of the last entry in the raft log. They share a lock, so that both belong
     /// to the same entry.
     last_entry: Mutex<(u64, u64)>,
@@ -90,6 +91,9 @@ impl View {
         /// Applied transactions that failed for a permission or a revision. Some releases of etcd 3.5
         /// and 3.6 carry out such transactions.
         refused_txns, set_refused_txns;
+        /// The time before which this member confirms the renewal of a live lease without asking a
+        /// majority; 0 while it must ask.
+        renewal_window_end_ms, set_renewal_window_end_ms;
     }
 
     /// The term and the index of the last entry in the raft log. The entry may be neither committed nor durable yet.

@@ -72,12 +72,15 @@ impl Frontend<'_> {
 
     /// Renews a lease. The answer is its TTL in seconds, or 0 if it does not exist.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
+        // Read the window before the lease, so that an open window vouches for the lease's state.
+        let is_in_window = now_ms < self.view.renewal_window_end_ms();
         let mut is_current_leader = is_confirmed || self.view.is_sole_leader();
+        mutant!(RenewalWindowForAnyLease, is_current_leader |= is_in_window);
         mutant!(DeposedLeaderRenews, is_current_leader = true);
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }
-        if !is_current_leader {
+        if !is_current_leader && !is_in_window {
             // Extending a lease is safe even on a deposed leader, so only the response waits for
             // the confirmation. An error is reported by the call after the confirmation.
             let _ = self.lessor.extend(id, now_ms);
@@ -85,6 +88,8 @@ impl Frontend<'_> {
         }
         match self.lessor.renew(id, now_ms) {
             Ok(ttl) => LeaseStep::Answer(ttl),
+            // A successor may have granted or extended the lease.
+            Err(_) if !is_current_leader => LeaseStep::ConfirmRenewal,
             Err(RenewError::NotFound) => LeaseStep::Answer(0),
             Err(RenewError::NotPrimary) => LeaseStep::WaitForTerm,
             Err(RenewError::Expired) => LeaseStep::WaitForRevocation,

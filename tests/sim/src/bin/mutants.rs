@@ -61,6 +61,14 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::ReadIndexNotRetried, "etch-raft-node", "i9566"),
     // Needs a renewal just when a leader resumes after a pause of seconds.
     (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
+    // These need a renewal within 300 ms after a change of leader or a revocation.
+    (Mutant::RenewalWindowTooLong, "etch-sim", "renewal_window::"),
+    (Mutant::RenewalWindowFromResponse, "etch-sim", "renewal_window::"),
+    (Mutant::RenewalWindowWithoutMajority, "etch-sim", "renewal_window::"),
+    (Mutant::RenewalWindowOutlivesTerm, "etch-sim", "renewal_window::"),
+    (Mutant::RenewalWindowBeforeApply, "etch-sim", "renewal_window::"),
+    (Mutant::RenewalWindowForAnyLease, "etch-sim", "renewal_window::"),
+    (Mutant::SuccessorAddsNoTime, "etch-sim", "renewal_window::"),
     // These need thousands of watchers.
     (Mutant::CatchUpWithoutTurns, "etch-sim", "a_renewal_waits_for_bounded_work"),
     (Mutant::AllStreamsWokenAtOnce, "etch-sim", "a_renewal_waits_for_bounded_work"),

@@ -15,6 +15,8 @@ pub const SLACK_NS: u64 = 50_000_000;
 /// How long a lease may outlive its TTL after the faults end. A new leader resets all TTLs, and
 /// spreads out leases that would expire together.
 const LATEST_NS: u64 = 15_000_000_000;
+/// The longest renewal window, on a clock that is 1 % slow.
+const RENEWAL_WINDOW_NS: u64 = 304_000_000;
 const SECOND: u64 = 1_000_000_000;
 
 /// A lease grant or keep-alive that succeeded or may have succeeded.
@@ -165,6 +167,12 @@ fn shown(
         let shown = shown_by(op).and_then(|revision| replay.maker_of(revision));
         window.from = window.from.min(shown);
     }
+    if alive.is_some() && matches!(op.request, Request::LeaseKeepAlive(_)) {
+        let since = renewal_sees_until(op, &window, replay, evidence);
+        // Only the simulator knows when each entry was applied.
+        let applied = replay.steps.partition_point(|s| s.applied_ns.is_some_and(|at| at < since));
+        window.from = window.from.min(evidence.done_before(since)).max(applied.checked_sub(1));
+    }
     let none = Vec::new();
     let lives = replay.leases.get(&id).unwrap_or(&none);
     let what = || show::operation(op);
@@ -187,6 +195,21 @@ fn shown(
         let why = format!("{}; it never held {told:?} at that time", what());
         report.broken(Rule::LeaseAlive, why);
     }
+}
+
+/// Returns the time up to which a successful renewal must have seen all revocations. That is when
+/// the renewal was sent, or one renewal window earlier if a new term may have begun in that window.
+fn renewal_sees_until(
+    op: &Operation,
+    window: &Window,
+    replay: &Replay,
+    evidence: &Evidence<'_>,
+) -> u64 {
+    let earliest = op.sent_ns.saturating_sub(RENEWAL_WINDOW_NS);
+    let is_recent = |step: &usize| evidence.done_by(*step).is_none_or(|at| at >= earliest);
+    let begins_term = |step: usize| replay.steps[step].term != replay.steps[step - 1].term;
+    let has_successor = (1..window.to).rev().take_while(is_recent).any(begins_term);
+    if has_successor { earliest } else { op.sent_ns }
 }
 
 /// The sets of keys that a lease held in a window of time.

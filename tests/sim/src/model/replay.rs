@@ -17,6 +17,8 @@ use crate::history::{Base, History, LogEntry, Outcome, Request, Response};
 pub struct Step {
     /// Its index in the log.
     pub index: u64,
+    /// Its term.
+    pub term: u64,
     /// When it was first applied anywhere, if that is known.
     pub applied_ns: Option<u64>,
     /// The client request in the entry, or `None` for an internal entry.
@@ -113,6 +115,7 @@ impl Replay {
         self.model.load(base);
         self.steps.push(Step {
             index: 0,
+            term: 0,
             applied_ns: Some(0),
             request: None,
             answer: Ok(Response::Defragment),
@@ -148,6 +151,7 @@ impl Replay {
         };
         self.steps.push(Step {
             index: entry.index,
+            term: entry.term,
             applied_ns: entry.applied_ns,
             request,
             answer,

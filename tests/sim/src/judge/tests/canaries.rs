@@ -328,6 +328,21 @@ fn a_lease_that_is_shown_when_it_is_dead_is_reported() {
     must_break(&s.history, Rule::LeaseAlive);
 }
 
+#[test]
+fn a_renewal_may_miss_the_revocation_of_a_successor_only_within_the_window() {
+    let mut s = Script::new();
+    s.ask(grant(7, 10));
+    let alive = s.ask(renew(7));
+    s.ask(revoke(7));
+    s.history.log.last_mut().expect("the revocation").term += 1;
+    let late = s.ask(renew(7));
+    s.history.operations[late].outcome = s.history.operations[alive].outcome.clone();
+    must_pass(&s.history);
+    s.history.operations[late].sent_ns += 310_000_000;
+    s.history.operations[late].ended_ns += 310_000_000;
+    must_break(&s.history, Rule::LeaseAlive);
+}
+
 /// The grant response, which reveals the minimum TTL, may be lost.
 #[test]
 fn a_lease_has_the_ttl_that_members_raise_it_to_whoever_heard_of_it() {
