@@ -73,11 +73,11 @@ func TestManualChecksTheSettingsOfTheService(t *testing.T) {
 	for _, page := range []string{"operators/production.md", "operators/troubleshooting.md"} {
 		text := ok[[]byte](t)(os.ReadFile(filepath.Join(repository, "docs", page)))
 		command := string(regexp.MustCompile("`([^`\n]*--check-config[^`\n]*)`").FindSubmatch(text)[1])
-		for value, isValid := range map[string]bool{"1GiB": true, "lots": false} {
+		for value, isValid := range map[string]bool{"1GiB\r\n": true, "lots": false, "1GiB\nexport ETCD_NAME=a": false} {
 			settings := file(t, t.TempDir(), "etcd", "ETCD_MEMORY_LIMIT="+value)
 			cmd := exec.Command("sh", "-c", strings.NewReplacer("/etc/default/etcd", settings, "etch ", programs["etch"]+" ").Replace(command))
 			cmd.Env = []string{}
-			if out, err := cmd.CombinedOutput(); (err == nil) != isValid || !strings.Contains(string(out), "checked: ETCD_MEMORY_LIMIT\n") {
+			if out, err := cmd.CombinedOutput(); (err == nil) != isValid || !strings.Contains(string(out), "checked: the environment file "+settings) {
 				t.Errorf("%s with %s: %v\n%s", page, value, err, out)
 			}
 		}

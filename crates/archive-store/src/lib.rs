@@ -75,7 +75,8 @@ impl Access {
         Self::with_variables(flags, &variables.collect::<Vec<_>>())
     }
 
-    fn with_variables(flags: &Flags, variables: &[(String, String)]) -> anyhow::Result<Self> {
+    /// Like [`Self::new`], with these variables instead of the environment of the process.
+    pub fn with_variables(flags: &Flags, variables: &[(String, String)]) -> anyhow::Result<Self> {
         if flags.url.contains(char::is_control) {
             bail!("--archive-url has a line break or another control character");
         }

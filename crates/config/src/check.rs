@@ -1,11 +1,12 @@
 //! `--check-config`: reports the warnings and errors that the server would give at startup, without
-//! starting a server or creating a file.
+//! starting a server or creating a file. A setting that the server would not read is an error.
 
 use std::fmt::Write as _;
 
 use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
+use crate::env_file::EnvFile;
 use crate::former::FORMER;
 use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
@@ -14,20 +15,30 @@ use crate::{Config, Tls, Url, limits, table, tls, urls};
 
 /// Names the settings that the check has read. `command_line` holds only the values from the command
 /// line, and the path of the configuration file.
-pub(super) fn sources(command_line: &Config, env: &[(String, String)]) -> String {
-    if !command_line.config_file.is_empty() {
-        return format!("the configuration file {}", command_line.config_file);
+pub(super) fn sources(
+    command_line: &Config,
+    env_file: &EnvFile,
+    env: &[(String, String)],
+) -> String {
+    let mut names = Vec::new();
+    if !env_file.path.is_empty() {
+        names.push(format!("the environment file {}", env_file.path));
     }
-    let flags = table::all().chain(FORMER).filter(|flag| !ACTIONS.contains(&flag.name));
-    let given = flags.filter_map(|flag| match command_line.given.contains(flag.name) {
-        true => Some(format!("--{}", flag.name)),
-        false => Some(variable(flag.name))
-            .filter(|name| env.iter().any(|(key, value)| key == name && !value.is_empty())),
-    });
-    let names: Vec<String> = given.collect();
+    if command_line.config_file.is_empty() {
+        let is_inherited = |name: &String| {
+            !env_file.has(name) && env.iter().any(|(key, value)| key == name && !value.is_empty())
+        };
+        let flags = table::all().chain(FORMER).filter(|flag| !ACTIONS.contains(&flag.name));
+        names.extend(flags.filter_map(|flag| match command_line.given.contains(flag.name) {
+            true => Some(format!("--{}", flag.name)),
+            false => Some(variable(flag.name)).filter(is_inherited),
+        }));
+    } else {
+        names.push(format!("the configuration file {}", command_line.config_file));
+    }
     if names.is_empty() {
-        return "only the defaults, because no setting was given. To check the service, run \
-                (set -a; . /etc/default/etcd && etch --check-config)"
+        return "only the defaults, because no setting was given. To check the service, add \
+                --env-file /etc/default/etcd"
             .into();
     }
     names.join(", ")
@@ -37,10 +48,12 @@ pub(super) fn sources(command_line: &Config, env: &[(String, String)]) -> String
 pub(super) fn report(
     config: &Config,
     sources: &str,
+    env_file: EnvFile,
     validated: anyhow::Result<()>,
     notes: &[Note],
 ) -> Loaded {
-    let mut report = Report::default();
+    let EnvFile { warnings, errors, .. } = env_file;
+    let mut report = Report { warnings, errors, summary: String::new() };
     for note in notes.iter().filter(|note| note.level == Level::Warn) {
         let fields = note.fields.iter().map(|(key, value)| {
             (*key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
@@ -50,7 +63,8 @@ pub(super) fn report(
             report.errors.extend(fields.filter(|(key, _)| *key == "error").map(|(_, why)| why));
         } else if note.kind != NoteKind::Refusal {
             let add = |line, (key, value)| format!("{line}; {key}: {value}");
-            report.warnings.push(fields.fold(note.message.clone(), add));
+            let lines = if is_unread_key(note) { &mut report.errors } else { &mut report.warnings };
+            lines.push(fields.fold(note.message.clone(), add));
         }
     }
     match validated.map_err(|error| error.to_string()) {
@@ -71,7 +85,13 @@ pub(super) fn report(
     }
 }
 
-#[derive(Default)]
+/// Whether the note is about an unknown or misplaced key. A flag that has no effect in any place
+/// does not count.
+fn is_unread_key(note: &Note) -> bool {
+    matches!(note.kind, NoteKind::UnknownKey | NoteKind::MisplacedKey)
+        && table::find(note.text("key")).is_none_or(|flag| flag.has_effect)
+}
+
 struct Report {
     warnings: Vec<String>,
     errors: Vec<String>,
@@ -136,13 +156,31 @@ mod tests {
         let at = dir.path().display();
         fs::write(dir.path().join("limits"), "limits: [{user: a, watchers: 1}]").expect("written");
         let file = format!(
-            "limits-file: {at}/limits\naccess-log: {at}/access\nlog-outputs: [{at}/log]\nnmae: a\n"
+            "limits-file: {at}/limits\naccess-log: {at}/access\nlog-outputs: [{at}/log]\nforce: true\n"
         );
         let loaded = run_with_file(&["--check-config"], &file).0;
         let Loaded::Print(text) = loaded else { panic!("{loaded:?}") };
-        assert!(text.starts_with("warning: unknown key in the configuration file; key: nmae; "));
+        assert!(text.contains("warning: these flags are accepted but have no effect"), "{text}");
         assert!(text.ends_with("/limits: 1 limit\nthe configuration is valid\n"), "{text}");
         assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+    }
+
+    #[test]
+    fn a_key_that_is_not_read_fails_the_check_but_not_the_start() {
+        for (file, error) in [
+            ("nmae: a", "unknown key in the configuration file; key: nmae; "),
+            ("client-cert-auth: true", "in the group client-transport-security only"),
+            ("socket-options: {name: a}", "key: socket-options.name"),
+            ("peer-transport-security: {peer-cert-file: a}", "unknown key"),
+            ("name: a\nname: b", "also in line 1"),
+            ("name: a\n---\ndata-dir: b", ":3: data-dir: only the first YAML document"),
+        ] {
+            let loaded = run_with_file(&["--check-config"], file).0;
+            let Loaded::Complain(text, 1) = loaded else { panic!("{file}: {loaded:?}") };
+            assert!(text.lines().any(|l| l.starts_with("error: ") && l.contains(error)), "{text}");
+            let loaded = run_with_file(&[], file).0;
+            assert!(matches!(loaded, Loaded::Serve(config, _) if config.unapplied.is_empty()));
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ const NOT_IN_FILE: &[&str] = &[
     "config-file",
     "version",
     "check-config",
+    "env-file",
     "discovery-fallback",
     "socket-reuse-port",
     "socket-reuse-address",
@@ -56,7 +57,7 @@ pub(super) fn apply(
     let locate = |Invalid { line, why }| FileError::Invalid(format!("{path}:{line}: {why}"));
     let text = yaml::decode(bytes).map_err(locate)?;
     let root = yaml::parse(&text).map_err(locate)?;
-    note_later_documents(path, &text, notes);
+    note_later_documents(path, &text, config.check_config, notes);
     if matches!(root.value, Value::Null) {
         const EMPTY: &str = "the configuration file is empty: all settings have their defaults";
         notes.push(Note::new(Level::Warn, EMPTY, vec![("file", json!(path))]));
@@ -73,19 +74,17 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Reports etch's own settings after the first YAML document. etcd ignores that text, even if it is invalid.
-fn note_later_documents(path: &str, text: &str, notes: &mut Vec<Note>) {
+/// Reports the keys after the first YAML document. etcd ignores that text, even if it is invalid, so
+/// a start reports only etch's own settings.
+fn note_later_documents(path: &str, text: &str, is_check: bool, notes: &mut Vec<Note>) {
     for document in yaml::documents(text).map_while(Result::ok).skip(1) {
         let Value::Keys(entries) = &document.value else { continue };
         for (key, _) in entries {
-            if let Some(flag) =
-                table::find(&key.text.to_lowercase()).filter(|flag| !flag.is_in_etcd)
-            {
-                let why = format!(
-                    "{path}:{}: {}: only the first YAML document is read",
-                    key.line, flag.name
-                );
-                notes.push(extension::ignored(flag.name, &why));
+            let name = key.text.to_lowercase();
+            if is_check || table::find(&name).is_some_and(|flag| !flag.is_in_etcd) {
+                let why =
+                    format!("{path}:{}: {name}: only the first YAML document is read", key.line);
+                notes.push(extension::ignored(&name, &why));
             }
         }
     }
@@ -141,7 +140,7 @@ impl Reader<'_> {
             };
             if let Some(line) = key.duplicate {
                 let why = format!("this key is also in line {line}, which is ignored");
-                self.note(NoteKind::Other, key.line, &path, &why);
+                self.note(NoteKind::MisplacedKey, key.line, &path, &why);
             }
             if let Some(inner) = GROUPS.iter().find(|group| group.path == path) {
                 self.config.given.insert(name);
@@ -214,7 +213,7 @@ impl Reader<'_> {
             None => {
                 let (kind, why) = match group_of(path) {
                     Some(group) => (
-                        NoteKind::Other,
+                        NoteKind::MisplacedKey,
                         format!("this key has an effect in the group {} only", group.path),
                     ),
                     None => (NoteKind::UnknownKey, "unknown key in the configuration file".into()),

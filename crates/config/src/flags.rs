@@ -210,7 +210,7 @@ static CLUSTERING: &[Flag] = &[
     flag(
         "advertise-client-urls",
         Urls(|c| &mut c.advertise_client_urls),
-        "The URLs at which clients reach this member. This flag is required if you set --listen-client-urls.",
+        "The URLs at which clients reach this member. If you set --listen-client-urls, this flag is required, except with --auto-join or --observer.",
     ),
     flag(
         "discovery-token",
@@ -657,6 +657,7 @@ pub(super) static OTHERS: &[Flag] = &[
     flag("config-file", Text(|c| &mut c.config_file), "The configuration file."),
     flag("version", Switch(|c| &mut c.version), "Print the version and exit."),
     own("check-config", Switch(|c| &mut c.check_config), "Check the configuration and exit."),
+    own("env-file", Text(|c| &mut c.env_file), "The environment file for --check-config."),
     no_effect("cluster-active-size", Ignored, ""),
     no_effect("cluster-remove-delay", Ignored, ""),
     no_effect("cluster-sync-interval", Ignored, ""),

@@ -21,7 +21,9 @@ pub(super) const USAGE: &str = "Usage:
   etch --version          show the version
   etch --check-config     check the given flags, the ETCD_* variables and the files that they name,
                           without starting a server
-  etch --config-file F    read the settings from the YAML or JSON file F, and ignore all other flags
+  etch --check-config --env-file F
+                          also check the variables in F, such as /etc/default/etcd, as systemd reads them
+  etch --config-file F    read the settings from the YAML or JSON file F, and not from other flags
                           and variables
 
 Each subcommand has its own --help. Each flag of the server also has a variable: for example, you can

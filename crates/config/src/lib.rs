@@ -8,6 +8,7 @@ mod auto_join;
 mod bootstrap;
 mod certs_dir;
 mod check;
+mod env_file;
 mod extension;
 mod file;
 mod flags;
@@ -42,6 +43,7 @@ pub use etch_auto_join_types::Mode;
 pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::{AutoJoin, parse as parse_member_list, read_member_list};
 pub use crate::bootstrap::AutoCompaction;
+pub use crate::env_file::parse as parse_env_file;
 pub use crate::gates::FeatureGates;
 pub use crate::help::set_git_sha;
 pub use crate::integrity::Integrity;
@@ -262,6 +264,8 @@ pub struct Config {
     pub version: bool,
     /// Check the configuration and exit.
     pub check_config: bool,
+    /// The environment file of a systemd service, which only the check reads.
+    pub env_file: String,
     /// The flags that were given, by name.
     pub given: BTreeSet<String>,
     /// A message for each setting of etch that was given but not applied.
@@ -437,6 +441,7 @@ impl Default for Config {
             config_file: String::new(),
             version: false,
             check_config: false,
+            env_file: String::new(),
             given: BTreeSet::new(),
             unapplied: Vec::new(),
             command_line: Vec::new(),

@@ -19,6 +19,8 @@ pub(super) enum NoteKind {
     Ignored,
     /// The configuration file has an unknown key, whose name is in the note's field `key`.
     UnknownKey,
+    /// The configuration file has a known key in a place where it is not read.
+    MisplacedKey,
     /// The note repeats the fatal startup error, and is logged after that error.
     Refusal,
     Other,

@@ -87,8 +87,13 @@ pub(super) fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Flags that run an action instead of starting the server. They have no environment variable.
-pub(super) const ACTIONS: [&str; 2] = ["version", "check-config"];
+/// A name without its separators and in lower case, for finding the setting that was meant.
+pub(super) fn letters(name: &str) -> String {
+    name.replace(['-', '_'], "").to_lowercase()
+}
+
+/// Flags of the actions that start no server. They have no environment variable.
+pub(super) const ACTIONS: [&str; 3] = ["version", "check-config", "env-file"];
 
 /// Reads the environment into `config`, except for the flags on the command line.
 pub(super) fn environment(
@@ -193,7 +198,8 @@ pub(super) fn without_line_break(value: &str) -> &str {
     value.trim_end_matches(['\r', '\n'])
 }
 
-fn is_secret(name: &str) -> bool {
+/// Whether the value of the flag must not be shown.
+pub(super) fn is_secret(name: &str) -> bool {
     name.contains("password") || name.ends_with("discovery-user")
 }
 

@@ -8,6 +8,7 @@ use etch_os::logging::{Callback, Level, Logger};
 use etch_os::{log_info, log_warn};
 use serde_json::json;
 
+use crate::env_file::EnvFile;
 use crate::file::{self, FileError};
 use crate::former::FORMER;
 use crate::loaded::Loaded;
@@ -17,8 +18,8 @@ use crate::table::Kind;
 use crate::{Config, check, help, limits, unapplied, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
-/// cannot validate.
-pub type Check = fn(&Config) -> anyhow::Result<()>;
+/// cannot validate. The second argument is the environment, with the variables of `--env-file`.
+pub type Check = fn(&Config, &[(String, String)]) -> anyhow::Result<()>;
 
 /// Reads the configuration and logs the result, as etcd does. `args` begin with the program's name. An error is the
 /// exit code; its message has already been printed or logged.
@@ -113,6 +114,11 @@ pub(super) fn load(
     if config.version {
         return Loaded::Print(help::version());
     }
+    let mut env_file = match EnvFile::read(&config) {
+        Ok(file) => file,
+        Err(error) => return Loaded::Complain(format!("error: {error}\n"), 1),
+    };
+    let env = &env_file.environment(env)[..];
     if config.config_file.is_empty() {
         let variable = parse::variable("config-file");
         let path = env.iter().find(|(key, _)| *key == variable).map(|(_, path)| path.clone());
@@ -138,7 +144,10 @@ pub(super) fn load(
                 notes.clear();
                 Err(anyhow!(error))
             }
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                env_file.check_hidden(&config);
+                Ok(())
+            }
         }
     };
     config.auto_join.imply_by_file();
@@ -161,12 +170,12 @@ pub(super) fn load(
         .and_then(|()| config.finish_certs_dir(notes))
         .and_then(|()| unread::check(&mut config, &mut ignored, env, notes))
         .and_then(|()| config.check_archive(env, notes))
-        .and_then(|()| check(&config))
+        .and_then(|()| check(&config, env))
         .and_then(|()| config.validate(notes));
     unapplied::report(&mut config, ignored, notes);
     if config.check_config {
-        let sources = check::sources(&command_line, env);
-        return check::report(&config, &sources, validated, notes);
+        let sources = check::sources(&command_line, &env_file, env);
+        return check::report(&config, &sources, env_file, validated, notes);
     }
     match validated.and_then(|()| config.open_log(on_log)) {
         Ok(log) => Loaded::Serve(Box::new(config), log),

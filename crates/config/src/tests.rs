@@ -11,7 +11,7 @@ pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> (Loaded, Vec<Note>) {
     let env: Vec<(String, String)> =
         env.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     let mut notes = Vec::new();
-    (load(&args, &env, |_| Ok(()), None, &mut notes), notes)
+    (load(&args, &env, |_, _| Ok(()), None, &mut notes), notes)
 }
 
 /// Like [`run`], with a configuration file of this text.
@@ -382,7 +382,14 @@ fn flags_have_the_effect_that_is_claimed() {
     let mut wrong = Vec::new();
     // Skip the flags that the text search cannot find: those that are read while loading the
     // configuration, or by destructuring.
-    let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
+    let others = [
+        "config-file",
+        "env-file",
+        "version",
+        "discovery-cert",
+        "discovery-key",
+        "discovery-cacert",
+    ];
     let of_store = [
         "archive-key-file",
         "archive-unencrypted",

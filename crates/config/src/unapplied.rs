@@ -8,7 +8,7 @@ use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::note::{Note, NoteKind};
-use crate::parse::{ACTIONS, variable, without_line_break};
+use crate::parse::{ACTIONS, letters, variable, without_line_break};
 use crate::table::{self, Flag};
 use crate::{Config, extension};
 
@@ -125,7 +125,6 @@ fn hidden(
 }
 
 fn misspelt(flag: &'static Flag, env: &[(String, String)], notes: &[Note]) -> Option<Unapplied> {
-    let letters = |name: &str| name.replace(['-', '_'], "").to_lowercase();
     let spellings = ["", "etcd", "etch"].map(|prefix| format!("{prefix}{}", letters(flag.name)));
     let variable = variable(flag.name);
     let of_env = env.iter().find_map(|(name, value)| {

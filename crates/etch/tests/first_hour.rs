@@ -218,6 +218,19 @@ fn mistakes_get_a_hint() {
     dir.succeeds("ETCH_NAME=a --check-config", "did you mean ETCD_NAME?");
 }
 
+#[test]
+fn the_check_takes_the_variables_of_s3_and_of_tracing_from_the_file() {
+    let dir = Dir::new();
+    let check = "--check-config --env-file settings";
+    let valid = "ETCD_ARCHIVE_URL=s3://bucket\nETCD_ARCHIVE_UNENCRYPTED=true\nAWS_REGION=here\n\
+                 AWS_ENDPOINT_URL=https://127.0.0.1:1\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b\n\
+                 ETCD_ENABLE_DISTRIBUTED_TRACING=true\n";
+    dir.write("settings", valid);
+    dir.succeeds(check, "the configuration is valid");
+    dir.write("settings", &format!("{valid}OTEL_EXPORTER_OTLP_HEADERS=a"));
+    dir.fails(check, "is not a list of NAME=VALUE");
+}
+
 const PATIENCE: Duration = Duration::from_secs(120);
 
 struct Demo(Child, Receiver<String>);

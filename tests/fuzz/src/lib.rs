@@ -51,6 +51,8 @@ pub const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     targets::config::FILE,
     #[cfg(feature = "server")]
+    targets::config::ENV_FILE,
+    #[cfg(feature = "server")]
     targets::config::URLS,
     #[cfg(feature = "server")]
     targets::port::HTTP1,

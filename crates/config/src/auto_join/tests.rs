@@ -92,7 +92,9 @@ fn of_several_entries_on_one_machine_the_listened_one_is_taken() {
 fn a_name_the_list_and_a_client_port_are_enough() {
     let start = |flags: &str| {
         let flags = format!("--auto-join --initial-cluster={LOCAL} {flags}");
-        crate::from_flags(flags.split(' ').map(str::to_owned), |_| Ok(()), None).expect("valid").0
+        crate::from_flags(flags.split(' ').map(str::to_owned), |_, _| Ok(()), None)
+            .expect("valid")
+            .0
     };
     let config = start(&format!("--name=b {OPEN} --log-level=error"));
     assert_eq!(summary(&config), "b http://127.0.0.1:2 http://127.0.0.1:2 http://127.0.0.1:9");

@@ -62,7 +62,7 @@ pub fn start(tracing: &Tracing, member: &Member) -> anyhow::Result<Option<(Trace
         return Ok(None);
     }
     let log = member.log.clone();
-    let collector = match Collector::new(&tracing.address) {
+    let collector = match Collector::new(&tracing.address, |name| std::env::var(name).ok()) {
         Ok(collector) => collector,
         Err(error) => {
             log_warn!(log, "distributed tracing is off", "error" => error.to_string());
@@ -86,9 +86,10 @@ pub fn start(tracing: &Tracing, member: &Member) -> anyhow::Result<Option<(Trace
     Ok(Some((tracer, ExportThread { running, finished })))
 }
 
-/// Fails if [`start`] would turn tracing off.
-pub fn check(tracing: &Tracing) -> anyhow::Result<()> {
-    Collector::new(&tracing.address).map(drop)
+/// Fails if [`start`] would turn tracing off in the environment `env`.
+pub fn check(tracing: &Tracing, env: &[(String, String)]) -> anyhow::Result<()> {
+    let read = |name: &str| env.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
+    Collector::new(&tracing.address, read).map(drop)
 }
 
 /// The collector's address, and the headers of each export.
@@ -98,7 +99,8 @@ struct Collector {
 }
 
 impl Collector {
-    fn new(text: &str) -> anyhow::Result<Self> {
+    fn new(text: &str, env: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
+        let variable = |name| variable(name, &env);
         let target = text.strip_prefix("dns:///").or(text.strip_prefix("passthrough:///"));
         let address = Address::of_endpoint(target.unwrap_or(text), false)
             .map_err(|why| anyhow!("--distributed-tracing-address is not HOST:PORT: {why}"))?;
@@ -127,8 +129,8 @@ impl Collector {
 }
 
 /// Reads a variable of OpenTelemetry's exporters. The variable for traces takes precedence.
-fn variable(name: &str) -> Option<String> {
-    let read = |signal: &str| std::env::var(format!("OTEL_EXPORTER_OTLP_{signal}{name}")).ok();
+fn variable(name: &str, env: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let read = |signal: &str| env(&format!("OTEL_EXPORTER_OTLP_{signal}{name}"));
     ["TRACES_", ""].into_iter().filter_map(read).find(|value| !value.is_empty())
 }
 

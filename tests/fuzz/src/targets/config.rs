@@ -10,6 +10,10 @@ pub const FLAGS: Target = Target { name: "flags", run: flags, seeds: some_flags,
 /// The input is a configuration file.
 pub const FILE: Target = Target { name: "yaml", run: file, seeds: some_files, memory: 64 << 20 };
 
+/// The input is a file for `--env-file`.
+pub const ENV_FILE: Target =
+    Target { name: "env_file", run: env_file, seeds: some_env_files, memory: 1 << 20 };
+
 /// The input is a URL.
 pub const URLS: Target = Target { name: "urls", run: url, seeds: some_urls, memory: 1 << 20 };
 
@@ -38,6 +42,15 @@ fn flags(input: &[u8]) {
 fn file(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let _ = etch_config::read(&[], Some(text));
+}
+
+/// Each variable must keep its value when it is written in quotes and read again.
+fn env_file(input: &[u8]) {
+    for found in etch_config::parse_env_file(input).assignments {
+        let quoted = found.value.replace('\\', "\\\\").replace('"', "\\\"");
+        let again = etch_config::parse_env_file(format!("{}=\"{quoted}\"", found.name).as_bytes());
+        assert!(matches!(&again.assignments[..], [one] if one.value == found.value), "{found:?}");
+    }
 }
 
 fn url(input: &[u8]) {
@@ -71,6 +84,15 @@ fn some_files() -> Vec<Vec<u8>> {
         "a: &x [1, 2]\nb: *x\nc: !!binary aGk=\nd: |\n  text\ne: {f: [g, {h: ~}]}\n",
     ]
     .map(|text| text.as_bytes().to_vec())
+    .into()
+}
+
+fn some_env_files() -> Vec<Vec<u8>> {
+    [
+        "# note\\\n; note\r\nETCD_NAME = é \r\nETCD_DATA_DIR='/a b' \"\\$c\\d\"e\n",
+        "\u{feff}A=b\nexport B=c # note\nETCD_CORS=a,\\\n b\nC=\"d\nETCD_NAME=e",
+    ]
+    .map(Vec::from)
     .into()
 }
 
