@@ -10,6 +10,7 @@ use crate::Config;
 use crate::note::Note;
 use crate::table::Kind::{Switch, Text, Time};
 use crate::table::{Flag, own};
+use crate::unapplied::report_unused;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -127,7 +128,7 @@ impl Config {
     /// environment or the configuration file, because the operator would otherwise rely on a backup
     /// that does not exist.
     pub(super) fn check_archive(
-        &mut self,
+        &self,
         env: &[(String, String)],
         notes: &mut Vec<Note>,
     ) -> anyhow::Result<()> {
@@ -140,7 +141,8 @@ impl Config {
             let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
             let is_turned_off = self.given.contains("archive-url")
                 || env.iter().any(|(name, _)| name == "ETCD_ARCHIVE_URL");
-            self.report_unused(&unused, "--archive-url", !is_turned_off, notes);
+            // Templates often have these settings without a URL, so they do not prevent a new cluster.
+            report_unused(&unused, "--archive-url", !is_turned_off, notes);
             return Ok(());
         }
         if archive.store.is_read_only {

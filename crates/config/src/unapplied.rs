@@ -48,25 +48,24 @@ impl Config {
         );
         Ok(())
     }
+}
 
-    /// Reports `flags`, which have no effect because the flag `main` is off. If `is_mistake` is
-    /// false, the operator has chosen to leave the flags unused, and gets only a warning.
-    pub(super) fn report_unused(
-        &mut self,
-        flags: &[String],
-        main: &str,
-        is_mistake: bool,
-        notes: &mut Vec<Note>,
-    ) {
-        let Some(first) = flags.first() else { return };
-        let message = format!("these flags have no effect without {main}");
-        let why = format!("{}: {message}", flags.join(", "));
-        notes.push(Note::new(Level::Warn, message, vec![("flags", json!(flags))]));
-        if is_mistake {
-            notes.push(extension::ignored(first, &why));
-            self.unapplied.push(why);
-        }
+/// Warns of `flags`, which have no effect because the flag `main` is off. If `is_mistake`, the
+/// flags also fail `--check-config`, and the error is returned.
+pub(super) fn report_unused(
+    flags: &[String],
+    main: &str,
+    is_mistake: bool,
+    notes: &mut Vec<Note>,
+) -> Option<String> {
+    let first = flags.first()?;
+    let message = format!("these flags have no effect without {main}");
+    let why = format!("{}: {message}", flags.join(", "));
+    notes.push(Note::new(Level::Warn, message, vec![("flags", json!(flags))]));
+    if is_mistake {
+        notes.push(extension::ignored(first, &why));
     }
+    is_mistake.then_some(why)
 }
 
 fn own_flags() -> impl Iterator<Item = &'static Flag> {
@@ -213,14 +212,18 @@ mod tests {
     }
 
     #[test]
-    fn the_rule_covers_a_forgotten_archive_url_but_not_an_empty_one() {
-        let flag = table::find("archive-key-file").expect("a flag");
+    fn archive_settings_without_a_url_fail_the_check_but_prevent_no_cluster() {
         let key = ("ETCD_ARCHIVE_KEY_FILE", "key");
-        is_reported(flag, "--archive-key-file", |args| run(args, &[key]));
-        for off in
-            [config(&["--archive-url="], &[key]), config(&[], &[key, ("ETCD_ARCHIVE_URL", "")])]
-        {
-            off.check_may_create_cluster().expect("the archive is turned off");
+        config(&[], &[key]).check_may_create_cluster().expect("only a warning");
+        assert!(
+            run(&[], &[key]).1.iter().any(|note| note.message.ends_with("without --archive-url"))
+        );
+        assert!(matches!(run(&["--check-config"], &[key]).0, Loaded::Complain(_, 1)));
+        for (turned_off, _) in [
+            run(&["--check-config", "--archive-url="], &[key]),
+            run(&["--check-config"], &[key, ("ETCD_ARCHIVE_URL", "")]),
+        ] {
+            assert!(matches!(turned_off, Loaded::Print(_)), "{turned_off:?}");
         }
     }
 

@@ -15,6 +15,7 @@ use serde_json::json;
 use self::place::Host;
 use crate::bootstrap::DEFAULT_CLUSTER;
 use crate::note::Note;
+use crate::unapplied::report_unused;
 use crate::{Config, Url};
 
 /// The `--auto-join*` flags and `--observer`.
@@ -228,7 +229,8 @@ impl Config {
             names.filter(|name| self.mode().is_member() || !name.ends_with("password-file"));
         let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
         let is_mistake = self.mode().is_member() && !self.given.contains("auto-join");
-        self.report_unused(&unused, "--auto-join or --observer", is_mistake, notes);
+        let error = report_unused(&unused, "--auto-join or --observer", is_mistake, notes);
+        self.unapplied.extend(error);
     }
 }
 
