@@ -106,6 +106,24 @@ func TestOnePasswordFileServesAllPrograms(t *testing.T) {
 	}
 }
 
+func TestUserAddTakesAWholeFileButOneWordOfItsInput(t *testing.T) {
+	t.Parallel()
+	s, dir, tool := connect(t, startServer(t, "etch", "--bcrypt-cost=4")), t.TempDir(), asEtcdctl(t)
+	file(t, dir, "password", "\ufeffcorrect horse \r\n")
+	for _, row := range []struct{ words, stdin, want string }{
+		{"user add root --new-user-password-file /dev/null", "", "is empty"},
+		{"user add root:other --new-user-password-file password", "", "any other password"},
+		{"user add root --new-user-password-file password", "", "created\nstderr:\nexit status 0"},
+		{"user add ann --interactive=false", "correct horse\n", "created\nstderr:\nWarning: "},
+		{"user add bob --interactive=false", "correct \r\n", "created\nstderr:\nexit status 0"},
+		{"auth enable", "", "exit status 0"},
+		{"--user root:correct~horse user get root", "", "exit status 0"},
+		{"--user ann:correct user get ann", "", "exit status 0"},
+	} {
+		hasParts(t, row.words, runTool(s, tool, dir, []string{"ETCDCTL_ENDPOINTS=" + s.Endpoint()}, line{row.words, row.stdin}), row.want)
+	}
+}
+
 // TestLimitsFileOfARunningServer follows a file from an error at the start to an empty one.
 func TestLimitsFileOfARunningServer(t *testing.T) {
 	t.Parallel()

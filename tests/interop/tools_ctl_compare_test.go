@@ -247,7 +247,7 @@ func ctlAuthLines() []line {
 		"role revoke-permission r p/ --prefix", "role revoke-permission r z --from-key", "role get r", "user grant-role root root", "user grant-role nopw r", "user get nopw",
 		"user get nopw --detail", "user get root --detail -w fields",
 	)
-	list = append(list, line{"user add in --interactive=false", "secret\n"}, line{"user passwd in --interactive=false", "other words\n"}, line{"user passwd nosuch --interactive=false", "x\n"})
+	list = append(list, line{"user add in --interactive=false", "secret\n"}, line{"user passwd in --interactive=false", " other \n"}, line{"user passwd nosuch --interactive=false", "x\n"})
 	for _, words := range []string{"role get r", "role list", "user list", "user get nopw"} {
 		list = append(list, inEveryForm(words)...)
 	}

@@ -9,6 +9,8 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::{bad_args, groups, password};
 
+const PASSWORD_FILE: &str = "new-user-password-file";
+
 /// Returns the definition of the `user` command.
 pub fn command() -> Command {
     let short = "User related commands. Use `etcdctl user --help` to see subcommands";
@@ -39,6 +41,12 @@ fn add_flags() -> Vec<Flag> {
             "Read password from stdin instead of interactive terminal",
         ),
         Flag::text("new-user-password", "", "Supply password from the command line flag"),
+        Flag::text(
+            PASSWORD_FILE,
+            "",
+            "Read the password from this file, as a member reads its password file",
+        )
+        .own(),
         Flag::switch("no-password", "Create a user without password (CN based auth only)"),
         Flag::text(
             "grant-prefix",
@@ -59,7 +67,14 @@ fn one<'m>(matches: &'m Matches, command: &str) -> Result<&'m str, Failure> {
 fn add(matches: &Matches) -> Result<(), Failure> {
     let given = one(matches, "add")?;
     let from_flag = matches.text("new-user-password");
-    let (name, password) = if matches.is_on("no-password") {
+    let (name, password) = if matches.is_given(PASSWORD_FILE) {
+        if matches.is_on("no-password") || !from_flag.is_empty() || given.contains(':') {
+            return Err(bad_args(format!(
+                "--{PASSWORD_FILE} excludes --no-password and any other password"
+            )));
+        }
+        (given, Some(password_of_file(matches.text(PASSWORD_FILE))?))
+    } else if matches.is_on("no-password") {
         (given, None)
     } else if !from_flag.is_empty() {
         (given, Some(from_flag.to_owned()))
@@ -123,13 +138,26 @@ fn warn_if_auth_is_off(ctl: &Ctl) {
     }
 }
 
+/// Returns the password that a member with this password file tries first.
+fn password_of_file(path: &str) -> Result<String, Failure> {
+    let passwords = etch_tls::text_file::read_passwords(path)
+        .map_err(|why| bad_args(format!("--{PASSWORD_FILE}: {why}")))?;
+    let password = passwords.into_iter().next().filter(|password| !password.is_empty());
+    password.ok_or_else(|| bad_args(format!("--{PASSWORD_FILE}: {path} is empty")))
+}
+
 /// Prompts twice for a new password. With `--interactive=false`, reads the first word of standard
-/// input instead.
+/// input instead, as etcdctl does.
 fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
         let mut line = String::new();
         // Empty or unreadable input gives an empty password.
         let _ = std::io::stdin().lock().read_line(&mut line);
+        if line.split_whitespace().count() > 1 {
+            eprintln!(
+                "Warning: with --interactive=false, only the first word of the input becomes the password."
+            );
+        }
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }
     let ask = |prompt: String| password::ask(&prompt).map_err(unanswered);
