@@ -41,7 +41,7 @@ func TestMonitoringFiles(t *testing.T) {
 	}
 }
 
-// TestAlertsAreInTheManual wants seven critical alerts, and each alert in the table of its severity.
+// TestAlertsAreInTheManual wants eight critical alerts, and each alert in the table of its severity.
 func TestAlertsAreInTheManual(t *testing.T) {
 	t.Parallel()
 	critical, warning, _ := strings.Cut(docsFile(t, "reference/alerts.md"), "severity `warning`")
@@ -55,7 +55,7 @@ func TestAlertsAreInTheManual(t *testing.T) {
 			t.Errorf("%s is not in the table of the severity %q", name, severity)
 		}
 	}
-	if counts["critical"] != 7 {
+	if counts["critical"] != 8 {
 		t.Errorf("alerts by severity: %v", counts)
 	}
 }
@@ -159,6 +159,25 @@ func TestCertificateMetrics(t *testing.T) {
 	}
 	metricIs(t, s, series("client", serial, "member", "server"), shown(later))
 	metricIs(t, s, old, "")
+}
+
+func TestCAFileThatRefusesTheOwnCertificateIsReported(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "old")
+	s := startServer(t, "etch", append(ca.mutual(ca.sign(t, "member", nil)), "--listen-metrics-urls=https://127.0.0.1:0")...)
+	const untrusted = `etch_tls_own_certificate_untrusted{endpoint="client"}`
+	metricIs(t, s, "etch_cluster_healthy", "1")
+	old := ok[[]byte](t)(os.ReadFile(ca.file))
+	renew(t, ca.file, ok[[]byte](t)(os.ReadFile(newAuthority(t, "new").file)))
+	metricIs(t, s, untrusted, "1")
+	seen(t, s, "no longer accepts the certificate")
+	metricIs(t, s, "etch_cluster_healthy", "0")
+	if status, body := httpGet(t, "http://"+s.own()+"/readyz"); status != 200 {
+		t.Error(status, body)
+	}
+	renew(t, ca.file, old)
+	metricIs(t, s, untrusted, "0")
+	metricIs(t, s, "etch_cluster_healthy", "1")
 }
 
 // TestGeneratedCertificatesHaveNoExpiry: nobody verifies or renews them, so they must raise no alert. The CA of the

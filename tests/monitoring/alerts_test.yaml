@@ -287,3 +287,14 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="EtchReloadFailed", job="etch"}', value: 1}
+
+  - name: a CA file is replaced before the certificates
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x5}
+      - {series: 'etch_tls_own_certificate_untrusted{job="etch", instance="a", endpoint="peer"}', values: 0 1x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="EtchOwnCertificateUntrusted", job="etch"}', value: 1}

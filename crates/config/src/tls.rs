@@ -1,7 +1,7 @@
 //! The TLS flags as options of `etch_tls`, for listeners and for connections to other members.
 
 use etch_os::logging::Logger;
-use etch_os::{log_info, log_warn};
+use etch_os::{log_error, log_info, log_warn};
 use etch_tls::{Event, Options, Version};
 
 use crate::{Config, Tls, Url};
@@ -100,6 +100,9 @@ pub fn event_logger(name: &'static str, log: &Logger) -> Box<dyn Fn(Event) + Sen
         }
         Event::Kept(why) => {
             log_warn!(log, "failed to reload TLS files; those of before are kept", "endpoint" => name, "error" => why);
+        }
+        Event::LostTrust(why) => {
+            log_error!(log, "new connections with certificates of the previous CA are refused", "endpoint" => name, "error" => why);
         }
         Event::Warning(what) => log_warn!(log, "TLS", "endpoint" => name, "warning" => what),
     })

@@ -92,6 +92,7 @@ fn tls_files(metrics: &Metrics, sides: &[(&str, Option<Arc<Acceptor>>)]) {
         let Some(tls) = tls else { continue };
         let has_failed = i64::from(tls.has_reload_failed());
         metrics.server.reload_failed.set([&format!("{endpoint}-tls")], has_failed);
+        metrics.network.tls_own_untrusted.set([endpoint], tls.lost_trust().is_some().into());
         for Expiry { usage, subject, serial, not_after } in tls.expiries() {
             // A member is a TLS client only of other members.
             if (*endpoint, usage) != ("client", "client") {

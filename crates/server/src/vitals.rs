@@ -39,7 +39,8 @@ impl VitalsInputs {
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];
         let requests = ops.iter().flat_map(|op| member.metrics.ops.requests(*op));
-        let expiries = self.acceptors.get().into_iter().flatten().flat_map(|tls| tls.expiries());
+        let acceptors = || self.acceptors.get().into_iter().flatten();
+        let expiries = acceptors().flat_map(|tls| tls.expiries());
         let certificate =
             expiries.min_by_key(|expiry| expiry.not_after).map(|expiry| Certificate {
                 expires: u64::try_from(expiry.not_after).unwrap_or(0) * 1000,
@@ -54,6 +55,7 @@ impl VitalsInputs {
             quota: u64::try_from(quota).ok(),
             memory: memory.used(),
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
+            lost_trust: acceptors().find_map(|tls| tls.lost_trust()),
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             is_stopping: member.lifecycle.progress().is_ending(),

@@ -16,6 +16,7 @@ use crate::expiry::{self, Expiry};
 use crate::files;
 use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
+use crate::own_trust::LostTrust;
 use crate::verifier::{Allowed, Clients};
 use crate::watched::{Event, EventCallback, Texts, Watched};
 
@@ -35,6 +36,7 @@ pub(crate) struct Loaded {
     /// The CAs that client certificates are verified against. Empty if the port requests no client certificates.
     trusted: Arc<Trusted>,
     expiries: Vec<Expiry>,
+    lost_trust: Option<LostTrust>,
 }
 
 impl fmt::Debug for Acceptor {
@@ -97,11 +99,28 @@ impl Acceptor {
         self.files.has_failed()
     }
 
+    /// Returns a message while a reloaded CA file refuses a certificate of this port that an earlier
+    /// CA file accepts.
+    pub fn lost_trust(&self) -> Option<String> {
+        self.current().lost_trust.as_ref().map(|lost| lost.why.clone())
+    }
+
     /// The current configuration, reloaded first if a file has changed.
     pub(crate) fn current(&self) -> Arc<Loaded> {
-        let (loaded, event) = self.files.current(|texts| load(&self.options, texts, &self.tell));
+        let (loaded, event) = self.files.current(|texts, previous| {
+            let new = load(&self.options, texts, &self.tell)?;
+            let earlier = previous.lost_trust.as_ref().map(|lost| &lost.earlier);
+            let mut earlier = earlier.into_iter().chain([&previous.trusted]);
+            let lost_trust = earlier
+                .find_map(|earlier| LostTrust::find(&self.options, texts, earlier, &new.trusted));
+            Ok(Loaded { lost_trust, ..new })
+        });
         if let Some(event) = event {
+            let lost = loaded.lost_trust.as_ref().filter(|_| matches!(event, Event::Reloaded(_)));
             (self.tell)(event);
+            if let Some(lost) = lost {
+                (self.tell)(Event::LostTrust(lost.why.clone()));
+            }
         }
         loaded
     }
@@ -166,6 +185,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
         own: Anchor::of_file(cert),
         trusted,
         expiries: expiries(options, texts),
+        lost_trust: None,
     })
 }
 

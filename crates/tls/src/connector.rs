@@ -90,7 +90,7 @@ impl Connector {
 
     /// The current configuration, reloaded first if a file has changed.
     fn current(&self) -> Arc<Loaded> {
-        let (loaded, event) = self.files.current(|texts| load(&self.options, texts, &self.tell));
+        let (loaded, event) = self.files.current(|texts, _| load(&self.options, texts, &self.tell));
         if let Some(event) = event {
             (self.tell)(event);
         }

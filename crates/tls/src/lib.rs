@@ -48,6 +48,7 @@ mod last_good;
 mod leaf;
 mod names;
 mod options;
+mod own_trust;
 mod reasons;
 mod san;
 mod self_signed;

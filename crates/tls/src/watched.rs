@@ -11,6 +11,8 @@ pub enum Event {
     Reloaded(Vec<String>),
     /// A reload failed for this reason; the previous configuration stays in use.
     Kept(String),
+    /// The reloaded CA file is in use, but has stopped accepting the port's own certificate.
+    LostTrust(String),
     /// A setting that is valid but probably a mistake.
     Warning(String),
 }
@@ -71,10 +73,10 @@ impl<T> Watched<T> {
     }
 
     /// Returns the current value, which `load` rebuilds first if a file has changed, and any event to log about the
-    /// reload. Usually this costs only one `stat` per file.
+    /// reload. Usually this costs only one `stat` per file. `load` also gets the previous value.
     pub(crate) fn current(
         &self,
-        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
+        load: impl FnOnce(&Texts<'_>, &T) -> anyhow::Result<T>,
     ) -> (Arc<T>, Option<Event>) {
         let stamps: Vec<_> = self.paths.iter().map(|path| Stamp::of(path)).collect();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -95,7 +97,7 @@ impl<T> Watched<T> {
         &self,
         state: &mut State<T>,
         stamps: Vec<Option<Stamp>>,
-        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
+        load: impl FnOnce(&Texts<'_>, &T) -> anyhow::Result<T>,
     ) -> Option<Event> {
         let seen = state.stamps == stamps;
         state.settled = settled(&stamps);
@@ -107,7 +109,7 @@ impl<T> Watched<T> {
             Ok(texts) => texts,
             Err(why) => return (!seen).then_some(Event::Kept(why.to_string())),
         };
-        match load(&Texts { paths: &self.paths, texts: &texts }) {
+        match load(&Texts { paths: &self.paths, texts: &texts }, &state.value) {
             Ok(value) => {
                 let changed = self.paths.iter().zip(texts.iter().zip(&state.texts));
                 let changed =

@@ -244,6 +244,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left: new connections then fail"
 
+      - alert: EtchOwnCertificateUntrusted
+        expr: etch_tls_own_certificate_untrusted > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the reloaded CA file ({{ $labels.endpoint }}) no longer accepts the server's own certificate: new connections may fail"
+
       - alert: EtchUntrustedConnections
         expr: etch_tls_untrusted_connections > 0
         for: 1d

@@ -48,6 +48,7 @@ groups:
       - {record: etch_integrity_uncompared, expr: member * 0}
       - {record: etch_integrity_checks_off, expr: member * 0}
       - {record: etch_tls_untrusted_connections, expr: member * 0}
+      - {record: etch_tls_own_certificate_untrusted, expr: member * 0}
       - {record: etch_reload_failed, expr: member * 0}
       - {record: etch_archive_lag_seconds, expr: member * 0}
       - {record: etch_archive_failing_seconds, expr: member * 0}

@@ -137,6 +137,9 @@ pub struct Vitals {
     pub memory: u64,
     /// The memory limit in bytes.
     pub memory_limit: Option<u64>,
+    /// The message about a reloaded CA file that no longer accepts the member's own certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_trust: Option<String>,
     /// The certificate that expires first.
     pub certificate: Option<Certificate>,
     /// The state of the archive. `None` without `--archive-url`.

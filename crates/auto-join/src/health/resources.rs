@@ -30,6 +30,12 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             finding.about(&name).advise("Stop no other member until this member is back.");
         }
         space(&name, vitals, out);
+        if let Some(why) = &vitals.lost_trust {
+            out.problem(why).about(&name).emergency_if(true).advise(
+                "Give the member and its clients certificates of the new CA. Until then, keep the previous CA in the \
+                 file, unless its key was stolen.",
+            );
+        }
         if let Some(certificate) = &vitals.certificate {
             expiry(&name, certificate, view.evidence.now_ms, out);
         }

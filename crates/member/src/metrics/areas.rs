@@ -159,6 +159,7 @@ area! {
         known_peers: Gauges<2> = Gauges::new(["Local", "Remote"]), "etcd_network_known_peers", "1 for each member known.";
         tls_connections: Gauges<3> = Gauges::new(["authority", "endpoint", "serial"]), "etch_tls_connections", "Open connections by the CA of the other side's certificate.";
         tls_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_untrusted_connections", "Open connections whose CA is not in the CA file any more.";
+        tls_own_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_own_certificate_untrusted", "1 while a reloaded CA file no longer accepts the server's own certificate.";
         tls_expiry: Gauges<4> = Gauges::new(["endpoint", "serial", "subject", "usage"]), "etch_tls_certificate_expiry_timestamp_seconds", "When a certificate that is in use expires, in seconds since 1970.";
         scrapes: Counters<1> = Counters::new(["code"]), "promhttp_metric_handler_requests_total", "Scrapes served.";
         scrapes_under_way: Gauge = gauge(), "promhttp_metric_handler_requests_in_flight", "Scrapes in progress.";

@@ -84,6 +84,9 @@ fn tls_files(tls: &Acceptor, out: &mut String) {
     let help = "1 while the TLS files cannot be used as they are on disk";
     Family::begin(out, "etch_reload_failed", "gauge", help)
         .sample(&label("config", "client-tls"), u64::from(tls.has_reload_failed()));
+    let help = "1 while a reloaded CA file no longer accepts the server's own certificate";
+    Family::begin(out, "etch_tls_own_certificate_untrusted", "gauge", help)
+        .sample(&label("endpoint", "client"), u64::from(tls.lost_trust().is_some()));
     let help = "When a certificate that is in use expires, in seconds since 1970";
     let mut family =
         Family::begin(out, "etch_tls_certificate_expiry_timestamp_seconds", "gauge", help);

@@ -37,7 +37,7 @@ use etch_json::Gateway;
 use etch_net::{Address, Target};
 use etch_os::logging::{Logger, Refusals};
 use etch_os::metrics::Grpc;
-use etch_os::{log_info, log_warn, notify};
+use etch_os::{log_error, log_info, log_warn, notify};
 use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_rpc::{Limits, Status};
@@ -264,6 +264,9 @@ fn listening_tls(config: &Config, log: &Logger) -> Result<Option<Arc<Acceptor>>,
         }
         Event::Kept(why) => {
             log_warn!(told, "failed to reload TLS files; those of before are kept", "error" => why);
+        }
+        Event::LostTrust(why) => {
+            log_error!(told, "new connections with certificates of the previous CA are refused", "error" => why);
         }
         Event::Warning(what) => log_warn!(told, "TLS", "warning" => what),
     });

@@ -78,8 +78,44 @@ async fn an_authority_counts_while_it_is_in_the_file() {
         r.trust(&[&r.new]);
         assert_eq!(r.lets_in(&acceptor).await, [false, true], "{version:?}");
         let reloaded = Event::Reloaded(vec![r.old.path("ca.pem")]);
-        assert_eq!(r.told(), [reloaded.clone(), reloaded]);
+        let lost = Event::LostTrust(acceptor.lost_trust().expect("the old CA is removed"));
+        assert_eq!(r.told(), [reloaded.clone(), reloaded, lost]);
     }
+}
+
+#[test]
+fn lost_trust_lasts_until_the_ca_returns_or_the_certificate_is_replaced() {
+    let r = Rotation::new();
+    let acceptor = r.acceptor(None);
+    let is_lost = |authorities: &[&Files]| {
+        r.trust(authorities);
+        acceptor.lost_trust().is_some()
+    };
+    assert!(is_lost(&[&r.new]));
+    assert!(!is_lost(&[&r.new, &r.old]));
+    assert!(is_lost(&[&r.new]));
+    r.old.sign("server", "renewed", &["localhost"], |_| {});
+    assert!(is_lost(&[&r.new, &Files::new()]), "further reloads do not hide the fault");
+    for name in ["server.pem", "server-key.pem"] {
+        r.old.write(name, &fs::read_to_string(r.new.path(name)).expect("read"));
+    }
+    assert!(!is_lost(&[&r.new]));
+}
+
+#[test]
+fn only_a_certificate_that_was_accepted_loses_trust() {
+    let r = Rotation::new();
+    let separate = Options { trusted_ca_file: r.old.path("ca.pem"), ..r.new.options() };
+    let with_client = Options {
+        client_cert_file: r.old.path("ann.pem"),
+        client_key_file: r.old.path("ann-key.pem"),
+        ..separate.clone()
+    };
+    let [separate, with_client] = [separate, with_client]
+        .map(|options| Acceptor::new(options, silent()).expect("good files"));
+    r.trust(&[&Files::new()]);
+    assert_eq!(separate.lost_trust(), None);
+    assert!(with_client.lost_trust().is_some_and(|why| why.ends_with("ann.pem")));
 }
 
 /// Sessions with a client certificate must not be resumed, because resumption would skip the
@@ -121,7 +157,7 @@ async fn a_file_that_is_broken_for_a_moment_changes_nothing() {
     }
     fs::write(&ca, whole).expect("written");
     assert_eq!(r.lets_in(&acceptor).await, [false, true]);
-    assert_eq!(r.told(), [Event::Reloaded(vec![ca])]);
+    assert_eq!(r.told()[0], Event::Reloaded(vec![ca]));
 }
 
 /// Kubernetes mounts a secret as links to a directory, and replaces the link to that directory.
