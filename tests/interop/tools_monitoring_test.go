@@ -4,7 +4,9 @@ package interop
 
 import (
 	"crypto/x509"
+	"encoding/json"
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -195,5 +197,33 @@ func TestGeneratedCertificatesHaveNoExpiry(t *testing.T) {
 	}
 	if len(found) != 1 || !strings.Contains(found[0], `usage="ca"`) {
 		t.Error(found)
+	}
+}
+
+// TestJSONCountsAsClientTraffic counts in whole keys of 30 kB, because the headers of the responses differ in length.
+func TestJSONCountsAsClientTraffic(t *testing.T) {
+	t.Parallel()
+	key := `"key":"` + strings.Repeat("a", 40_000) + `"`
+	for _, program := range []string{"etcd", "etch"} {
+		s := startServer(t, program)
+		post := func(path, body string, messages int) {
+			client := http.Client{Timeout: patience}
+			response := ok[*http.Response](t)(client.Post("http://"+s.own()+"/v3/"+path, "application/json", strings.NewReader(body)))
+			defer response.Body.Close()
+			decoder := json.NewDecoder(response.Body)
+			for range messages {
+				if err := decoder.Decode(new(any)); err != nil {
+					t.Fatal(program, path, err)
+				}
+			}
+		}
+		post("kv/put", "{"+key+"}", 1)
+		post("kv/range", "{"+key+"}", 1)
+		post("watch", `{"create_request":{"start_revision":1,`+key+"}}", 2)
+		for way, keys := range map[string]int{"received": 3, "sent": 2} {
+			if got := s.metricSum(t, "etcd_network_client_grpc_"+way+"_bytes_total"); int(got)/30_000 != keys {
+				t.Errorf("%s has %s %.0f bytes, want %d keys", program, way, got, keys)
+			}
+		}
 	}
 }

@@ -211,9 +211,7 @@ impl<H: Handler> Intake<H> {
 
     fn hand_over(&mut self, call: Call, message: Bytes) {
         let Call { method, info, reply, .. } = call;
-        let stats = self.shared.stats();
-        stats.messages_in.add(1);
-        stats.message_bytes_in.add(message.len() as u64);
+        self.shared.stats().count_received(message.len());
         self.handed_over = true;
         reply.whole();
         self.handler.unary(method, info, message, reply);

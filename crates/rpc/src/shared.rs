@@ -111,9 +111,7 @@ impl Shared {
 
     /// Counts messages that were accepted for sending, and their total length.
     pub(crate) fn messages_out(&self, messages: usize, len: usize) {
-        let stats = self.stats();
-        stats.messages_out.add(messages as u64);
-        stats.message_bytes_out.add(len as u64);
+        self.stats().count_sent(messages, len);
         self.mux.borrow_mut().sent.messages += messages as u64;
     }
 

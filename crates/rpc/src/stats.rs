@@ -53,3 +53,17 @@ pub struct Stats {
     /// Connections closed for breaking a limit (pings, floods, stalls).
     pub connections_cut: Counter,
 }
+
+impl Stats {
+    /// Counts a request message of `len` bytes. A JSON request counts with its length in protobuf.
+    pub fn count_received(&self, len: usize) {
+        self.messages_in.add(1);
+        self.message_bytes_in.add(len as u64);
+    }
+
+    /// Counts response messages that have `len` bytes together.
+    pub fn count_sent(&self, messages: usize, len: usize) {
+        self.messages_out.add(messages as u64);
+        self.message_bytes_out.add(len as u64);
+    }
+}

@@ -102,9 +102,7 @@ impl Received {
             let next = self.deframer.next()?;
             self.held.set(if next.is_none() { self.deframer.held() } else { 0 })?;
             if let Some(message) = next {
-                let stats = self.shared.stats();
-                stats.messages_in.add(1);
-                stats.message_bytes_in.add(message.len() as u64);
+                self.shared.stats().count_received(message.len());
                 return Poll::Ready(Ok(Some(message)));
             }
             if self.ended {

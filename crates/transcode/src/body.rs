@@ -1,12 +1,13 @@
 //! HTTP bodies of the JSON gateway: incoming requests, large responses, and streaming responses.
 
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etch_json::{Endpoint, error_line, result_line};
-use etch_rpc::{BoxError, LocalStream, PayloadSource, PlainBody, Status};
+use etch_rpc::{BoxError, Handler, LocalStream, PayloadSource, PlainBody, Status};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
@@ -104,6 +105,8 @@ impl Body for Large {
 pub struct Lines {
     pub(super) common: Arc<Common>,
     pub(super) endpoint: Endpoint,
+    /// The handler in whose statistics the messages are counted.
+    pub(super) handler: Rc<dyn Handler>,
     /// The first line, which was read in advance to determine the HTTP status.
     pub(super) first: Option<Bytes>,
     pub(super) stream: Option<LocalStream>,
@@ -133,7 +136,10 @@ impl Body for Lines {
                 self.stream = None;
                 return Poll::Ready(None);
             }
-            Ok(Some(message)) => line(&self.common, &self.endpoint, &message),
+            Ok(Some(message)) => {
+                self.handler.stats().count_sent(1, message.len());
+                line(&self.common, &self.endpoint, &message)
+            }
             Err(status) => Err(status),
         };
         let line = line.unwrap_or_else(|status| {

@@ -132,6 +132,7 @@ impl<H: Handler> JsonHandler<H> {
             Ok(message) => message.unwrap_or_default(),
             Err(status) => return refused(&status),
         };
+        self.handler.stats().count_received(message.len());
         // The body's final chunk may still be on its way. Read it first, because the connection is
         // closed if the response is sent before the request has ended.
         requests.body.drain().await;
@@ -173,6 +174,7 @@ impl<H: Handler> JsonHandler<H> {
 
     async fn written(&self, endpoint: &Endpoint, answer: CollectedResponse) -> Response<PlainBody> {
         let CollectedResponse { message, mut source } = answer;
+        self.handler.stats().count_sent(1, message.len());
         let text = if message.len() <= LARGE {
             converted(&self.common, endpoint.output, &message)
         } else {
@@ -212,9 +214,11 @@ impl<H: Handler> JsonHandler<H> {
     fn feed(&self, mut requests: Requests, endpoint: Endpoint) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let common = Arc::clone(&self.common);
+        let handler = Rc::clone(&self.handler);
         tokio::task::spawn_local(async move {
             let feeding = async {
                 while let Ok(Some(message)) = requests.next(&common, &endpoint).await {
+                    handler.stats().count_received(message.len());
                     if sender.send(message).await.is_err() {
                         return;
                     }
@@ -249,7 +253,10 @@ impl<H: Handler> JsonHandler<H> {
     /// HTTP status.
     async fn lines(&self, endpoint: &Endpoint, mut stream: LocalStream) -> Response<PlainBody> {
         let first = match stream.next().await {
-            Ok(Some(message)) => line(&self.common, endpoint, &message),
+            Ok(Some(message)) => {
+                self.handler.stats().count_sent(1, message.len());
+                line(&self.common, endpoint, &message)
+            }
             Ok(None) => return Response::new(whole("")),
             Err(status) => Err(status),
         };
@@ -258,6 +265,7 @@ impl<H: Handler> JsonHandler<H> {
                 let lines = Lines {
                     common: Arc::clone(&self.common),
                     endpoint: endpoint.clone(),
+                    handler: Rc::<H>::clone(&self.handler),
                     first: Some(first),
                     stream: Some(stream),
                 };
