@@ -97,7 +97,8 @@ pub fn start(
 ) -> Result<(Threads, Vec<String>), StartError> {
     let startup = Startup::new(config, memory_shares(config), log)?;
     let listeners = bind::bind(config, log)?;
-    let stopped = startup.recover(|us| match deployment {
+    let config = &bind::with_bound_ports(config, &listeners);
+    let stopped = startup.with_config(config).recover(|us| match deployment {
         Deployment::General => founder::check_not_called(config, us, &listeners, log),
         Deployment::Temporary => Ok(()),
     })?;

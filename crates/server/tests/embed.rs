@@ -38,6 +38,16 @@ async fn a_write_survives_a_drop_without_a_stop() {
     assert_eq!(answer.kvs[0].value, "blue");
 }
 
+#[tokio::test]
+async fn a_server_on_port_0_advertises_the_port_of_each_start() {
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..2 {
+        let server = Server::start(flags(&dir, &[])).unwrap();
+        let list = server.client().await.unwrap().member_list().await.unwrap();
+        assert_eq!(list.members[0].client_ur_ls, server.client_urls());
+    }
+}
+
 #[test]
 fn wrong_flags_are_errors_and_store_nothing() {
     let dir = tempfile::tempdir().unwrap();

@@ -63,6 +63,11 @@ impl<'a> Startup<'a> {
         Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
     }
 
+    /// Continues with `config`, which may differ only in the advertised client URLs.
+    pub fn with_config(self, config: &'a Config) -> Self {
+        Self { config, ..self }
+    }
+
     /// Makes [`Startup::recover`] create the empty directory for `us`, a member that `cluster` has added. The flags that
     /// describe an initial cluster are not used then.
     pub fn adopt(&mut self, cluster: u64, us: MemberRow, others: Vec<MemberRow>) {

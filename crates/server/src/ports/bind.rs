@@ -180,6 +180,25 @@ pub fn grpc_urls(listeners: &[Arc<Listener>]) -> Vec<String> {
     listeners.iter().filter(|l| l.port.kind.has_grpc()).map(|l| l.url()).collect()
 }
 
+/// Returns `config` with a bound port in each advertised client URL that has port 0. Peer URLs stay
+/// as they are, because the cluster stores them once, and the next start binds another port.
+pub fn with_bound_ports(config: &Config, listeners: &[Arc<Listener>]) -> Config {
+    let mut config = config.clone();
+    for url in config.advertise_client_urls.iter_mut().filter(|url| !url.is_unix()) {
+        let Some(host) = url.host.strip_suffix(":0") else { continue };
+        let serves = |port: &Port| if url.is_tls() { port.tls.is_some() } else { port.plain };
+        let fitting = listeners.iter().filter(|l| l.port.kind.has_grpc() && serves(&l.port));
+        let bound = fitting.map(|l| Url::unchecked(&l.url())).filter(|bound| !bound.is_unix());
+        let ports = bound.filter_map(|bound| Some((bound.port()?, bound.host)));
+        // Prefer the listener on the advertised address.
+        let best = ports.min_by_key(|(port, address)| *address != format!("{host}:{port}"));
+        if let Some((port, _)) = best {
+            url.host = format!("{host}:{port}");
+        }
+    }
+    config
+}
+
 /// Gives `trust` the TLS acceptors of the peer ports and of the client ports, if both use TLS.
 pub fn set_acceptors(trust: &PeerTrust, listeners: &[Arc<Listener>]) {
     let tls_of = |is_peer: bool| {

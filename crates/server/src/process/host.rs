@@ -165,6 +165,7 @@ pub fn start<R: Role>(
     mut on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), StartError> {
     let listeners = bind::bind(config, log)?;
+    let config = &bind::with_bound_ports(config, &listeners);
     let urls = bind::grpc_urls(&listeners);
     let (join, requests) = JoinState::new(config, log)?;
     let threads = Threads(Lifecycle::new(&Arc::default(), log));
