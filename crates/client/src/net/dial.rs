@@ -189,7 +189,7 @@ fn not_greeted(error: Option<hyper::Error>, fault: Option<DialFault>, tls: bool)
     let hint = match tls {
         true => "after the TLS handshake, so it may require another client certificate",
         false => {
-            "at once: it is a proxy that reaches no member, or it speaks TLS (the endpoint then needs https)"
+            "at once: the endpoint is a peer port and not a client port, or it is a proxy that reaches no member, or it speaks TLS (the endpoint then needs https)"
         }
     };
     fault.error(io::ErrorKind::Other, format!("the server closed the connection {hint}: {why}"))
