@@ -244,6 +244,10 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
     .waitFor();
   await page.getByText(/^passed, /).waitFor();
   await look(page, 'cluster');
+  assert.deepEqual((await page.locator('[data-title=Role]').allTextContents()).sort(), ['Leader', 'Voter', 'Voter']);
+  await page.getByRole('heading', { name: 'Load on db1' }).waitFor();
+  const plot = page.locator('.chart').first();
+  assert.ok(await plot.evaluate((first) => first.getBoundingClientRect().top < innerHeight), 'on the first screen');
 
   const isLeader = (await row('db3').textContent())?.includes('Leader');
   const [name, behind, other] = isLeader ? ['db2', members[1], members[2]] : ['db3', members[2], members[1]];

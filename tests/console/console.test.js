@@ -97,6 +97,36 @@ test('the views show what the store has, and markup as text', async () => {
   await done();
 });
 
+test('a restored store shows its number of keys, and its revision in one line on a phone', async (t) => {
+  const alone = await Server.start();
+  t.after(() => alone.stop());
+  await alone.put('a', 'x');
+  await alone.restore('--bump-revision=6000000000000', '--mark-compacted');
+  const { page, done } = await visit(alone, '', { viewport: { width: 390, height: 800 } });
+  const fact = /** @param {string} hasText */ (hasText) => page.locator('.facts .card', { hasText }).locator('dd');
+  assert.equal(await fact('Keys').evaluate((value) => value.firstChild?.textContent), '1');
+  const lines = await fact('Revision').evaluate((value) => {
+    const number = new Range();
+    number.selectNode(value.childNodes[0]);
+    return number.getClientRects().length;
+  });
+  assert.equal(lines, 1);
+  const largest = page.getByRole('table', { name: 'Largest prefixes' });
+  assert.equal(await largest.locator('[data-title=Keys]').textContent(), '1');
+  await look(page, 'restored');
+  await done();
+});
+
+test('a banner shows commands as code', async () => {
+  const { page, done } = await visit(open, '#/users');
+  const problems = [{ isEmergency: true, text: 'No `leader`.', advice: `Run \`${MARKUP}\`.` }];
+  await page.route('**/api/cluster', (route) => route.fulfill({ json: { problems, members: [], notes: [] } }));
+  const banner = page.locator('#health .emergency');
+  assert.equal(await banner.textContent(), `No leader. Run ${MARKUP}.`);
+  assert.deepEqual(await banner.locator('code').allTextContents(), ['leader', MARKUP]);
+  await done();
+});
+
 test('hidden characters in names are escaped', async () => {
   open.ctl('user', 'add', 'ann\u202e:a');
   open.ctl('role', 'add', 'shop\u202e');

@@ -111,6 +111,19 @@ export class Server {
     }
   }
 
+  /**
+   * Restores the server from a snapshot of itself.
+   * @param {...string} flags of `etchutl snapshot restore`
+   */
+  async restore(...flags) {
+    const [snapshot, data] = ['snapshot', 'data'].map((name) => join(this.#dir, name));
+    this.ctl('snapshot', 'save', snapshot);
+    await this.kill();
+    rmSync(data, { recursive: true });
+    execFileSync(etch, ['utl', 'snapshot', 'restore', snapshot, '--data-dir', data, ...flags], { stdio: 'pipe' });
+    await this.run();
+  }
+
   async kill() {
     if (this.#process?.kill('SIGKILL')) {
       await once(this.#process, 'exit');

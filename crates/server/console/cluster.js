@@ -1,7 +1,7 @@
 // The parts of the overview about the whole cluster: members, the archive, events, and this member's slow requests.
 
 import { visible } from './bytes.js';
-import { h, table } from './dom.js';
+import { h, table, withCode } from './dom.js';
 import { ago, bytes, count, millis, moment, rate } from './format.js';
 
 /** @typedef {{ lagMs: number, oldest: number, lastTrial: number, lastFailure: number }} Archive */
@@ -100,7 +100,7 @@ export function memberTable(members) {
         'div',
         { title: program ? null : reason },
         h('span', { class: state === 'Working' ? null : 'bad' }, state),
-        program && reason && h('small', {}, visible(reason)),
+        program && reason && h('small', {}, ...withCode(visible(reason))),
       ),
       role[0].toUpperCase() + role.slice(1),
       program ? visible(`${program} ${member.version ?? ''}`) : '–',

@@ -86,6 +86,12 @@ export function table(label, columns, rows) {
 }
 
 /**
+ * A message of the server, with the commands between its backticks as code.
+ * @param {string} text
+ */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h('code', {}, part) : part));
+
+/**
  * Something that went wrong, as screen readers tell at once.
  * @param {unknown} error an error, or a text
  */

@@ -2,7 +2,7 @@
 
 import { get, Refused, repeat } from './api.js';
 import { visible } from './bytes.js';
-import { h, replace } from './dom.js';
+import { h, replace, withCode } from './dom.js';
 import { counted } from './format.js';
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
@@ -73,7 +73,10 @@ export async function pollHealth(signal) {
  * @param {Problem[]} notes such as what could not be checked
  */
 function draw([worst, ...others], members = 0, notes = []) {
-  const words = /** @param {Problem} problem */ ({ text, advice }) => [h('b', {}, visible(text)), ` ${advice}`];
+  const words = /** @param {Problem} problem */ ({ text, advice }) => [
+    h('b', {}, ...withCode(visible(text))),
+    ...withCode(` ${advice}`),
+  ];
   const list = h('ul', {}, ...others.map((problem) => h('li', {}, ...words(problem))));
   const open = healthLine.querySelector('details')?.open;
   const line = worst
@@ -87,7 +90,7 @@ function draw([worst, ...others], members = 0, notes = []) {
         'div',
         { class: 'well' },
         `All is well: ${counted(members, 'member')}, with a leader and no alarm.`,
-        ...notes.map(({ text }) => ` ${visible(text)}`),
+        ...notes.flatMap(({ text }) => withCode(` ${visible(text)}`)),
       );
   // Screen readers announce each new element, so an unchanged text stays.
   line.textContent !== healthLine.textContent && replace(healthLine, line);

@@ -37,7 +37,7 @@ const PLOTS = [
 export async function overview(view, signal) {
   const facts = h('dl', { class: 'facts' });
   const members = h('div', { class: 'members' });
-  const [replicas, archive] = [1, 2].map(() => h('div', {}));
+  const [replicas, archive, sizes] = [1, 2, 3].map(() => h('div', {}));
   const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
   onCluster(signal, (cluster) => {
     replace(members, memberTable(cluster.members));
@@ -49,6 +49,7 @@ export async function overview(view, signal) {
   const card = /** @param {string} title @param {HTMLElement} content */ (title, content) =>
     h('section', { class: 'card' }, h('h2', {}, title), content);
   const users = h('div', { class: 'view' });
+  const [loadTitle, requestsTitle] = [1, 2].map(() => h('h2', {}));
   const charts = PLOTS.map(({ title, format }) => new Chart(title, format));
   /** @type {Samples | undefined} */
   let samples;
@@ -59,6 +60,9 @@ export async function overview(view, signal) {
     for (const member of news.members) {
       member.name = visible(member.name);
     }
+    const own = ownName(news);
+    replace(loadTitle, `Load on ${own}`);
+    replace(requestsTitle, `Requests to ${own}`);
     samples = joined(samples, news.samples);
     replace(facts, ...numbers(news));
     for (const [at, { lines }] of PLOTS.entries()) {
@@ -74,13 +78,18 @@ export async function overview(view, signal) {
     h('h1', { class: 'hidden' }, 'Overview'),
     facts,
     card('Members', members),
+    loadTitle,
+    h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),
+    h('h2', {}, 'Cluster'),
     replicas,
     archive,
-    h('div', { class: 'charts' }, card('Events', events), card('Slow requests to this member', slow)),
-    h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),
+    card('Events', events),
+    sizes,
+    requestsTitle,
+    card('Slow requests', slow),
     users,
   );
-  const showUsers = await top(users, signal);
+  const showUsers = await top(sizes, users, signal);
   await repeat(PAUSE, signal, async () => {
     // The line of the cluster's health tells if the member does not answer.
     await Promise.all([load(), showUsers()]).catch(() => {});
@@ -110,6 +119,12 @@ function joined(old, news) {
  */
 const nameOf = (members, id) => members.find((member) => member.id === id)?.name || id || 'none';
 
+/**
+ * A read replica is not in the list of members.
+ * @param {Overview} overview
+ */
+const ownName = ({ members, member }) => members.find(({ id }) => id === member)?.name || 'this server';
+
 /** @param {Overview} overview */
 function numbers(overview) {
   const { quota, inUse, leader, member, members } = overview;
@@ -131,7 +146,11 @@ function numbers(overview) {
     ),
     fact('Keys', count(overview.keys), h('small', {}, counted(overview.leases, 'lease'))),
     fact('Revision', count(overview.revision), h('small', {}, compacted(overview.compactRevision))),
-    fact('Watchers', count(overview.watchers), h('small', {}, counted(overview.connections, 'connection'))),
+    fact(
+      `Watchers on ${ownName(overview)}`,
+      count(overview.watchers),
+      h('small', {}, counted(overview.connections, 'connection')),
+    ),
   ];
 }
 

@@ -88,11 +88,12 @@ const card = (title, content) => h('section', { class: 'card' }, h('h2', {}, tit
 
 /**
  * Shows the tables to users who may see them.
- * @param {HTMLElement} place
+ * @param {HTMLElement} sizePlace for the largest prefixes, which are those of the cluster
+ * @param {HTMLElement} loadPlace for the requests to this member
  * @param {AbortSignal} signal
  * @returns {Promise<() => Promise<void>>} what brings them up to date
  */
-export async function top(place, signal) {
+export async function top(sizePlace, loadPlace, signal) {
   /** @type {Busiest | undefined} */
   let before;
   /** @type {Largest[]} */
@@ -109,9 +110,9 @@ export async function top(place, signal) {
     const old = before && before.countedMs < now.countedMs ? before : undefined;
     const seconds = Math.max(now.countedMs - (old?.countedMs ?? 0), 1) / 1000;
     before = now;
+    replace(sizePlace, sizes.length > 0 && largest(sizes));
     replace(
-      place,
-      sizes.length > 0 && largest(sizes),
+      loadPlace,
       busiest('Busiest prefixes', 'Prefix', requested, now.prefixes, old?.prefixes ?? [], seconds),
       busiest('Busiest users', 'User', user, now.users, old?.users ?? [], seconds),
       busiest('Busiest clients', 'Address', String, now.clients, old?.clients ?? [], seconds),

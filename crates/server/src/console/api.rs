@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use etch_api::KeyRange;
 use etch_api::pb::authpb::Permission;
 use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
@@ -262,7 +263,8 @@ fn overview(history: &History, net: &NetThreadState, samples: usize) -> Overview
         term: member.view.term(),
         revision: member.store.revision(),
         compact_revision: member.store.compact_revision(),
-        keys: member.store.current_keys(),
+        // The index also counts the row without a key by which a restore raises the revision.
+        keys: member.store.usage(&KeyRange::All).keys,
         leases: member.lessor.len(),
         watchers: member.hub.counters().watchers.load(Ordering::Relaxed),
         connections: net.shared.clients.connections(),

@@ -41,8 +41,8 @@ pub struct Line {
     pub client_urls: Vec<String>,
     pub peer_url: String,
     pub state: Condition,
-    /// `leader`, `follower`, `learner` or `observer`; `voter` for a voter that takes no part in raft
-    /// at present; `none` for a machine that is not in the member table.
+    /// `leader`, `voter`, `learner` or `observer`, as in `etchctl cluster status`; `none` for a
+    /// machine that is not in the member table.
     pub role: &'static str,
     pub is_voter: bool,
     /// Whether the member runs and knows a leader.
@@ -171,9 +171,8 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
         role: match row {
             None => "none",
             Some(row) if row.is_learner => "learner",
-            Some(_) if !is_in_contact => "voter",
-            Some(row) if row.id == member.view.leader() => "leader",
-            Some(_) => "follower",
+            Some(row) if is_in_contact && row.id == member.view.leader() => "leader",
+            Some(_) => "voter",
         },
         is_voter: row.is_some_and(|row| !row.is_learner),
         is_self: row.is_some_and(|row| row.id == member.identity.member),
