@@ -24,6 +24,7 @@ use crate::limits::Limits;
 use crate::quantum::{LONG_QUANTUM_BYTES, QUANTUM, Quantum};
 use crate::shared::{Open, Shared};
 use crate::sniff::PREFACE;
+use crate::stop::Stage;
 use crate::wire::Wire;
 
 /// How long a client may take to read the last bytes and close its side.
@@ -57,7 +58,17 @@ where
 {
     let shared = Rc::new(Shared::new(limits.clone(), peer, handler.clone()));
     let mut wire = Wire::new(io);
-    if let Err(closed) = handshake(&mut wire, &shared).await {
+    let greeted = tokio::select! {
+        biased;
+        greeted = handshake(&mut wire, &shared) => greeted,
+        () = shared.peer.stop.reached(Stage::Expired) => {
+            // The client has our settings, so it may send calls when it continues.
+            shared.mux_no_wake(Mux::refuse_later_streams);
+            linger(&mut wire, &shared).await;
+            Err(Closed::DrainTimeout)
+        }
+    };
+    if let Err(closed) = greeted {
         return closed;
     }
     let _open = Open::new(shared.clone());
@@ -76,6 +87,9 @@ where
     let closed = poll_fn(|cx| connection.poll(cx)).await;
     if connection.has_input_ended {
         connection.answer_hang_up().await;
+    } else if matches!(closed, Closed::DrainTimeout) {
+        // A stalled client has not answered the ping, and so has only the first GOAWAY.
+        connection.shared.mux_no_wake(Mux::refuse_later_streams);
     }
     connection.wire.count(connection.handler.stats());
     // Closing a socket with unread input sends a TCP reset, which discards what the client has not received.
@@ -85,7 +99,7 @@ where
         _ => false,
     };
     if lingers {
-        let _ = tokio::time::timeout(LINGER_TIMEOUT, connection.linger()).await;
+        linger(&mut connection.wire, &connection.shared).await;
     }
     closed
 }
@@ -319,15 +333,19 @@ where
         }
         closed
     }
+}
 
-    /// Flushes the output, shuts down the write side and waits for the client to close, so that the
-    /// client receives the last bytes. The caller must apply a timeout.
-    async fn linger(&mut self) -> io::Result<()> {
-        let wire = &mut self.wire;
-        let shared = &self.shared;
+/// Flushes the output, shuts down the write side and waits a limited time for the client to close, so
+/// that the client receives the last bytes.
+async fn linger<IO>(wire: &mut Wire<IO>, shared: &Shared)
+where
+    IO: AsyncRead + AsyncWrite + Unpin,
+{
+    let closing = async {
         poll_fn(|cx| shared.mux_no_wake(|mux| wire.poll_write(&mut mux.out, cx))).await?;
-        self.wire.linger().await
-    }
+        wire.linger().await
+    };
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, closing).await;
 }
 
 /// Writes pending output, with a budget for large responses. Returns whether all was written.

@@ -240,6 +240,28 @@ fn a_drained_connection_is_closed_by_its_client_first() {
 }
 
 #[test]
+fn a_stalled_client_gets_the_last_goaway() {
+    for (has_greeted, stage) in
+        [(true, Stage::Dismissed), (true, Stage::Expired), (false, Stage::Expired)]
+    {
+        run(async move {
+            let (served, mut io) = serve(Limits::default());
+            if has_greeted {
+                greet(&mut io).await;
+            }
+            settle().await;
+            served.stop.advance(stage);
+            let mut last = None;
+            while let Some(frame) = next_frame(&mut io).await {
+                last = Some((frame.kind, frame.payload.to_vec()));
+            }
+            // No stream was processed, and there is no error.
+            assert_eq!(last, Some((7, vec![0; 8])), "{has_greeted}, {stage:?}");
+        });
+    }
+}
+
+#[test]
 fn drain_has_an_end() {
     run(async {
         let (served, client) = connect(Limits::default()).await;
