@@ -8,7 +8,8 @@ import unittest
 from pathlib import Path
 
 OUTSIDE = ['.fingerprint/bytes-1/lib-bytes', 'build/zstd-sys-1/out/libzstd.a', 'deps/libbytes-1.rlib']
-OWN = ['.fingerprint/etch-1/bin-etch', '.fingerprint/xtask-1/bin-xtask', 'deps/libetch_disk-1.rlib', 'deps/it-1', 'etch']
+OWN = ['.fingerprint/etch-1/bin-etch', '.fingerprint/xtask-1/bin-xtask', 'deps/libetch_disk-1.rlib', 'deps/it-1', 'etch',
+       '.fingerprint/protobuf-build-1/lib', 'deps/libprotobuf_build-1.rlib', 'build/raft-proto-1/output', 'deps/libraft-1.rlib']
 MODIFIED_NS = 1_700_000_000_123_456_789
 
 

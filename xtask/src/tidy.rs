@@ -16,6 +16,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("gotext", &[]),
     ("mutant", &[]),
     ("per-thread", &[]),
+    ("protobuf-build", &[]),
     ("disk", &["api", "mutant", "per-thread"]),
     ("state", &["api", "disk", "mutant", "per-thread"]),
     ("raft-node", &["api", "disk", "mutant", "state"]),
@@ -196,6 +197,10 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
         };
         check_core(name, &read("src/lib.rs")?, &read("Cargo.toml")?, &mut found);
     }
+    for name in ["Cargo.lock", "tests/fuzz/libfuzzer/Cargo.lock"] {
+        let lock = fs::read_to_string(root.join(name)).map_err(|e| anyhow!("{name}: {e}"))?;
+        check_patch(name, &lock, &mut found);
+    }
     check_dependencies(root, &mut found)?;
     check_release(root, &files, &mut found)?;
     check_arrows(root, &mut found)?;
@@ -265,6 +270,16 @@ fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
         if line.split("raft::").skip(1).any(|path| !path.starts_with("eraftpb")) {
             found.push(format!("{name}:{}: use raft-rs through {}", at + 1, RAFT_USERS[0]));
         }
+    }
+}
+
+/// Checks that a lock file has only the workspace's `protobuf-build`. Cargo merely warns of a patch
+/// that no longer applies, and the build then fails only on a Mac.
+fn check_patch(name: &str, lock: &str, found: &mut Vec<String>) {
+    let is_outside =
+        |entry: &str| entry.contains("name = \"protobuf-build\"") && entry.contains("source = ");
+    if lock.split("[[package]]").any(is_outside) {
+        found.push(format!("{name}: `protobuf-build` must come from crates/protobuf-build"));
     }
 }
 
