@@ -15,8 +15,19 @@ jobs:
   nightly:
     uses: ./.github/workflows/nightly.yaml
 
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create -q -y -p "$RUNNER_TEMP/deny" -c conda-forge cargo-deny
+      - run: PATH=$PATH:$RUNNER_TEMP/deny/bin cargo deny --locked check advisories
+
   dist:
     strategy:
+      fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
@@ -68,8 +79,12 @@ jobs:
           name: dist
           command: .ci/run dist
 
+  # Waits for macos, but makes the draft without the file for macOS if that job fails.
   release:
-    needs: [nightly, macos, test]
+    needs: [advisories, nightly, macos, test]
+    if: >-
+      !cancelled() && needs.advisories.result == 'success' && needs.nightly.result == 'success' &&
+      needs.test.result == 'success'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
