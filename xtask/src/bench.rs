@@ -26,7 +26,7 @@ pub fn run(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     };
     if !asks_only {
         if !args.iter().any(|arg| arg == "--etch") {
-            option(&mut args, "--etch", &dist::build(root)?);
+            option(&mut args, "--etch", &dist::build(root, None)?);
         }
         for (name, program, package) in OFFICIAL {
             if !args.iter().any(|arg| arg == name) {

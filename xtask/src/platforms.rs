@@ -7,14 +7,14 @@ use std::process::Command;
 
 use anyhow::{anyhow, bail};
 
-use crate::{cargo_command, finish, smoke, target_dir};
+use crate::{cargo_command, dist, finish, smoke, target_dir};
 
 const HELP: &str = "\
 cargo xtask platforms [arm64] [macos] [windows]      (default: all)
 
-  arm64    builds the program for Linux on arm64. Under qemu it runs the tests of `disk` and a cluster of three,
-           and opens the data of released commits. It needs Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross
-           and qemu-user
+  arm64    builds the static program for Linux on arm64, as `cargo xtask dist` does. Under qemu it runs a cluster
+           of three, opens the data of released commits, and runs the tests of `disk`. It needs Debian's
+           gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user
   macos    type-checks the program and the library for macOS on arm64
   windows  type-checks etch-client for Windows
 
@@ -23,7 +23,7 @@ x86_64-pc-windows-msvc.
 ";
 
 const ARM64: &str = "aarch64-unknown-linux-gnu";
-const QEMU: &str = "qemu-aarch64 -L /usr/aarch64-linux-gnu";
+const QEMU: &str = "qemu-aarch64";
 
 /// Checks the platforms that the arguments name.
 pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
@@ -54,18 +54,12 @@ fn type_check(root: &Path, target: &str, package: &str) -> anyhow::Result<()> {
     finish(check, &format!("cargo clippy --target {target}"))
 }
 
-/// Links dynamically, unlike `cargo xtask dist`. An unoptimized program has more entries in its global offset table
-/// than the static glibc for arm64 can address.
+/// Tests the shipped program. A faster profile cannot be linked statically: an unoptimized program has more entries in
+/// its global offset table than the static glibc for arm64 can address.
 fn arm64(root: &Path) -> anyhow::Result<()> {
-    for (verb, package) in [("build", "etch"), ("test", "etch-disk")] {
-        let mut cargo = cargo_command(root, &[verb, "--profile", "try", "--target", ARM64]);
-        cargo
-            .args(["--locked", "--package", package])
-            .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
-            .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER", QEMU);
-        finish(cargo, &format!("cargo {verb} --package {package} --target {ARM64}"))?;
-    }
-    let program = target_dir(root).join(ARM64).join("try").join("etch");
+    // Report a missing emulator before the long build.
+    dist::command_output(Command::new(QEMU).arg("--version"))?;
+    let program = dist::build(root, Some(ARM64))?;
 
     // The qemu wrapper preserves `argv[0]`, by which etch selects the tool to run.
     let emulated = target_dir(root).join(ARM64).join("qemu").join("etch");
@@ -74,12 +68,19 @@ fn arm64(root: &Path) -> anyhow::Result<()> {
         &format!("#!/bin/sh\nexec {QEMU} -0 \"$0\" '{}' \"$@\"\n", program.display()),
     )?;
     smoke::cluster(&emulated)?;
-    for name in ["open.sh", "archive.sh"] {
+    for name in ["open.sh", "archive.sh", "export.sh"] {
         let mut open = Command::new(root.join("tests/compat").join(name));
         open.env("ETCH_BIN", &emulated);
         finish(open, &format!("tests/compat/{name} under qemu"))?;
     }
-    Ok(())
+
+    // The tests' own profile optimizes `disk`. The tests are linked dynamically, so qemu needs the libraries.
+    let mut test = cargo_command(root, &["test", "--locked", "--package", "etch-disk"]);
+    test.args(["--target", ARM64])
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER", QEMU)
+        .env("QEMU_LD_PREFIX", "/usr/aarch64-linux-gnu");
+    finish(test, "the tests of disk under qemu")
 }
 
 fn script(path: &Path, text: &str) -> anyhow::Result<()> {

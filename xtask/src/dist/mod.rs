@@ -73,9 +73,9 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Builds the program that ships for this machine, and gives its path.
-pub fn build(root: &Path) -> anyhow::Result<PathBuf> {
-    program::build(root, None, PROFILE)
+/// Builds the program that ships, and gives its path. Without a target it is for this machine.
+pub fn build(root: &Path, target: Option<&str>) -> anyhow::Result<PathBuf> {
+    program::build(root, target, PROFILE)
 }
 
 /// Builds all tarballs, packages and images for one architecture.
