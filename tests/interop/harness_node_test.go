@@ -19,6 +19,19 @@ import (
 // nodeEtcdImage has a real etcd 3.6, the version that kubeadm 1.34 installs.
 const nodeEtcdImage = "localhost/etcd:3.6"
 
+// nextProgramMark is appended to the shipped program, to make a program that a test can tell from the shipped one.
+const nextProgramMark = "the-next-release"
+
+// nextImage returns the name of the image with the marked program.
+func nextImage(t *testing.T) string { return kubeadmImage(t) + ".next" }
+
+// nextProgram makes the marked program.
+func nextProgram(t *testing.T) string {
+	dir := t.TempDir()
+	onHost(t, "dpkg-deb", "--extract", shippedFile(t, "etch_*_amd64.deb"), dir)
+	return file(t, dir, "next", string(ok[[]byte](t)(os.ReadFile(dir+"/usr/bin/etch")))+nextProgramMark)
+}
+
 type nodeCluster struct {
 	t *testing.T
 	// It has a copy of the first node's /etc/kubernetes, and the logs of the control plane.
@@ -30,11 +43,12 @@ type nodeCluster struct {
 func newNodeMedia(t *testing.T) bootMedia {
 	const scripts = repository + "/tests/boot/"
 	dir := t.TempDir()
-	pause, etcd := dir+"/pause-image.tar", dir+"/etcd-image.tar"
+	pause, etcd, next := dir+"/pause-image.tar", dir+"/etcd-image.tar", dir+"/next-image.tar"
 	onHost(t, scripts+"image.sh", pause, "localhost/pause:1", installed(t, "busybox"), "sleep", "86400")
 	onHost(t, scripts+"image.sh", etcd, nodeEtcdImage, programs[oldEtcd(t, "3.6")], "etcd")
+	onHost(t, scripts+"image.sh", next, nextImage(t), nextProgram(t), "etcd")
 	files := []string{
-		pause, etcd, shippedFile(t, "*-x86_64-image.tar"), shippedFile(t, "etch_*_amd64.deb"), scripts + "node.sh",
+		pause, etcd, next, shippedFile(t, "*-x86_64-image.tar"), shippedFile(t, "etch_*_amd64.deb"), scripts + "node.sh",
 		scripts + "kubeadm.yaml", installed(t, "kubeadm"), installed(t, "kubelet"), installed(t, "kube-proxy"),
 	}
 	for _, plugin := range []string{"ptp", "host-local", "loopback"} {
@@ -58,7 +72,7 @@ func bootNode(t *testing.T, link *guestLink, media bootMedia, name string) *gues
 		}
 	})
 	g.must(fmt.Sprint("bash node.sh ", g.number))
-	g.must("ctr -n k8s.io images tag $(ctr -n k8s.io images list -q | grep ^localhost/etch:) " + kubeadmImage)
+	g.must("ctr -n k8s.io images tag $(ctr -n k8s.io images list -q | grep ^localhost/etch:) " + kubeadmImage(t))
 	return g
 }
 

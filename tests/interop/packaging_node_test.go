@@ -10,11 +10,7 @@ import (
 	"testing"
 )
 
-const (
-	kubeadmImage = "registry.example.com/etcd:v3.7.5"
-
-	staticPod = "kubectl -n kube-system get pod etcd-m1 -o jsonpath="
-)
+const staticPod = "kubectl -n kube-system get pod etcd-m1 -o jsonpath="
 
 func TestNode(t *testing.T) {
 	if os.Getenv("ETCH_NODE_TOOLS") == "" {
@@ -33,6 +29,7 @@ func TestNode(t *testing.T) {
 		c.movesToEtcdAndBack()
 		c.restores()
 		c.joinsAndResets(bootNode(t, link, media, "m2"))
+		c.upgradesEtch()
 	})
 }
 
@@ -52,6 +49,12 @@ func kubernetesBlock(t *testing.T, text string) string {
 	return ""
 }
 
+// kubeadmImage returns the name under which the manual copies the image to a registry.
+func kubeadmImage(t *testing.T) string {
+	_, name, _ := strings.Cut(kubernetesBlock(t, "skopeo copy"), "docker://")
+	return strings.TrimSpace(name)
+}
+
 // enter runs the commands of that block on m1.
 func (c *nodeCluster) enter(text string) {
 	c.t.Helper()
@@ -65,7 +68,7 @@ func (c *nodeCluster) enter(text string) {
 func (c *nodeCluster) initializes() {
 	c.m1.must("dpkg -i etch_*.deb")
 	c.m1.must("rm kubeadm.yaml && cat /mnt/kubeadm.yaml - >kubeadm.yaml <<'EOF'\n" + kubernetesBlock(c.t, "ClusterConfiguration") + "EOF")
-	c.m1.must("kubeadm config images list --config kubeadm.yaml | grep -x " + kubeadmImage)
+	c.m1.must("kubeadm config images list --config kubeadm.yaml | grep -x " + kubeadmImage(c.t))
 	// The API server starts between the two calls.
 	const kubeadmInit = "kubeadm init --config kubeadm.yaml --skip-phases=preflight,control-plane,wait-control-plane,addon,show-join-command,"
 	c.m1.must(kubeadmInit + "upload-config,upload-certs,mark-control-plane,bootstrap-token,kubelet-finalize")
@@ -75,7 +78,7 @@ func (c *nodeCluster) initializes() {
 	c.await(`kubectl get node m1 -o jsonpath='{.status.conditions[?(@.type=="Ready")].status}'`, "True")
 	c.m1.must(kubeadmInit + "certs,kubeconfig,etcd,kubelet-start,kubelet-finalize")
 	c.enter("export ETCDCTL_ENDPOINTS")
-	c.expectStaticPod(kubeadmImage, "etch")
+	c.expectStaticPod(kubeadmImage(c.t), "etch")
 	c.await(staticPod+"{..restartCount}", "0")
 }
 
@@ -100,7 +103,7 @@ func (c *nodeCluster) restores() {
 	c.startControlPlane()
 	c.await("kubectl get configmaps -o name | grep backup", "configmap/before-backup")
 	c.must("test $(kubectl create configmap restored -o jsonpath={.metadata.resourceVersion}) -gt 1000000000")
-	c.expectStaticPod(kubeadmImage, "etch")
+	c.expectStaticPod(kubeadmImage(c.t), "etch")
 }
 
 // movesToEtcdAndBack changes only the image of the manifest, while the API server runs.
@@ -112,10 +115,23 @@ func (c *nodeCluster) movesToEtcdAndBack() {
 	c.changeImage(nodeEtcdImage, "etcd")
 	c.m1.await(`etchctl endpoint status -w fields | grep 'DowngradeEnabled" : false'`)
 	c.must("kubectl create configmap written-by-etcd")
-	c.changeImage(kubeadmImage, "etch")
+	c.changeImage(kubeadmImage(c.t), "etch")
 	for _, name := range []string{"written-by-etch", "written-by-etcd"} {
 		c.m1.must("etchctl get --keys-only /registry/configmaps/default/" + name + " | grep " + name)
 	}
+}
+
+// upgradesEtch goes to another image of etch by editing the manifest, and wants that image's program to run.
+func (c *nodeCluster) upgradesEtch() {
+	const runsNext = "tail -c 100 /proc/$(pidof -s etcd)/exe | grep -aq " + nextProgramMark
+	c.must("kubectl create configmap before-upgrade")
+	c.m1.must("ctr -n k8s.io images import next-image.tar")
+	c.m1.must("pidof etcd && ! " + runsNext)
+	c.changeImage(nextImage(c.t), "etch")
+	c.m1.must(runsNext)
+	c.await("kubectl -n kube-system exec etcd-m1 -- etcd --version | grep -c ^Release:", "1")
+	c.m1.must("etchctl endpoint health --wait")
+	c.m1.must("etchctl get --keys-only /registry/configmaps/default/before-upgrade | grep before-upgrade")
 }
 
 func (c *nodeCluster) changeImage(image, server string) {
@@ -134,9 +150,9 @@ func (c *nodeCluster) joinsAndResets(m2 *guest) {
 	m2.must("date -s @" + c.m1.must("date +%s"))
 	m2.must(join + " --control-plane --certificate-key " + key + " --skip-phases=preflight,control-plane-prepare/control-plane,wait-control-plane")
 	c.m1.await("etchctl member status | grep -E '^m2 .* (follower|leader) +yes .* etch '")
-	c.await("kubectl -n kube-system get pod etcd-m2 -o jsonpath='{.spec.containers[0].image} {..ready}'", kubeadmImage+" true")
+	c.await("kubectl -n kube-system get pod etcd-m2 -o jsonpath='{.spec.containers[0].image} {..ready}'", kubeadmImage(c.t)+" true")
 	c.m1.must("ETCDCTL_ENDPOINTS=https://10.0.0.12:2379 etchctl get --keys-only /registry/minions/m1 | grep m1")
 	m2.must("kubeadm reset --force")
 	c.m1.expect("etchctl member list | cut -d, -f3", " m1")
-	c.expectStaticPod(kubeadmImage, "etch")
+	c.expectStaticPod(kubeadmImage(c.t), "etch")
 }
