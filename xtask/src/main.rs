@@ -23,7 +23,7 @@ cargo xtask CHORE
 
   gate    what to run before a change is merged: lint, all Rust tests, fuzz targets, simulator
   lint    format, tidy and clippy
-  dist    what is given to users: a tarball, a Debian package, container images; see
+  dist    what is given to users: tarballs, a Debian package, container images; see
           `cargo xtask dist --help`
   release what the packages of all processors share: one image, the chart, checksums; see
           `cargo xtask release --help`

@@ -61,15 +61,16 @@ pub(super) fn text() -> String {
 }
 
 /// Returns the output of `--version`. It has etcd's lines, for scripts that parse them, and etch's own
-/// version.
+/// version. The line `Release` has the version under which installers for etcd know this release:
+/// Kubespray restarts a member unless the output contains that text.
 pub(super) fn version() -> String {
+    let etch_version = env!("CARGO_PKG_VERSION");
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n\
-         etch Version: {}\n",
+         Release: {ETCD_VERSION}_etch.{etch_version}\netch Version: {etch_version}\n",
         git_sha(),
         go_os(),
         go_arch(),
-        env!("CARGO_PKG_VERSION"),
     )
 }
 
@@ -99,5 +100,17 @@ pub(super) fn go_arch() -> &'static str {
         "aarch64" => "arm64",
         "x86" => "386",
         arch => arch,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_for_installers_comes_before_the_last_line() {
+        let etch = env!("CARGO_PKG_VERSION");
+        let end = format!("\nRelease: {ETCD_VERSION}_etch.{etch}\netch Version: {etch}\n");
+        assert!(version().ends_with(&end), "{}", version());
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: packages one binary as a tarball, a Debian package, debug information and
+//! `cargo xtask dist`: packages one binary as tarballs, a Debian package, debug information and
 //! container images. This module parses the command line and names the output files.
 
 mod elf;
@@ -121,6 +121,9 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
         write(&out.join(format!("{name}.tar.gz")), &packages::tarball(&run, &items, &name)?)?;
         write(&out.join(about.file_name()), &packages::deb(&run, &items, &about)?)?;
     }
+    let etcd_name = packages::etcd_tarball_name(&speaker, &program)?;
+    let tarball = packages::tarball(&run, &packages::etcd_items(&program, &licenses), &etcd_name)?;
+    write(&out.join(format!("{etcd_name}.tar.gz")), &tarball)?;
     let busybox = match &options.busybox {
         Some(path) => Some(Busybox::read(path, &program.elf)?),
         None => Busybox::read(Path::new(BUSYBOX), &program.elf)

@@ -1,4 +1,4 @@
-//! The contents of the tarball and the Debian package: the binary, manual pages, shell completions,
+//! The contents of the tarballs and the Debian package: the binary, manual pages, shell completions,
 //! the systemd unit and the documentation. Debug information goes into separate packages.
 
 use std::fs;
@@ -23,7 +23,7 @@ const UNIT: &str = "lib/systemd/system/etch.service";
 
 const MAINTAINER: &str = "The etch authors <etch@localhost>";
 
-/// A file or symbolic link in a package, with its path relative to `/usr`.
+/// A file or symbolic link in a package, with its path relative to `/usr` or to a tarball's directory.
 pub enum Item {
     File { path: String, mode: u32, content: Vec<u8> },
     Link { path: String, target: String },
@@ -160,6 +160,24 @@ pub fn tarball(run: &Run<'_>, items: &[Item], name: &str) -> anyhow::Result<Vec<
     }
     pack(items, &format!("{name}/"), &mut tar)?;
     Ok(run.pack(tar)?)
+}
+
+/// Returns the name that etcd's tarball would have for the release that `speaker --version` prints.
+pub fn etcd_tarball_name(speaker: &Path, program: &Program) -> anyhow::Result<String> {
+    let version = String::from_utf8(output(speaker, "etcd", &["--version"])?)?;
+    let Some(release) = version.lines().find_map(|line| line.strip_prefix("Release: ")) else {
+        bail!("{} --version prints no line `Release`", speaker.display());
+    };
+    Ok(format!("etcd-v{release}-linux-{}", program.elf.processor.go))
+}
+
+/// Returns the contents of the tarball in etcd's layout. The programs are copies, because scripts
+/// often extract only one of them, which fails for a link.
+pub fn etcd_items(program: &Program, licenses: &Licenses) -> Vec<Item> {
+    let programs = ETCD_NAMES.iter().map(|name| file(name, 0o755, program.bytes.clone()));
+    // `tarball` adds LICENSE.
+    let notices = licenses.iter().filter(|(name, _)| *name != "LICENSE");
+    programs.chain(notices.map(|(name, text)| file(name, 0o644, text.clone()))).collect()
 }
 
 /// The control metadata of a Debian package.
