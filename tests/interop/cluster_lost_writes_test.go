@@ -159,7 +159,7 @@ func (c *cluster) postProposal(t *testing.T, to *pb.ResponseHeader, key string, 
 	}
 }
 
-// The earlier release refuses a proposal with a term, so followers and replicas must notice each change of program.
+// Followers and replicas keep writing while their leader changes between the earlier release and this one.
 func TestWritesPassALeaderThatIsRolledBack(t *testing.T) {
 	if programs[releasedEtch] == "" {
 		t.Skip("ETCH_RELEASED_BIN names no earlier etch")
