@@ -1,6 +1,7 @@
 //! `etch certs`, the checks of `--certs-dir`, `etch demo` and the hints, through the program. Not here: clusters with
 //! these certificates (`tests/interop`).
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -283,6 +284,17 @@ impl Drop for Demo {
     }
 }
 
+/// Waits until the demo's writes have changed the output of the command `get` twice.
+fn wait_for_writes(dir: &Dir, get: &str) {
+    let deadline = Instant::now() + PATIENCE;
+    let mut outputs = BTreeSet::new();
+    while outputs.len() < 3 {
+        assert!(Instant::now() < deadline, "the demo does not write");
+        let output = dir.command(get).output().unwrap();
+        outputs.extend(output.status.success().then_some(output.stdout));
+    }
+}
+
 #[test]
 fn the_demo_repairs_its_members_and_leaves_nothing() {
     let dir = Dir::new();
@@ -298,6 +310,7 @@ fn the_demo_repairs_its_members_and_leaves_nothing() {
     let list = get.replace("get --prefix shop/", "member list --command-timeout=60s");
     let founders = String::from_utf8(dir.command(&list).output().unwrap().stdout).unwrap();
     assert_eq!(founders.lines().count(), 3);
+    wait_for_writes(&dir, &get);
     demo.enter("damage m2");
     while demo
         .wait_for(|line| line.contains("database file") && !line.starts_with(' '))
@@ -325,6 +338,7 @@ fn the_demo_repairs_its_members_and_leaves_nothing() {
     demo.enter("stop m1");
     demo.wait_for(|line| line == "m1 is stopped.");
     dir.succeeds(&format!("{get} --command-timeout=60s"), "balance=1000000");
+    wait_for_writes(&dir, &get);
     let endpoint = get.split(',').nth(1).unwrap();
     demo.interrupt();
     assert!(dir.is_empty() && TcpStream::connect(endpoint).is_err());
@@ -358,5 +372,6 @@ fn the_demo_allows_editing_and_survives_the_loss_of_most_and_of_all_members() {
     demo.enter("help");
     demo.wait_for(|line| line.starts_with("Type one"));
     dir.succeeds(&get_as_root, "balance=1000000");
+    wait_for_writes(&dir, &get_as_root);
     demo.interrupt();
 }

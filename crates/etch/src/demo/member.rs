@@ -1,7 +1,7 @@
 //! One member of the demo: its process, its files and its state.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -121,22 +121,21 @@ impl Member {
         Ok(())
     }
 
-    /// Corrupts one byte of [`BALANCE`] in the database file. Every occurrence is changed, since
-    /// free pages may hold stale copies.
+    /// Corrupts one byte of [`BALANCE`] in the database file.
     pub fn damage(&self) -> Result<()> {
         let path = self.data.join("member/snap/db");
-        let bytes = fs::read(&path).unwrap_or_default();
-        let is_copy = |at: &usize| bytes[*at..].starts_with(BALANCE.as_bytes());
-        let copies: Vec<_> = (0..bytes.len()).filter(is_copy).collect();
-        if copies.is_empty() {
-            let name = &self.name;
-            bail!("{name} has not written {BALANCE} to its database file yet; try later");
+        match File::options().read(true).write(true).open(path) {
+            Ok(file) if corrupt_copies(&file)? => {
+                // A commit of the demo's last writes may have moved the value meanwhile.
+                while corrupt_copies(&file)? {}
+                Ok(())
+            }
+            Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why.into()),
+            _ => {
+                let name = &self.name;
+                bail!("{name} has not written {BALANCE} to its database file yet; try later")
+            }
         }
-        let file = File::options().write(true).open(path)?;
-        for at in copies {
-            file.write_all_at(b"9", (at + "balance=".len()) as u64)?;
-        }
-        Ok(file.sync_all()?)
     }
 
     /// Returns an error with the last log line if the process has exited unexpectedly. Each exit is
@@ -176,4 +175,24 @@ impl Member {
             response.split_once("\r\n\r\n").ok_or_else(|| anyhow!("no body"))?.1,
         )?)
     }
+}
+
+/// Corrupts every copy of [`BALANCE`] in a database file, since free pages may hold stale copies.
+/// Returns whether the file had an intact copy.
+fn corrupt_copies(mut file: &File) -> io::Result<bool> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    let mut has_copy = false;
+    for at in (0..bytes.len()).filter(|&at| bytes[at..].starts_with(BALANCE.as_bytes())) {
+        has_copy = true;
+        // The member may have reused the page since the file was read.
+        let mut current = [0; BALANCE.len()];
+        file.read_exact_at(&mut current, at as u64)?;
+        if current == BALANCE.as_bytes() {
+            file.write_all_at(b"9", (at + "balance=".len()) as u64)?;
+        }
+    }
+    file.sync_all()?;
+    Ok(has_copy)
 }

@@ -3,6 +3,7 @@
 
 mod commands;
 mod member;
+mod writer;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _};
@@ -22,6 +23,7 @@ use tempfile::TempDir;
 use self::commands::hint;
 pub use self::member::end_with_parent;
 use self::member::{BALANCE, Member, Process, url};
+use self::writer::Writer;
 use crate::tool::{failure, say};
 
 const ABOUT: &str = "Runs a cluster of three members on 127.0.0.1, without TLS or authentication. The data is in a temporary directory, which is deleted when you quit.";
@@ -165,12 +167,15 @@ impl Demo {
         self.ctl(&[&["cluster"], words, &["--peer-url", &peer_urls]].concat())
     }
 
+    /// Returns the flag with which `etch ctl` logs in, if authentication is on.
+    fn user_flag(&self) -> Option<String> {
+        self.password_file.is_some().then(|| format!("--user=root:{PASSWORD}"))
+    }
+
     /// Runs `etch ctl` and returns its output, as an error if the command fails.
     fn ctl(&mut self, words: &[&str]) -> Result<String> {
         let mut args: Vec<_> = ["ctl"].iter().chain(words).map(|word| (*word).to_owned()).collect();
-        if self.password_file.is_some() {
-            args.push(format!("--user=root:{PASSWORD}"));
-        }
+        args.extend(self.user_flag());
         let path = self.dir.path().join("ctl.log");
         let mut process = Process::spawn(&args, File::create(&path)?)?;
         while !is_ending() {
@@ -190,6 +195,7 @@ impl Demo {
         let of_reader = sender.clone();
         thread::spawn(move || read_lines(&of_reader));
         let mut last_hint = None;
+        let mut writer = Writer::new();
         while !is_ending() {
             for member in &mut self.members {
                 let ended = member.check_alive().err().map(|why| why.to_string());
@@ -204,7 +210,11 @@ impl Demo {
             }
             let line = lines.recv_timeout(POLL_INTERVAL).unwrap_or_default();
             let answer = match line.split_whitespace().collect::<Vec<_>>()[..] {
-                [] => continue,
+                [] => {
+                    // The demo is still useful if it cannot start a put.
+                    let _ = writer.poll(&self.members, self.user_flag());
+                    continue;
+                }
                 ["quit" | "exit"] => break,
                 ["status"] => Ok(self.status()),
                 ["edit"] => self.enable_editing(),
