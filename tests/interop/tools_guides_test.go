@@ -1,6 +1,6 @@
 package interop
 
-// The Go and Python examples of the guides for developers run as the pages show them. Each example follows the code with
+// The examples of the guides for developers run as the pages show them. Each example follows the code with
 // which connecting.md connects to a local server. crates/client/tests/it/manual.rs runs the Rust examples.
 
 import (
@@ -66,7 +66,7 @@ var secureConnection = walk{parts: []string{
 
 // hasExample reports whether a page of guideChecks has an example in a language. locks.md says why Python has none.
 func hasExample(page, language string) bool {
-	return guideChecks[page] != nil && (page != "locks" || language != "python")
+	return guideChecks[page] != nil && (language == "go" || language == "python" && page != "locks")
 }
 
 func TestGuides(t *testing.T) {
@@ -92,6 +92,12 @@ func TestGuides(t *testing.T) {
 				t.Parallel()
 				checkSecureConnection(t, language, command)
 			})
+		})
+	}
+	for _, client := range plusNightly(nil, javaClient, nodeClient) {
+		t.Run(client.language, func(t *testing.T) {
+			t.Parallel()
+			client.check(t)
 		})
 	}
 	for _, fault := range memberFaults() {
