@@ -27,6 +27,7 @@ var manual = []walk{
 	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/clusters.md#status",
 		"docs/operators/clusters.md#repair", "docs/operators/clusters.md#grow-and-shrink", "docs/operators/clusters.md#recover-from-a-lost-quorum",
+		"docs/operators/clusters.md#restore-a-backup",
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
