@@ -15,6 +15,7 @@ x-member: &member
   command:
     - etcd
     - --auto-join
+    - --drain-timeout=20s
     - --initial-cluster=m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
     - --listen-client-urls=http://0.0.0.0:2379
     - --listen-peer-urls=http://0.0.0.0:2380

@@ -265,7 +265,8 @@ schedulerName: ""
 runtimeClassName: ""
 hostAliases: []
 shareProcessNamespace: false
-# The longest time for which a stopping pod sends its clients away gradually (--drain-timeout). Default: 20.
+# The longest time for which a stopping pod sends its clients away gradually (--drain-timeout).
+# Default: 20, but 0 for a single read replica.
 drainTimeoutSeconds: null
 # Default: drainTimeoutSeconds plus 20.
 terminationGracePeriodSeconds: ""

@@ -29,7 +29,7 @@ var (
 	fleetRoundsFlag        = flag.Int("fleet-rounds", 1, "how often TestFleet repeats each event with the same clients")
 	fleetUsersFlag         = flag.Int("fleet-users", 10, "the number of users that the clients of TestFleet share")
 	fleetFrontsFlag        = flag.Int("fleet-fronts", 3, "the number of gateways, proxies or replicas of TestFleet")
-	fleetDrainFlag         = flag.Duration("fleet-drain", 0, "the --drain-timeout of etch in TestFleet (default: that of etch)")
+	fleetDrainFlag         = flag.Duration("fleet-drain", 20*time.Second, "the --drain-timeout of etch in TestFleet")
 )
 
 // fleetPlan holds the parameters of a run.
@@ -37,7 +37,7 @@ type fleetPlan struct {
 	clients       int
 	connections   string // a key of fleetConnectionTitles
 	users, fronts int
-	drain         time.Duration // 0 for the default
+	drain         time.Duration // 0 for no drain
 	distance      time.Duration // the round-trip time between members
 	route         fleetRoute
 	frontDistance time.Duration // the round-trip time between the fronts and the members
@@ -73,7 +73,7 @@ func (p fleetPlan) flagsFor(program string) []string {
 func fullFleetPlan() fleetPlan {
 	return fleetPlan{
 		clients: 2000, ttl: 10 * time.Second, pace: 100 * time.Millisecond, recovery: 30 * time.Second, bulkKeys: 50_000,
-		route: directRoute, connections: "mixed", users: 10, fronts: 3,
+		route: directRoute, connections: "mixed", users: 10, fronts: 3, drain: *fleetDrainFlag,
 	}
 }
 
@@ -97,7 +97,7 @@ func TestFleet(t *testing.T) {
 	plan.distance = *fleetDistanceFlag
 	plan.frontDistance = *fleetFrontDistanceFlag
 	plan.restartGap = *fleetRestartGapFlag
-	plan.connections, plan.users, plan.fronts, plan.drain = *fleetConnectionsFlag, *fleetUsersFlag, *fleetFrontsFlag, *fleetDrainFlag
+	plan.connections, plan.users, plan.fronts = *fleetConnectionsFlag, *fleetUsersFlag, *fleetFrontsFlag
 	plan.check(t)
 	if !plan.isShort {
 		tuneRuntime(t, plan.clients)

@@ -106,7 +106,7 @@ type pod struct {
 				Name, Value string
 				ValueFrom   struct{ FieldRef struct{ FieldPath string } }
 			}
-			EnvFrom []struct{ SecretRef struct{ Name string } }
+			EnvFrom []struct{ ConfigMapRef, SecretRef struct{ Name string } }
 			Ports   []struct {
 				Name          string
 				ContainerPort int
@@ -304,7 +304,9 @@ func (l *kubelet) prepare(p pod, address string) (container, error) {
 	volumes, err := l.volumes(p)
 	for _, source := range spec.EnvFrom {
 		var secret struct{ Data map[string][]byte }
-		if err == nil {
+		if name := source.ConfigMapRef.Name; err == nil && name != "" {
+			err = l.call("GET", "/api/v1/namespaces/"+p.Metadata.Namespace+"/configmaps/"+name, nil, &struct{ Data map[string]string }{variables})
+		} else if err == nil {
 			err = l.call("GET", "/api/v1/namespaces/"+p.Metadata.Namespace+"/secrets/"+source.SecretRef.Name, nil, &secret)
 		}
 		for name, value := range secret.Data {

@@ -4,6 +4,7 @@ package interop
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -62,7 +63,7 @@ func TestChartGracePeriodCoversTheDrain(t *testing.T) {
 	for value, want := range map[string][]string{
 		"logLevel=info":                    {"terminationGracePeriodSeconds: 40"},
 		"drainTimeoutSeconds=120":          {"terminationGracePeriodSeconds: 140", "120s"},
-		"drainTimeoutSeconds=0":            {"terminationGracePeriodSeconds: 20", "ETCD_DRAIN_TIMEOUT"},
+		"drainTimeoutSeconds=0":            {"terminationGracePeriodSeconds: 20", "name: ETCD_DRAIN_TIMEOUT"},
 		"terminationGracePeriodSeconds=60": {"terminationGracePeriodSeconds: 60"},
 	} {
 		out := ok[string](t)(helm(t, "", "template", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=1,"+value))
@@ -71,6 +72,19 @@ func TestChartGracePeriodCoversTheDrain(t *testing.T) {
 			if count := strings.Count(out, part); count != 2 {
 				t.Errorf("with %s, the objects have %q %d times", value, part, count)
 			}
+		}
+	}
+}
+
+// In a pod, a later source of variables overrides an earlier source, and env overrides all sources.
+func TestChartAsksForADrainThatTheUserCanOverride(t *testing.T) {
+	t.Parallel()
+	defaultsFirst := regexp.MustCompile(`envFrom:\s+- configMapRef:\s+name: shop-etcd-default-variables`)
+	for replicas, want := range map[string]int{"0": 1, "1": 1, "2": 2} {
+		out := ok[string](t)(helm(t, "", "template", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,extraEnvVarsCM=own,readReplicas.count="+replicas))
+		hasParts(t, "the objects", out, "ETCD_DRAIN_TIMEOUT: 20s")
+		if len(defaultsFirst.FindAllString(out, -1)) != want || strings.Contains(out, "name: ETCD_DRAIN_TIMEOUT") {
+			t.Errorf("with %s replicas, %d kinds of pods should have the default:\n%s", replicas, want, out)
 		}
 	}
 }

@@ -11,18 +11,17 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
+	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -152,87 +151,60 @@ func TestDrainEndsWithTheRemovalOfItsMember(t *testing.T) {
 	logs(t, s.Log, "the member was removed")
 }
 
-// A balancer sends no client to a draining process. So a drain ends when the balancer has no other process.
-func TestDrainBehindABalancerNeedsASibling(t *testing.T) {
+// Without the flag, a process only mentions the drain. A client that answers nothing learns that none of its calls was processed.
+func TestDefaultStopDoesNotDrainAndSendsTheLastGoaway(t *testing.T) {
 	t.Parallel()
-	for _, kind := range []string{"replica", "grpc-proxy", "gateway"} {
+	for _, kind := range plusNightly([]string{"member", "replica", "grpc-proxy", "gateway"}, "etcd") {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()
-			c := runSources(t, 1)
-			s, sibling := startFront(t, c, kind, "r0", slowDrain), startFront(t, c, kind, "r1", slowDrain)
-			lease := newLease(t, c.client(t), 600)
-			connectCrowd(t, s, lease)
-			connectCrowd(t, sibling, lease)
-			checkHealthRegularly(t, map[string][]*Server{"127.0.0.2": {s, sibling}})
-			fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
-			logs(t, s.Log, "still draining clients")
-			fine(t, sibling.cmd.Process.Signal(syscall.SIGTERM))
-			for _, front := range []*Server{s, sibling} {
-				logs(t, front.Log, "for the load balancer")
-				front.AwaitExit(t)
+			s, other := startStoppable(t, kind)
+			connectCrowd(t, s, newLease(t, other, 600))
+			stalled := ok[net.Conn](t)(net.Dial("tcp", s.own()))
+			defer stalled.Close()
+			ok[int](t)(io.WriteString(stalled, http2.ClientPreface))
+			framer := http2.NewFramer(stalled, stalled)
+			fine(t, framer.WriteSettings())
+			// Wait until the server has accepted the settings.
+			for !ok[http2.Frame](t)(framer.ReadFrame()).Header().Flags.Has(http2.FlagSettingsAck) {
 			}
-		})
-	}
-}
-
-// Monitoring checks all processes, but the balancer checks only the process that stops.
-func TestDrainIsSkippedByTheOnlyProcessOfABalancer(t *testing.T) {
-	t.Parallel()
-	if os.Getenv("KUBERNETES_SERVICE_HOST") != "" {
-		t.Skip("a process in a pod does not tell its checkers apart")
-	}
-	for _, kind := range []string{"member", "replica", "grpc-proxy", "gateway"} {
-		t.Run(kind, func(t *testing.T) {
-			t.Parallel()
-			var c *cluster
-			var all []*Server
-			reason := "for the load balancer"
-			if kind == "member" {
-				c = runCluster(t, []string{"etch", "etch", "etch"}, slowDrain)
-				all, reason = c.members, "no other member can take the clients"
-			} else {
-				c = runSources(t, 1)
-				all = []*Server{startFront(t, c, kind, "r0", slowDrain), startFront(t, c, kind, "r1")}
-			}
-			connectCrowd(t, all[0], newLease(t, c.client(t), 600))
-			checkHealthRegularly(t, map[string][]*Server{"127.0.0.2": all[:1], "127.0.0.3": all})
-			all[0].Stop(t, syscall.SIGTERM)
-			logs(t, all[0].Log, reason)
-		})
-	}
-}
-
-// A gateway probes only the members to which it sends clients. Those probes must not make the member skip its drain.
-func TestGatewayIsNotTakenForABalancer(t *testing.T) {
-	t.Parallel()
-	c := runCluster(t, []string{"etch"})
-	// A gateway with one endpoint sends no probes.
-	endpoints := fmt.Sprint(c.members[0].own(), ",127.0.0.1:", freePort(t))
-	putValue(t, c.clientOf(t, startGateway(t, endpoints).addr), "key", "")
-	_, vitals := httpGet(t, c.peers[0]+"/etch/vitals")
-	hasParts(t, "the vitals", vitals, `"isUnchecked":true`)
-}
-
-// checkHealthRegularly checks servers from the given addresses until the test ends. It returns when its checks have lasted
-// for more than 4 s, and the servers have had time to report that.
-func checkHealthRegularly(t *testing.T, bySender map[string][]*Server) {
-	var rounds atomic.Int64
-	go func() {
-		for ; t.Context().Err() == nil; sleepWhileActive(t.Context(), time.Second) {
-			for sender, servers := range bySender {
-				dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(sender)}}
-				client := http.Client{Transport: &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: true}}
-				for _, s := range servers {
-					if response, err := client.Get("http://" + s.own() + "/readyz"); err == nil {
-						io.Copy(io.Discard, response.Body)
-						response.Body.Close()
-					}
+			s.Stop(t, syscall.SIGTERM)
+			var lastStreams []uint32
+			for frame, err := framer.ReadFrame(); err == nil; frame, err = framer.ReadFrame() {
+				if goaway, isGoaway := frame.(*http2.GoAwayFrame); isGoaway {
+					lastStreams = append(lastStreams, goaway.LastStreamID)
 				}
 			}
-			rounds.Add(1)
+			if !slices.Contains(lastStreams, 0) {
+				t.Errorf("the last streams in the GOAWAY frames: %v", lastStreams)
+			}
+			if kind != "etcd" && (s.Log.of("draining clients") > 0 || s.Log.of("--drain-timeout would") != 1) {
+				t.Error(s.Log.Tail())
+			}
+		})
+	}
+}
+
+// Proxies and gateways of 0.3.0 send these requests.
+func TestNoSiblingIsKnown(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	for _, path := range []string{"gateway/up/0000000000000001?00000004", "gateway/down/0000000000000002?00000004", "proxy/up/0000000000000003"} {
+		conn := ok[net.Conn](t)(net.Dial("tcp", s.own()))
+		defer conn.Close()
+		ok[int](t)(fmt.Fprintf(conn, "GET /etch/siblings/%s HTTP/1.0\r\n\r\n", path))
+		hasParts(t, path, string(ok[[]byte](t)(io.ReadAll(conn))), "HTTP/1.0 404 No Sibling\r\n\r\n")
+	}
+}
+
+func TestPackageMentionsTheDrainWhenItReplacesTheReleaseThatDrained(t *testing.T) {
+	t.Parallel()
+	for previous, want := range map[string]bool{"": false, "0.2.0": false, "0.3.0": true, "0.4.0": false} {
+		script := exec.Command("sh", repository+"/packaging/debian/postinst", "configure", previous)
+		script.Env = append(script.Environ(), "DPKG_ROOT="+t.TempDir())
+		if out := string(ok[[]byte](t)(script.CombinedOutput())); strings.Contains(out, "ETCD_DRAIN_TIMEOUT=20s") != want {
+			t.Errorf("after %q: %q", previous, out)
 		}
-	}()
-	eventually(t, "nine rounds of health checks", func() bool { return rounds.Load() >= 9 })
+	}
 }
 
 // startedCalls returns how many calls of a method a member has received.

@@ -117,7 +117,7 @@ static MEMBER: &[Flag] = &[
     own(
         "drain-timeout",
         Time(|c| &mut c.drain_timeout),
-        "The longest time for which a stopping server keeps serving while it sends its clients away gradually. A longer time also lowers the rate. With 0, all clients leave at once.",
+        "The longest time for which a stopping server keeps serving while it sends its clients away gradually. With 0, all clients leave at once. Set 20s for more than 200 connections or 30 passwords, unless the server is alone behind a load balancer. A longer time also lowers the rate.",
     ),
     own(
         "limits-file",

@@ -240,7 +240,7 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Whether a stop sends a progress notification to quiet gRPC watchers that did not ask for one.
     pub watch_progress_notify_on_stop: bool,
-    /// The longest time for which a stopping server sends its clients away gradually.
+    /// The longest time for which a stopping server sends its clients away gradually; 0 is no drain.
     pub drain_timeout: Duration,
     /// An entry that takes longer to apply is logged.
     pub warning_apply_duration: Duration,
@@ -431,7 +431,7 @@ impl Default for Config {
             compaction_sleep_interval: Duration::from_millis(10),
             watch_progress_notify_interval: secs(600),
             watch_progress_notify_on_stop: true,
-            drain_timeout: secs(20),
+            drain_timeout: Duration::ZERO,
             warning_apply_duration: Duration::from_millis(100),
             bootstrap_defrag_threshold_megabytes: 0,
             max_learners: 1,

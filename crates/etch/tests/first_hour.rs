@@ -101,6 +101,7 @@ fn only_create_writes_the_member_list_and_the_settings() {
     let dir = Dir::with_certs();
     dir.succeeds("certs add m3=https://127.0.0.13:1", "Made certs/m3");
     assert_eq!(dir.read("certs/members"), "m1=https://127.0.0.11:1\nm2=https://[fd00::2]:1\n");
+    assert!(dir.read("certs/etcd.env").contains("\nETCD_DRAIN_TIMEOUT=20s\n"));
     assert!(!dir.read("certs/etcd.env").contains(dir.read("certs/password").trim()));
     // A copy of a member's directory must never replace the list that the member uses.
     assert_eq!(fs::read_dir(dir.0.path().join("certs/m1")).unwrap().count(), 4);

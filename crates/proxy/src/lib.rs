@@ -6,7 +6,6 @@ mod commands;
 mod discover;
 mod gateway;
 mod grpc;
-mod siblings;
 mod sockets;
 mod stop;
 

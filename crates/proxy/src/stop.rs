@@ -6,16 +6,13 @@ use std::time::Duration;
 use etch_cli::{Flag, Matches};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn, notify};
-use etch_rpc::stop::{Clients, DEFAULT_DRAIN_TIMEOUT};
+use etch_rpc::stop::Clients;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::siblings::Siblings;
 
 /// Returns the flag `--drain-timeout`.
 pub(crate) fn drain_flag() -> Flag {
-    let help =
-        "longest time for sending clients away gradually at a stop (0 sends all away at once)";
-    Flag::duration("drain-timeout", DEFAULT_DRAIN_TIMEOUT.as_nanos() as i64, help).own()
+    let help = "longest time for sending clients away gradually at a stop, such as 20s (by default, all clients leave at once)";
+    Flag::duration("drain-timeout", 0, help).own()
 }
 
 /// Returns the value of `--drain-timeout`, or the message for an invalid value.
@@ -53,28 +50,16 @@ impl Signals {
 pub(crate) async fn on_signal(
     mut signals: Signals,
     clients: &Clients,
-    siblings: Siblings<impl Fn() -> Vec<(String, u16)>>,
     log: &Logger,
     prepare: impl AsyncFn(),
 ) {
-    let signal = tokio::select! {
-        signal = signals.next() => signal,
-        () = siblings.announce(&clients.health_checks) => unreachable!("announcements never end"),
-    };
-    let balancers = clients.health_checks.balancers();
+    let signal = signals.next().await;
     log_info!(log, "received signal; shutting down", "signal" => signal);
     notify::stopping();
-    if !clients.health_checks.recent().is_empty() {
-        siblings.withdraw().await;
-    }
     prepare().await;
     let interruption = async {
-        tokio::select! {
-            _ = signals.next() => "asked to stop at once",
-            () = siblings.until_none_is_left(balancers.unwrap_or_default()), if balancers.is_some() => {
-                "the members know no other process for the load balancer"
-            }
-        }
+        signals.next().await;
+        "asked to stop at once"
     };
     // The members behind a proxy check the passwords, and already know them.
     clients.drain(0, log, interruption).await;

@@ -126,7 +126,7 @@ pub struct Shared {
     monitored: Mutex<MonitorResults>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Arc<Clients>,
-    /// Notified if a draining member or replica finds that no other process can take its clients.
+    /// Notified if a draining member finds that no other member can take its clients.
     pub nowhere_to_go: Notify,
     /// Each running `MemberRemove` call holds this lock for reading, so that a stop can wait for them.
     pub removal_calls: tokio::sync::RwLock<()>,
@@ -147,10 +147,6 @@ impl Shared {
         let pool = |name| BackgroundPool::new(name, threads);
         let reading = pool("snapshot");
         let copying = pool("snapshot-copy");
-        let clients = Clients::new(stop_limits(config));
-        if let Some(join) = &join {
-            join.current().clients = Arc::downgrade(&clients);
-        }
         Ok(Self {
             member: Arc::clone(member),
             join,
@@ -171,7 +167,7 @@ impl Shared {
             vitals: vitals::VitalsInputs::default(),
             watchdog: Watchdog::default(),
             monitored: Mutex::default(),
-            clients,
+            clients: Clients::new(stop_limits(config)),
             nowhere_to_go: Notify::new(),
             removal_calls: Default::default(),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
@@ -186,9 +182,7 @@ impl Shared {
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        let vitals = self.vitals.read(&self.member, &self.memory, self.quota(), read_ms);
-        let checkers = self.clients.health_checks.recent();
-        Vitals { is_unchecked: checkers.is_empty(), checkers: Some(checkers.0), ..vitals }
+        self.vitals.read(&self.member, &self.memory, self.quota(), read_ms)
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.

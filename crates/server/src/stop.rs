@@ -5,14 +5,13 @@ use std::future::pending;
 use std::time::Duration;
 
 use etch_auto_join::ProbeResult;
-use etch_auto_join::health::Replica;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::probe;
 use etch_member::cluster::hand_over_leadership;
 use etch_member::lifecycle::End;
 use etch_member::stage::Stage;
-use etch_rpc::stop::{Checkers, Clients, REMOVED_CLOSE_TIME};
+use etch_rpc::stop::{Clients, REMOVED_CLOSE_TIME};
 use tokio::time::sleep;
 
 use crate::process::join_state::MemberPorts;
@@ -20,8 +19,6 @@ use crate::shared::Shared;
 
 /// How often a draining member asks whether another member can take its clients.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica that lags by more cannot take the clients of another replica. Silence counts as lag.
-const SIBLING_LAG_MAX_MS: u64 = 3000;
 
 /// Ends the connections of all clients. `end` is `None` after a halt. Blocks until the connections
 /// have ended, or the member is halted.
@@ -101,73 +98,34 @@ async fn drain_interruption(shared: &Shared) -> &'static str {
     tokio::select! {
         () = member.lifecycle.until(|progress| progress.skips_drain) => "asked to stop at once",
         () = member.lifecycle.until(|progress| progress.is_removed) => "the member was removed",
-        () = shared.nowhere_to_go.notified() => match member.mode.is_member() {
-            true => "no other member can take the clients",
-            false => "the members know no other replica for the load balancer",
-        },
+        () = shared.nowhere_to_go.notified() => "no other member can take the clients",
         () = leaderless => "no leader",
     }
 }
 
-/// Ends a drain when the clients have nowhere else to go. Never returns.
+/// Ends a member's drain when no other voter can take the clients. Never returns.
 pub async fn monitor(shared: &Shared, config: &Config) {
-    shared.clients.draining().await;
-    let balancers = shared.clients.health_checks.balancers();
-    loop {
-        let has_other = match (shared.member.mode.is_member(), balancers) {
-            (true, _) => has_other_voter(&shared.member, config, balancers).await,
-            (false, Some(balancers)) => checkers_of_replicas(shared, config).await.cover(balancers),
-            (false, None) => true,
-        };
-        if !has_other {
-            shared.nowhere_to_go.notify_one();
-            return pending().await;
+    if shared.member.mode.is_member() {
+        shared.clients.draining().await;
+        while has_other_voter(&shared.member, config).await {
+            sleep(PROBE_INTERVAL).await;
         }
-        sleep(PROBE_INTERVAL).await;
+        shared.nowhere_to_go.notify_one();
     }
+    pending().await
 }
 
-/// Returns the machines that check the other replicas, as far as the members know them.
-async fn checkers_of_replicas(shared: &Shared, config: &Config) -> Checkers {
-    let member = &shared.member;
-    let us = shared.join.as_ref().map(|join| join.replicas()[0].id);
-    let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
-    let answers = probe(&member.peers.client, &urls, config).await;
-    let checks = answers.iter().filter_map(|answer| match answer {
-        ProbeResult::Etch(status) => status.checks.as_ref(),
-        ProbeResult::Etcd(_) | ProbeResult::Silent(_) => None,
-    });
-    let others =
-        checks.flat_map(|checks| &checks.replicas).filter(|replica| Some(replica.id) != us);
-    others.filter_map(checkers_if_serving).collect()
-}
-
-/// Returns the machines that check a replica, or `None` if the replica cannot take clients.
-fn checkers_if_serving(replica: &Replica) -> Option<Checkers> {
-    let is_serving = !replica.is_stopping && replica.lag_ms <= SIBLING_LAG_MAX_MS;
-    is_serving.then(|| reported_checkers(replica.checkers, replica.is_unchecked))
-}
-
-/// Reads the checkers from a status page. An older process reports only `is_unchecked`.
-fn reported_checkers(bits: Option<u32>, is_unchecked: bool) -> Checkers {
-    if is_unchecked { Checkers::default() } else { bits.map_or(Checkers::UNKNOWN, Checkers) }
-}
-
-/// Whether another voter runs, and is not stopping. Each of the `balancers` must check such a voter.
-async fn has_other_voter(member: &Member, config: &Config, balancers: Option<Checkers>) -> bool {
+/// Whether another voter runs, and is not stopping.
+async fn has_other_voter(member: &Member, config: &Config) -> bool {
     let is_voter =
         |(id, _): &(u64, _)| member.members().get(*id).is_some_and(|row| !row.is_learner);
     let (ids, urls): (Vec<u64>, Vec<Vec<String>>) = member.other_members().filter(is_voter).unzip();
-    let checkers_if_running = |answer: &ProbeResult| match answer {
-        ProbeResult::Silent(_) => None,
-        ProbeResult::Etcd(_) => Some(Checkers::UNKNOWN),
-        ProbeResult::Etch(status) if status.member.is_none() => None,
+    let is_running = |answer: &ProbeResult| match answer {
+        ProbeResult::Silent(_) => false,
+        ProbeResult::Etcd(_) => true,
         ProbeResult::Etch(status) => {
-            match status.checks.as_ref().and_then(|checks| checks.vitals.as_ref()) {
-                Some(vitals) if vitals.is_stopping => None,
-                Some(vitals) => Some(reported_checkers(vitals.checkers, vitals.is_unchecked)),
-                None => Some(Checkers::UNKNOWN),
-            }
+            let vitals = status.checks.as_ref().and_then(|checks| checks.vitals.as_ref());
+            status.member.is_some() && !vitals.is_some_and(|vitals| vitals.is_stopping)
         }
     };
     let answers = probe(&member.peers.client, &urls.concat(), config).await;
@@ -176,22 +134,5 @@ async fn has_other_voter(member: &Member, config: &Config, balancers: Option<Che
         answers.iter().filter(|answer| !matches!(answer, ProbeResult::Silent(_))).count();
     let reached =
         ids.iter().filter(|id| member.peers.transport.active_since(**id).is_some()).count();
-    let mut running = answers.iter().filter_map(checkers_if_running);
-    reached > answered
-        || match balancers {
-            Some(balancers) => running.collect::<Checkers>().cover(balancers),
-            None => running.next().is_some(),
-        }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_frozen_replica_cannot_take_clients() {
-        let replica = |lag_ms| Replica { lag_ms, checkers: Some(2), ..Replica::default() };
-        assert_eq!(checkers_if_serving(&replica(100)), Some(Checkers(2)));
-        assert_eq!(checkers_if_serving(&replica(5000)), None);
-    }
+    reached > answered || answers.iter().any(is_running)
 }

@@ -59,8 +59,6 @@ impl VitalsInputs {
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             is_stopping: member.lifecycle.progress().is_ending(),
-            is_unchecked: false,
-            checkers: None,
         }
     }
 }

@@ -215,6 +215,11 @@ archive: {{ tpl .Values.archive.keySecret . | quote }}
 {{- with $extra }}{{ toYaml . | nindent 0 }}{{ end }}
 {{- end -}}
 
+{{/* An entry of envFrom. It is optional, because a rollback can delete the ConfigMap before it replaces the pods. */}}
+{{- define "etch.defaultVariables" -}}
+configMapRef: {name: {{ include "etch.fullname" . }}-default-variables, optional: true}
+{{- end -}}
+
 {{/* After the drain, a stop needs up to 7 s for running calls, and some time for the archive and the database. */}}
 {{- define "etch.gracePeriod" -}}
 {{- $drain := kindIs "invalid" .Values.drainTimeoutSeconds | ternary 20 .Values.drainTimeoutSeconds -}}

@@ -47,6 +47,8 @@ spec:
           command: [etcd, {{ printf "--replica-of=%s" (join "," $sources) | quote }}]
           env: {{- toYaml $variables | nindent 12 }}
           {{- $from := list }}
+          {{- /* A single replica must not drain, because its Service has no other pod for the clients. */}}
+          {{- if gt (int $v.readReplicas.count) 1 }}{{ $from = list (include "etch.defaultVariables" . | fromYaml) }}{{ end }}
           {{- with $v.extraEnvVarsCM }}{{ $from = append $from (dict "configMapRef" (dict "name" .)) }}{{ end }}
           {{- with $v.extraEnvVarsSecret }}{{ $from = append $from (dict "secretRef" (dict "name" .)) }}{{ end }}
           {{- $resources := $v.readReplicas.resources | default (include "etch.resources" . | fromYaml).resources }}

@@ -37,7 +37,7 @@ spec:
           # etcd itself fails on this flag. It would ignore a variable, and each pod would be a cluster of its own.
           command: [etcd, --auto-join]
           env: {{- include "etch.environment" . | nindent 12 }}
-          {{- $sources := list }}
+          {{- $sources := list (include "etch.defaultVariables" . | fromYaml) }}
           {{- with $v.extraEnvVarsCM }}{{ $sources = append $sources (dict "configMapRef" (dict "name" .)) }}{{ end }}
           {{- range list (and $v.archive.url $v.archive.credentialsSecret) $v.extraEnvVarsSecret | compact }}
           {{- $sources = append $sources (dict "secretRef" (dict "name" .)) }}

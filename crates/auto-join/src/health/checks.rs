@@ -82,12 +82,6 @@ pub struct Replica {
     /// Whether the replica is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
-    /// Whether the replica has had no health check recently. The field is left out if it is false.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_unchecked: bool,
-    /// The senders of the recent health checks, as the bits of `etch_rpc::stop::Checkers`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub checkers: Option<u32>,
 }
 
 /// A replica's consecutive attempts to copy the database and catch up, which have all failed.
@@ -147,12 +141,6 @@ pub struct Vitals {
     /// Whether the member is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
-    /// Whether the member has had no health check recently. The field is left out if it is false.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_unchecked: bool,
-    /// The senders of the recent health checks, as the bits of `etch_rpc::stop::Checkers`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub checkers: Option<u32>,
 }
 
 /// A certificate in use.

@@ -17,13 +17,11 @@ use std::time::Duration;
 use etch_cli::{Failure, Matches};
 use etch_os::logging::{self, Logger};
 use etch_os::{log_info, log_warn, notify};
-use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
 use crate::discover::{Discovery, Target, discover};
-use crate::siblings::Siblings;
 use crate::sockets::{self, ConnectionLimit};
 use crate::stop::{self, Signals};
 use remotes::{RemoteId, Remotes};
@@ -79,10 +77,8 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
     let serving = Serving::new(&remotes);
     let shared = Arc::new(Shared { serving, remotes, retry, log_interval, clients, log });
-    let endpoints = || targets.iter().map(|target| (target.host.clone(), target.port)).collect();
-    let siblings = Siblings::new(FrontKind::Gateway, address, endpoints);
     let threads = etch_os::threads::network(matches.unsigned("threads"));
-    serve(listener, files, threads, shared, siblings).await.map_err(|error| listening(error.into()))
+    serve(listener, files, threads, shared).await.map_err(|error| listening(error.into()))
 }
 
 /// Returns the endpoints that DNS discovery finds or, if it finds none, the endpoints in
@@ -156,7 +152,6 @@ async fn serve(
     files: usize,
     threads: usize,
     shared: Arc<Shared>,
-    siblings: Siblings<impl Fn() -> Vec<(String, u16)>>,
 ) -> std::io::Result<()> {
     // A proxied connection takes two file descriptors, and so does a pipe. Pipes get a sixteenth of
     // the unreserved descriptors.
@@ -175,7 +170,7 @@ async fn serve(
             () = monitor(&shared) => {}
         }
     };
-    tokio::join!(accepting, stop::on_signal(signals, clients, siblings, log, async || {}));
+    tokio::join!(accepting, stop::on_signal(signals, clients, log, async || {}));
     log_info!(shared.log, "all connections have ended");
     Ok(())
 }

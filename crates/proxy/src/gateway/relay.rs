@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use etch_rpc::stop::{Checkers, GATEWAY_IDLE_TIME, HealthChecks, Stage, StopSignal};
+use etch_rpc::stop::{GATEWAY_IDLE_TIME, Stage, StopSignal};
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
@@ -26,20 +26,11 @@ impl Relay {
         Self { client, server, up: Flow::default(), down: Flow::default(), buffers }
     }
 
-    /// Forwards bytes until the connection has ended. Each request is recorded in `checks`, because a
-    /// balancer may send all its health checks on one connection.
-    pub(super) async fn run(mut self, stop: &StopSignal, checks: Option<&HealthChecks>) {
-        let forward = poll_fn(|cx| {
-            let before = self.up.moved;
-            let polled = self.poll(cx);
-            if let Some(checks) = checks.filter(|_| self.up.moved != before) {
-                checks.record(Checkers::of_socket(&self.client));
-            }
-            polled
-        });
+    /// Forwards bytes until the connection has ended.
+    pub(super) async fn run(mut self, stop: &StopSignal) {
         tokio::select! {
             biased;
-            () = forward => return,
+            () = poll_fn(|cx| self.poll(cx)) => return,
             () = stop.reached(Stage::Dismissed) => {}
         }
         // Boxed, so that the timers take no memory in each idle connection.

@@ -117,10 +117,9 @@ impl WorkerState {
                     relay = state.connect(socket, &guard.client) => relay,
                     () = guard.client.signal.reached(Stage::Finishing) => None,
                 };
-                if let Some((relay, is_check)) = relay {
+                if let Some(relay) = relay {
                     spawn_local(async move {
-                        let checks = is_check.then_some(&state.shared.clients.health_checks);
-                        relay.run(&guard.client.signal, checks).await;
+                        relay.run(&guard.client.signal).await;
                         drop(guard);
                     });
                 }
@@ -128,19 +127,18 @@ impl WorkerState {
         }
     }
 
-    /// Connects a new client with an endpoint. Also returns whether the client is a health check.
-    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<(Relay, bool)> {
+    /// Connects a new client with an endpoint.
+    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<Relay> {
         let socket = TcpStream::from_std(socket).ok()?;
         sockets::tune(&socket);
         if !client.admit(&socket).await {
             return None;
         }
-        let is_check = is_health_check(&socket).await;
-        if is_check && self.shared.clients.is_stopping() {
+        if self.shared.clients.is_stopping() && is_health_check(&socket).await {
             refuse_health_check(socket).await;
             return None;
         }
-        Some((Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)), is_check))
+        Some(Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)))
     }
 
     /// Connects to an endpoint for a new client. Tries the endpoints in turn, and marks each

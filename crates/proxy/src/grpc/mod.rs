@@ -38,7 +38,6 @@ use etch_net::{Address, Target};
 use etch_os::logging::{Logger, Refusals};
 use etch_os::metrics::Grpc;
 use etch_os::{log_error, log_info, log_warn, notify};
-use etch_rpc::probe::FrontKind;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_rpc::{Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
@@ -47,7 +46,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch as channel};
 use tokio::task::spawn_local;
 
-use crate::siblings::Siblings;
 use crate::sockets;
 use crate::stop::{self, Signals};
 use cache::Cache;
@@ -217,18 +215,7 @@ async fn serve(shared: &Shared, signals: Signals) {
     log_info!(log, "notifying init daemon");
     notify::ready();
     log_info!(log, "successfully notified init daemon");
-    let endpoints = || {
-        let over_tcp = |address: &Address| match &address.target {
-            Target::Tcp(host, port) => Some((host.clone(), *port)),
-            Target::Unix(_) => None,
-        };
-        shared.endpoints.borrow().iter().filter_map(over_tcp).collect()
-    };
-    let siblings = Siblings::new(FrontKind::Proxy, &config.listen, endpoints);
-    stop::on_signal(signals, &shared.clients, siblings, log, async || {
-        shared.hub.prepare_stop().await
-    })
-    .await;
+    stop::on_signal(signals, &shared.clients, log, async || shared.hub.prepare_stop().await).await;
     log_info!(log, "stop listening gRPC proxy client requests", "address" => config.listen);
 }
 

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_os::{log_warn, profile};
-use etch_rpc::stop::Checkers;
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::JsonHandler;
 use etch_transcode::page::{
@@ -41,9 +40,6 @@ pub(super) async fn answer(
         return refused;
     }
     let proxy = &front.proxy;
-    if matches!(head.uri.path(), "/health" | "/proxy/health" | "/readyz") {
-        proxy.shared.clients.health_checks.record(Checkers::of_peer(peer));
-    }
     etch_transcode::modernize(&mut head);
     let config = &proxy.shared.config;
     let is_json = config.serves_json && etch_transcode::is_for_gateway(&head);

@@ -11,10 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{
-    Checkers, FLUSH_TIME, HealthChecks, REDIAL_TIME, SETTLE_TIME, Stage, StopLimits, StopSignal,
-    newcomer,
-};
+use super::{FLUSH_TIME, REDIAL_TIME, SETTLE_TIME, Stage, StopLimits, StopSignal, newcomer};
 
 /// How often a stop checks whether calls and connections have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -35,8 +32,6 @@ pub struct Clients {
     limits: StopLimits,
     phase: watch::Sender<Phase>,
     open: Mutex<Open>,
-    /// The health checks on these ports.
-    pub health_checks: HealthChecks,
 }
 
 #[derive(Default)]
@@ -63,11 +58,6 @@ pub struct Client {
 }
 
 impl Client {
-    /// Records that this client is a health check.
-    pub fn record_health_check(&self, socket: &TcpStream) {
-        self.clients.health_checks.record(Checkers::of_socket(socket));
-    }
-
     /// Delays a new gRPC connection if a stop may just have sent its client away. Returns `false` if the
     /// client has left meanwhile. Consumes no input.
     pub async fn admit(&self, socket: &TcpStream) -> bool {
@@ -96,12 +86,7 @@ impl Drop for Client {
 impl Clients {
     /// Creates an empty list.
     pub fn new(limits: StopLimits) -> Arc<Self> {
-        Arc::new(Self {
-            limits,
-            phase: watch::Sender::new(Phase::Serving),
-            open: Mutex::default(),
-            health_checks: HealthChecks::default(),
-        })
+        Arc::new(Self { limits, phase: watch::Sender::new(Phase::Serving), open: Mutex::default() })
     }
 
     /// Adds a connection.
@@ -155,7 +140,7 @@ impl Clients {
     }
 
     /// Runs the drain phase: dismisses the present clients at a steady rate, the oldest first. Returns
-    /// at once if there are only a few clients.
+    /// at once without `--drain-timeout`, or if there are only a few clients.
     ///
     /// `passwords` is the number of different passwords with which clients may log in again. The phase
     /// ends early if `interruption` completes, whose output is the reason for the log.
@@ -167,6 +152,10 @@ impl Clients {
     ) {
         let queue = self.numbers(|entry| !entry.signal.skips_drain());
         let Some(turn_time) = self.limits.turn_time(queue.len(), passwords) else { return };
+        if self.limits.drain.is_zero() {
+            log_info!(log, "sending many clients away at once; --drain-timeout would send them away gradually", "clients" => queue.len());
+            return;
+        }
         tokio::select! {
             biased;
             reason = interruption => log_info!(log, "ended the drain early", "reason" => reason),

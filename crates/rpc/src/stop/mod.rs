@@ -2,8 +2,8 @@
 //!
 //! A stopping process reports that it is not ready, and runs three phases on its [`Clients`]:
 //!
-//! 1. **Drain.** If there are many clients, the process sends them away one at a time. Thousands of
-//!    clients that reconnect and log in at the same instant would lose their leases.
+//! 1. **Drain.** With `--drain-timeout` and many clients, the process sends the clients away one at a
+//!    time. Thousands of clients that reconnect and log in at the same instant would lose their leases.
 //! 2. **Finish.** All connections stop taking new calls, and the running calls get time to finish.
 //!    Watches and lease renewals go on.
 //! 3. **Close.** The ports close, and everything that is still open ends soon afterwards.
@@ -14,7 +14,6 @@
 //! Each connection follows the phases through its own [`StopSignal`]. The phases' time limits are in this file.
 
 mod clients;
-mod health_checks;
 mod newcomer;
 mod signal;
 #[cfg(test)]
@@ -25,11 +24,10 @@ use std::time::Duration;
 use etch_api::Method;
 
 pub use clients::{Client, Clients};
-pub use health_checks::{Checkers, HealthChecks};
 pub use signal::{Stage, StopSignal};
 
-/// The default of `--drain-timeout`. With the other phases, a stop fits into Kubernetes' 30 s.
-pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// A `--drain-timeout` above this time slows the turns down in proportion.
+const REFERENCE_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time between the turns of two clients in a drain. A move costs the client and its new server
 /// about 5 ms of processor time.
 const TURN_TIME: Duration = Duration::from_millis(10);
@@ -127,15 +125,15 @@ impl StopLimits {
     }
 
     /// Returns the time between two turns in a drain of `clients` that may have logged in with
-    /// `passwords` different passwords. Returns `None` if the process should skip the drain.
+    /// `passwords` different passwords. Returns `None` if so few clients need no drain.
     fn turn_time(&self, clients: usize, passwords: usize) -> Option<Duration> {
         let passwords = passwords.min(clients);
-        if self.drain.is_zero() || clients <= FEW_CLIENTS && passwords <= FEW_PASSWORDS {
+        if clients <= FEW_CLIENTS && passwords <= FEW_PASSWORDS {
             return None;
         }
         let needed = TURN_TIME.mul_f64(clients as f64) + PASSWORD_TIME.mul_f64(passwords as f64);
         // An operator raises the timeout because the default rate is too high for the machines.
-        let slowdown = self.drain.div_duration_f64(DEFAULT_DRAIN_TIMEOUT).max(1.0);
+        let slowdown = self.drain.div_duration_f64(REFERENCE_DRAIN_TIMEOUT).max(1.0);
         let available = self.drain - self.min_settle.min(self.drain / 2);
         let seconds = available.as_secs_f64().min(needed.as_secs_f64() * slowdown);
         Some(Duration::from_secs_f64(seconds / clients as f64))
@@ -150,7 +148,7 @@ impl StopLimits {
 impl Default for StopLimits {
     /// The limits of a member with default flags.
     fn default() -> Self {
-        Self::member(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs(7))
+        Self::member(Duration::ZERO, Duration::from_secs(7))
     }
 }
 

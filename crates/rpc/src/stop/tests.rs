@@ -108,24 +108,6 @@ async fn the_ports_stay_open_while_a_call_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_lasting_series_of_health_checks_shows_a_balancer() {
-    let checks = HealthChecks::default();
-    let (sender, nobody) = (Checkers(4), Checkers(0));
-    for (pause, balancers) in
-        [(0, None), (2, None), (2, Some(sender)), (30, Some(nobody)), (5, Some(nobody)), (60, None)]
-    {
-        sleep(pause * SECOND).await;
-        checks.record(sender);
-        assert_eq!(checks.balancers(), balancers, "after {pause} s");
-        assert_eq!(checks.recent().cover(sender), balancers == Some(sender), "after {pause} s");
-    }
-    sleep(10 * SECOND).await;
-    checks.record(sender);
-    sleep(60 * SECOND).await;
-    assert_eq!((checks.balancers(), checks.recent()), (None, nobody));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_drain_delays_only_the_address_of_a_recent_turn() {
     let (clients, all) = connect(20, 1000);
     let [dismissed, other] = [1, 2].map(|host| Some([10, 0, 0, host].into()));
@@ -149,21 +131,4 @@ async fn a_client_that_returns_slowly_gets_no_late_turn() {
     drain(&clients, &all, 0).await;
     // The turns take 17.5 s, of which those in the first 12 s leave enough time.
     assert!(count(&all, Stage::Dismissed).abs_diff(1200) <= 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_balancer_may_share_its_machine_and_must_keep_checking() {
-    let address = |host| Some(([10, 0, 0, host], 1).into());
-    let [near, far] = <[HealthChecks; 2]>::default();
-    for _ in 0..5 {
-        sleep(SECOND).await;
-        near.record(Checkers::of(address(1), address(1)));
-        far.record(Checkers::of(address(1), address(2)));
-    }
-    let [of_near, of_far] = [&near, &far].map(|checks| checks.balancers().expect("regular checks"));
-    assert!(far.recent().cover(of_near) && near.recent().cover(of_far));
-    sleep(8 * SECOND).await;
-    far.record(Checkers::of(address(1), address(2)));
-    assert!(!far.recent().cover(of_near), "a single check is not from a balancer");
-    assert!(!near.recent().cover(of_far) && !near.recent().is_empty());
 }

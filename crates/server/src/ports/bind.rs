@@ -143,7 +143,7 @@ impl Binding {
         let Binding { url, kind, plain, tls } = self;
         let own_tls = if kind == PortKind::Peer { &config.peer_tls } else { &config.client_tls };
         let skip_san = own_tls.skip_client_san_verification;
-        let port = Arc::new(Port { kind, plain, tls, skip_san, fronts: <_>::default() });
+        let port = Arc::new(Port { kind, plain, tls, skip_san });
         let listener = open(&url, config.socket_reuse_port, port).map_err(|error| {
             let path = url.socket_path();
             let at = if url.is_unix() { ["unix", &path] } else { ["tcp", &url.host] };

@@ -79,7 +79,7 @@ impl Opener {
         let Ok((mut stream, peer)) = open(socket, client.signal.clone()) else { return };
         if port.kind.has_api()
             && let Stream::Tcp(socket) = &mut stream
-            && answers_probe(socket, &client, is_serving, &port.fronts).await
+            && answers_probe(socket, is_serving).await
         {
             return;
         }

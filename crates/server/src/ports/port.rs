@@ -91,8 +91,6 @@ pub struct Port {
     pub tls: Option<Arc<Acceptor>>,
     /// `skip-client-san-verification` of the peer or client TLS settings, whichever apply.
     pub skip_san: bool,
-    /// The gateways and proxies that have announced themselves on this port.
-    pub(super) fronts: super::probes::Fronts,
 }
 
 /// A TCP or Unix socket.

@@ -10,7 +10,6 @@ use etch_api::Method;
 use etch_config::{Config, ETCD_VERSION};
 use etch_json::Gateway;
 use etch_member::Member;
-use etch_rpc::stop::Checkers;
 use etch_rpc::{
     CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Responder, Route,
     Stats, Status, StreamSender,
@@ -173,9 +172,6 @@ impl HttpRouter {
         head.extensions.extend(secured.map(TlsInfo::into_extensions).unwrap_or_default());
         if *kind == PortKind::Peer {
             return peer::respond(net, &self.peer, head, body).await;
-        }
-        if matches!(head.uri.path(), "/readyz" | "/health") {
-            net.shared.clients.health_checks.record(Checkers::of_peer(&self.peer));
         }
         let Some(json) = &self.json else { return Err((head, body)) };
         if *kind == PortKind::Console {

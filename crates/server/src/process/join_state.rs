@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_auto_join::health::Replica;
@@ -18,7 +18,6 @@ use etch_member::metrics::Metrics;
 use etch_os::logging::{Level, Logger};
 use etch_os::metrics::Counter;
 use etch_os::{log_at, log_info, log_warn};
-use etch_rpc::stop::Clients;
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
@@ -155,8 +154,6 @@ pub struct ProcessState {
     pub kept_files: Vec<String>,
     /// The replicas that have asked this process whether it can be their source.
     pub searching_replicas: SearchingReplicas,
-    /// The clients of the running member or replica.
-    pub clients: Weak<Clients>,
     /// Whether this replica has discarded data that must not be served. Its downstream replicas
     /// hold the same data, and must discard it too.
     pub has_withdrawn: bool,
@@ -377,9 +374,6 @@ impl JoinState {
         us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());
         us.revision = member.store.revision();
         us.is_stopping = member.lifecycle.progress().is_ending();
-        let clients = self.current().clients.upgrade();
-        let checkers = clients.map(|clients| clients.health_checks.recent()).unwrap_or_default();
-        (us.is_unchecked, us.checkers) = (checkers.is_empty(), Some(checkers.0));
         [us].into_iter().chain(member.peers.links.replicas()).collect()
     }
 

@@ -26,7 +26,6 @@ use etch_member::CALL;
 use etch_member::cluster::compare::SAME_TXNS_FROM;
 use etch_member::serving::Serving;
 use etch_raft_node::requests::{Claim, Step};
-use etch_rpc::stop::Checkers;
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 use etch_state::auth::AuthInfo;
 use etch_state::txn;
@@ -349,7 +348,6 @@ async fn answer(
         Method::Leader => election::leader(caller(), message).await?.into(),
         Method::Resign => election::resign(caller(), message).await?.into(),
         Method::HealthCheck => {
-            net.shared.clients.health_checks.record(Checkers::of_peer(info.peer()));
             net.shared.health.check(net.member.serving(), &decode(message)?)?.into()
         }
         Method::HealthList => net.shared.health.list(net.member.serving()).into(),
