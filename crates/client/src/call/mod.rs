@@ -15,7 +15,7 @@ pub(crate) mod method;
 pub(crate) mod token;
 mod unary;
 
-pub(crate) use unary::Via;
+pub(crate) use unary::{CALLER, Via};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

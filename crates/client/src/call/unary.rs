@@ -5,8 +5,8 @@
 //! was not sent, or was refused before it was processed (because of a refused HTTP/2 stream, a
 //! stale token or an old auth revision, or by a learner).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etch_api::{Code, Method};
@@ -25,6 +25,12 @@ use crate::header::HasHeader;
 use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
 use crate::net::wire::WireError;
+
+tokio::task_local! {
+    /// Set in a task that outlives its caller. Once the caller has dropped the `Arc`, the task still
+    /// gets the response to a request that was sent, but sends no further request.
+    pub(crate) static CALLER: Weak<()>;
+}
 
 /// Which endpoint a call goes to.
 #[derive(Clone, Copy)]
@@ -230,8 +236,10 @@ impl Core {
                 Via::Any => self.balancer.pick(retry.avoid.as_ref()).await?,
                 Via::One(endpoint) => self.balancer.pick_one(endpoint).await?,
             };
+            let is_abandoned =
+                CALLER.try_with(|caller| caller.strong_count() == 0).unwrap_or(false);
             // Nothing is sent after the deadline, nor with a timeout of zero.
-            if limit.is_some_and(|limit| limit <= Instant::now()) {
+            if is_abandoned || limit.is_some_and(|limit| limit <= Instant::now()) {
                 return Err(Error::Deadline { sent: retry.sent.load(Ordering::Relaxed) });
             }
             retry.span.record("endpoint", picked.endpoint.address.text.as_str());

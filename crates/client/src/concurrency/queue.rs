@@ -1,5 +1,5 @@
-//! Creates and deletes a session's key in the wait queue of a lock or an election. Both operations
-//! run to completion even if the caller cancels.
+//! Creates and deletes a session's key in the wait queue of a lock or an election. A request that was
+//! sent runs to completion even if the caller cancels.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -11,9 +11,11 @@ use tokio::sync::watch;
 use tracing::Instrument;
 
 use super::Session;
+use crate::call::CALLER;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::kv::{Compare, Comparison, delete};
+use crate::kv::{Compare, delete, get};
+use crate::pb::response_op::Response;
 
 /// The timeout for deleting a key in the background.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,20 +24,24 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 const CLEANUP_ATTEMPTS: u32 = 30;
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the request that creates a session's key in a wait queue. If the future is dropped, the
-/// request completes in the background and its result is dropped. Dropping a `T` must therefore
-/// delete the key.
+/// Runs the request that creates a session's key in a wait queue. If the future is dropped, a
+/// request that was already sent completes in the background and its result is dropped. Dropping a
+/// `T` must therefore delete the key.
 pub(crate) async fn join_queue<T: Send + 'static>(
     session: &Session,
     key: &Bytes,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let turn = session.changes().turn(key).await;
-    // If the response is lost, the key's create revision is unknown. The cleanup therefore
-    // identifies the key by the session's lease.
-    let ours = Compare::lease(key).equal(session.lease());
-    let mut cleanup = Cleanup::of(session, key.clone(), ours);
-    cleanup.disarm();
+    let deletion = Deletion::new(session, key.clone(), None);
+    if let Some(created) = session.changes().unconfirmed_delete(key) {
+        // The request would reuse a key that the earlier deletion can still remove.
+        Deletion { created: Some(created), ..deletion.clone() }.attempt().await?;
+    }
+    // If the response is lost, the key may exist with an unknown create revision.
+    let mut cleanup = Cleanup { deletion, armed: false, is_holder: false };
+    let caller = Arc::new(());
+    let request = CALLER.scope(Arc::downgrade(&caller), request);
     let joining = async move {
         let result = request.await;
         cleanup.armed = result.as_ref().is_err_and(Error::may_have_happened);
@@ -66,6 +72,8 @@ struct KeyUse {
     holders: Vec<i64>,
     /// The key's create revision, if [`Cleanup::keep`] has kept the key until the session ends.
     kept: Option<i64>,
+    /// The create revision in a deletion that has had no response, and so may still be applied.
+    unconfirmed_delete: Option<i64>,
 }
 
 /// A guard that marks a join or delete request for a key as running, until the guard is dropped.
@@ -97,6 +105,10 @@ impl KeyChanges {
             .borrow()
             .get(key)
             .is_some_and(|used| used.holders.iter().chain(&used.kept).any(is_same))
+    }
+
+    fn unconfirmed_delete(&self, key: &Bytes) -> Option<i64> {
+        self.0.borrow().get(key)?.unconfirmed_delete
     }
 
     fn begin_delete(&self, key: &Bytes) -> KeyChange {
@@ -135,34 +147,30 @@ impl Drop for KeyChange {
 /// deletes the key, so that a canceled future leaves no key behind. The key stays if the guard was
 /// disarmed, or if another call of the session holds the key.
 pub(crate) struct Cleanup {
-    client: Client,
-    changes: KeyChanges,
-    key: Bytes,
-    /// A comparison that is true for the key that this session created, and false for a key that
-    /// was created later with the same name.
-    ours: Comparison,
+    deletion: Deletion,
     armed: bool,
-    /// The key's create revision, or `None` if this guard is not registered as a holder of the key.
-    created: Option<i64>,
+    /// Whether this guard is registered as a holder of the key.
+    is_holder: bool,
 }
 
-debug_fields!(Cleanup { key, armed });
+debug_fields!(Cleanup { deletion, armed });
 
 impl Cleanup {
     /// Creates a guard for the key with create revision `created`, and registers the guard as a
     /// holder of the key.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
-        let ours = Compare::create_revision(&key).equal(created);
         session.changes().update(&key, |used| used.holders.push(created));
-        let mut cleanup = Cleanup::of(session, key, ours);
-        cleanup.created = Some(created);
-        cleanup
+        Cleanup {
+            deletion: Deletion::new(session, key, Some(created)),
+            armed: true,
+            is_holder: true,
+        }
     }
 
     /// Unregisters this guard as a holder of the key, and returns the key's create revision.
     fn leave(&mut self) -> Option<i64> {
-        let created = self.created.take()?;
-        self.changes.update(&self.key, |used| {
+        let created = self.deletion.created.filter(|_| std::mem::take(&mut self.is_holder))?;
+        self.deletion.update(|used| {
             if let Some(at) = used.holders.iter().position(|holder| *holder == created) {
                 used.holders.swap_remove(at);
             }
@@ -170,23 +178,17 @@ impl Cleanup {
         Some(created)
     }
 
-    fn of(session: &Session, key: Bytes, ours: Comparison) -> Cleanup {
-        let client = session.client().clone();
-        let changes = session.changes().clone();
-        Cleanup { client, changes, key, ours, armed: true, created: None }
-    }
-
     /// Keeps the key until the session ends, even if other guards of the same key are dropped.
     pub fn keep(&mut self) {
-        self.changes.update(&self.key, |used| used.kept = used.kept.max(self.created));
+        self.deletion.update(|used| used.kept = used.kept.max(self.deletion.created));
         self.disarm();
     }
 
     /// Deletes the key now, unless another call of the session holds it.
     pub async fn withdraw(mut self) -> Result<()> {
-        let _change = self.changes.begin_delete(&self.key);
+        let _change = self.deletion.begin();
         let created = self.leave();
-        self.armed = !self.changes.is_held(&self.key, created).await;
+        self.armed = !self.deletion.changes.is_held(&self.deletion.key, created).await;
         if self.armed { self.now().await } else { Ok(()) }
     }
 
@@ -197,25 +199,18 @@ impl Cleanup {
 
     /// Deletes the key now.
     pub async fn now(self) -> Result<()> {
-        let _change = self.changes.begin_delete(&self.key);
+        let _change = self.deletion.begin();
         // Declare `this` after `_change`, so that `this` is dropped first if the future is
         // canceled. Its `Drop` then starts the background delete while `_change` still keeps other
         // calls from reusing the key.
         let mut this = self;
         let created = this.leave();
-        this.changes
-            .update(&this.key, |used| used.kept = used.kept.filter(|kept| Some(*kept) != created));
-        let mut done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
-        // The comparison makes the deletion safe to repeat, and the next call goes to another member.
-        if done.as_ref().is_err_and(Error::is_transient) && this.client.endpoints().len() > 1 {
-            done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
-        }
+        this.deletion.update(|used| used.kept = used.kept.filter(|kept| Some(*kept) != created));
+        // A second attempt goes to another member.
+        let attempts = if this.deletion.client.endpoints().len() > 1 { 2 } else { 1 };
+        let done = this.deletion.run(attempts, Duration::ZERO).await;
         this.armed = done.is_err() && this.armed;
         done
-    }
-
-    async fn delete(client: &Client, key: &Bytes, ours: Comparison) -> Result<()> {
-        client.txn().when(ours).then(delete(key)).await.map(|_| ())
     }
 
     /// Spawns `work` on the current Tokio runtime. Does nothing outside a runtime.
@@ -229,29 +224,98 @@ impl Cleanup {
 impl Drop for Cleanup {
     fn drop(&mut self) {
         let created = self.leave();
-        if !self.armed || self.client.is_closed() {
+        if !self.armed || self.deletion.client.is_closed() {
             return;
         }
-        let leaving = self.changes.begin_delete(&self.key);
-        let client = self.client.clone();
-        let key = self.key.clone();
-        let ours = self.ours.clone();
+        let leaving = self.deletion.begin();
+        let client = self.deletion.client.with_timeout(CLEANUP_TIMEOUT);
+        let mut deletion = Deletion { client, ..self.deletion.clone() };
         Cleanup::run(async move {
             // A failed or canceled lock attempt must not delete the key while another call of the
             // same session holds it.
-            if leaving.0.is_held(&key, created).await {
+            if deletion.changes.is_held(&deletion.key, created).await {
                 return;
             }
-            let client = client.with_timeout(CLEANUP_TIMEOUT);
-            for remaining in (0..CLEANUP_ATTEMPTS).rev() {
-                let Err(error) = Cleanup::delete(&client, &key, ours.clone()).await else { break };
-                if remaining == 0 || !error.is_transient() && !error.may_have_happened() {
-                    tracing::warn!(?key, %error, "a key was left behind; it goes with its lease");
-                    break;
-                }
-                tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
+            if let Err(error) = deletion.run(CLEANUP_ATTEMPTS, CLEANUP_RETRY_DELAY).await {
+                tracing::warn!(key = ?deletion.key, %error, "a key was left behind; it goes with its lease");
             }
             drop(leaving);
         });
+    }
+}
+
+/// The deletion of a session's key. It names the key's create revision, so a request that arrives late
+/// cannot delete a key that the session has created again.
+#[derive(Clone)]
+struct Deletion {
+    client: Client,
+    changes: KeyChanges,
+    key: Bytes,
+    lease: i64,
+    /// The key's create revision, or `None` if it must be read first.
+    created: Option<i64>,
+}
+
+debug_fields!(Deletion { key, created });
+
+impl Deletion {
+    fn new(session: &Session, key: Bytes, created: Option<i64>) -> Deletion {
+        let client = session.client().clone();
+        Deletion {
+            client,
+            changes: session.changes().clone(),
+            key,
+            lease: session.lease(),
+            created,
+        }
+    }
+
+    fn begin(&self) -> KeyChange {
+        self.changes.begin_delete(&self.key)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut KeyUse)) {
+        self.changes.update(&self.key, change);
+    }
+
+    /// Deletes the key in at most `attempts` attempts, with a pause of `delay` between them.
+    async fn run(&mut self, attempts: u32, delay: Duration) -> Result<()> {
+        for _ in 1..attempts {
+            match self.attempt().await {
+                Err(error) if error.is_transient() || error.may_have_happened() => {
+                    tokio::time::sleep(delay).await
+                }
+                done => return done,
+            }
+        }
+        self.attempt().await
+    }
+
+    async fn attempt(&mut self) -> Result<()> {
+        if self.created.is_none() {
+            self.created = self.read_created().await?;
+        }
+        let Some(created) = self.created else { return Ok(()) };
+        self.update(|used| used.unconfirmed_delete = used.unconfirmed_delete.max(Some(created)));
+        let is_same = Compare::create_revision(&self.key).equal(created);
+        self.client.txn().when(is_same).then(delete(&self.key)).await?;
+        self.update(|used| {
+            used.unconfirmed_delete = used.unconfirmed_delete.filter(|at| *at != created)
+        });
+        Ok(())
+    }
+
+    /// Returns the key's create revision, if the key exists with the session's lease.
+    async fn read_created(&self) -> Result<Option<i64>> {
+        // A plain read would miss a creation that is in the log and not yet committed. The branch
+        // that never runs makes this request a write, which goes through the log.
+        let never = Compare::create_revision(&self.key).less(0);
+        let read = self.client.txn().when(never).then(delete(&self.key)).otherwise(get(&self.key));
+        match read.await?.responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponseRange(range)) => {
+                Ok(range.kvs.iter().find(|kv| kv.lease == self.lease).map(|kv| kv.create_revision))
+            }
+            _ => Err(Error::Malformed("the answer to the read of a lock's key".into())),
+        }
     }
 }

@@ -6,6 +6,7 @@ mod concurrency;
 mod examples;
 mod faults;
 mod kv;
+mod late_writes;
 mod layers;
 mod lease;
 mod limits;
