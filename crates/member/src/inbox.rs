@@ -1,14 +1,14 @@
 //! The command queue of the node. A batch takes one lock and at most one wake-up.
 
-use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Wake;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use etch_api::Error;
-use etch_raft_node::Milestone;
 use etch_raft_node::driver::{self, Callback, Idle};
+use etch_raft_node::{CallState, Milestone};
 use etch_state::Reply;
 use tokio::sync::oneshot;
 
@@ -32,25 +32,36 @@ pub enum Caller {
     },
     /// A waiting task, and whether the client's call that it serves has ended.
     Task(oneshot::Sender<Outcome>, Option<Arc<CallEnded>>),
-    /// A waiting task. After a timeout, the second channel gets the outcome if the proposal is
-    /// applied after all.
-    Persistent(oneshot::Sender<Outcome>, Option<oneshot::Sender<Outcome>>),
+    /// Like `Task`. After a timeout, the second channel gets the outcome if the proposal is applied
+    /// after all.
+    Persistent(oneshot::Sender<Outcome>, Option<Arc<CallEnded>>, Option<oneshot::Sender<Outcome>>),
+    /// A waiting task whose request is not proposed again if it is lost with the leader.
+    Once(oneshot::Sender<Outcome>),
 }
 
 impl etch_raft_node::Caller for Caller {
-    fn has_ended(&self) -> bool {
-        let is_set = |ended: &Option<Arc<CallEnded>>| {
-            ended.as_ref().is_some_and(|ended| ended.is_set.load(Ordering::Acquire))
-        };
+    fn state(&self) -> CallState {
         match self {
-            Caller::Net { ended, .. } => is_set(ended),
-            Caller::Task(answer, ended) => is_set(ended) || answer.is_closed(),
-            Caller::Persistent(answer, _) => answer.is_closed(),
+            Caller::Task(answer, _) | Caller::Persistent(answer, ..) | Caller::Once(answer)
+                if answer.is_closed() =>
+            {
+                CallState::Ended
+            }
+            Caller::Net { ended, .. }
+            | Caller::Task(_, ended)
+            | Caller::Persistent(_, ended, _) => {
+                ended.as_ref().map_or(CallState::Waiting, |call| call.state())
+            }
+            Caller::Once(_) => CallState::Waiting,
         }
     }
 
+    fn is_repeatable(&self) -> bool {
+        !matches!(self, Caller::Once(_))
+    }
+
     fn late_caller(&mut self) -> Option<Self> {
-        let Caller::Persistent(_, late) = self else { return None };
+        let Caller::Persistent(.., late) = self else { return None };
         Some(Caller::Task(late.take()?, None))
     }
 
@@ -69,20 +80,50 @@ impl etch_raft_node::Caller for Caller {
 #[derive(Debug, Default)]
 pub struct CallEnded {
     is_set: AtomicBool,
+    hang_up: Option<HangUp>,
     /// The times of a traced call. They travel with the flag, so that a `Caller` stays small.
     times: Option<Arc<ProposalTimes>>,
 }
 
 impl CallEnded {
     /// Creates the flag of a running call. The progress of the call's proposal is recorded in `times`.
-    pub fn new(times: Option<Arc<ProposalTimes>>) -> Self {
-        Self { is_set: AtomicBool::new(false), times }
+    pub fn new(times: Option<Arc<ProposalTimes>>, hang_up: Option<HangUp>) -> Self {
+        Self { is_set: AtomicBool::new(false), hang_up, times }
+    }
+
+    /// Records that the call has ended.
+    pub fn set(&self) {
+        self.is_set.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn state(&self) -> CallState {
+        match &self.hang_up {
+            _ if self.is_set.load(Ordering::Acquire) => CallState::Ended,
+            Some(HangUp { began_ms, has_happened }) if has_happened() => {
+                CallState::HungUp { began_ms: *began_ms }
+            }
+            _ => CallState::Waiting,
+        }
     }
 }
 
 impl Wake for CallEnded {
     fn wake(self: Arc<Self>) {
-        self.is_set.store(true, Ordering::Release);
+        self.set();
+    }
+}
+
+/// Detects [`CallState::HungUp`] for a call that continues after the end of its client's input.
+pub struct HangUp {
+    /// When the call began, by the member's clock.
+    pub began_ms: u64,
+    /// Returns whether the client's input has ended.
+    pub has_happened: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl fmt::Debug for HangUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HangUp").field("began_ms", &self.began_ms).finish_non_exhaustive()
     }
 }
 

@@ -130,32 +130,20 @@ impl Member {
         kind: RequestKind,
         body: Bytes,
     ) -> Outcome {
-        let (sender, receiver) = oneshot::channel();
-        let caller = Caller::Task(sender, CALL.try_with(Arc::clone).ok());
-        self.propose_with(user, kind, body, caller, receiver).await
+        let caller = |sender| Caller::Task(sender, CALL.try_with(Arc::clone).ok());
+        self.propose_with(user, kind, body, caller).await
     }
 
-    /// Like [`Member::propose_for`]. If the proposal times out and is applied later, `late` gets its
-    /// outcome.
-    pub async fn propose_persistently(
+    /// Like [`Member::propose_for`], with the kind of [`Caller`] that `caller` creates.
+    pub async fn propose_with(
         &self,
         user: Option<AuthInfo>,
         kind: RequestKind,
         body: Bytes,
-        late: oneshot::Sender<Outcome>,
+        caller: impl FnOnce(oneshot::Sender<Outcome>) -> Caller,
     ) -> Outcome {
         let (sender, receiver) = oneshot::channel();
-        self.propose_with(user, kind, body, Caller::Persistent(sender, Some(late)), receiver).await
-    }
-
-    async fn propose_with(
-        &self,
-        user: Option<AuthInfo>,
-        kind: RequestKind,
-        body: Bytes,
-        caller: Caller,
-        receiver: oneshot::Receiver<Outcome>,
-    ) -> Outcome {
+        let caller = caller(sender);
         let began = Instant::now();
         self.inbox.push(match user {
             None => Command::Propose(kind, body, caller),

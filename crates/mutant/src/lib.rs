@@ -198,6 +198,9 @@ mutants! {
     RepeatedInOwnTerm "A proposal is repeated when an entry of its own term is applied"
     RepeatedAfterSnapshot "A proposal is repeated although an installed snapshot may contain it"
     EndedProposalRepeated "A lost proposal is repeated after its call has ended"
+    HangUpIgnored "The write of a client that has hung up waits for a leader, and is repeated"
+    LostProposalOvertaken "Later writes leave before a lost proposal is repeated"
+    OvertakenProposalRepeated "A lost proposal is repeated although a later write of its member was applied"
     BoundForOldRelease "A proposal has a term although the leader or the source does not check terms"
 
     // Read replicas.

@@ -11,11 +11,32 @@ pub enum Milestone {
     Applied,
 }
 
+/// Whether a call's client still waits. This decides whether the call's proposal may leave the member
+/// (invariant I13), because a client that has given up may have written a newer value elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CallState {
+    /// The client waits. The proposal may wait for a leader, and is repeated if it is lost.
+    #[default]
+    Waiting,
+    /// The client's input has ended, so the client is either gone or only reads. The proposal leaves
+    /// only if the member has had the same connected leader ever since the call began.
+    HungUp {
+        /// When the call began, by the node's clock.
+        began_ms: u64,
+    },
+    /// The call was canceled, or its deadline has passed. The proposal does not leave.
+    Ended,
+}
+
 /// The driver's handle for a call that waits for the node.
 pub trait Caller: Sized {
-    /// Whether the call was canceled, or its deadline has passed. Its proposal must not leave this member then: the
-    /// client may have written a newer value meanwhile.
-    fn has_ended(&self) -> bool;
+    /// The current state of the call.
+    fn state(&self) -> CallState;
+
+    /// Whether the request may be proposed again if it is lost with the leader.
+    fn is_repeatable(&self) -> bool {
+        true
+    }
 
     /// Called when a proposal times out that may still be applied. Returns a second caller that gets
     /// the result in that case. The node drops the second caller when it gives up waiting.

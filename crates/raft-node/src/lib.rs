@@ -52,7 +52,7 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use caller::{Caller, Milestone};
+pub use caller::{CallState, Caller, Milestone};
 pub use config::Config;
 pub use job::{Done, Job};
 pub use memory::MemoryShares;

@@ -28,6 +28,13 @@
 //! last attempt can therefore be committed. The argument depends on no clock, no order of messages
 //! and no particular membership. A restart of the proposer ends its calls, and so their attempts.
 //!
+//! # Order
+//!
+//! A repeated request must not replace the value of a request that reached the proposer later. So in
+//! a new term, the callers' proposals stay in the queue until rule 3 has put the lost requests before
+//! them. This takes about one round trip. A request is not repeated at all once a later request has
+//! been applied, or has left without a term.
+//!
 //! # Other programs
 //!
 //! etcd's raft obeys rule 2, because it drops a message of an earlier term. It panics if it has to
@@ -76,10 +83,24 @@ impl<T: Caller> Node<T> {
     /// Binds the request `id` to `term` as it leaves the queue, and keeps its bytes for another
     /// attempt. Returns the term, or `None` if the proposal stays unbound.
     pub(crate) fn bind(&mut self, id: u64, entry: &Entry, term: Option<u64>) -> Option<u64> {
-        let term = term.filter(|_| entry.entry_type == EntryType::EntryNormal)?;
-        self.pending.bind(id, term, entry.data.clone());
+        if entry.entry_type != EntryType::EntryNormal {
+            return None;
+        }
+        let Some(term) = term else {
+            self.pending.overtake_with(id);
+            return None;
+        };
+        if self.pending.get(id).is_some_and(|(caller, _)| caller.is_repeatable()) {
+            self.pending.bind(id, term, entry.data.clone());
+        }
         mutant!(UnboundProposalRepeated, return None);
         Some(term)
+    }
+
+    /// Whether a request of an earlier term may still return to the queue.
+    pub(crate) fn awaits_lost_proposals(&self) -> bool {
+        mutant!(LostProposalOvertaken, return false);
+        self.pending.has_bound_before(self.proposal_term().unwrap_or(self.raft.term()))
     }
 
     /// Puts the requests that can no longer be committed at the front of the queue, in their order.
@@ -95,6 +116,8 @@ impl<T: Caller> Node<T> {
         mutant!(RepeatedInOwnTerm, term += 1);
         let queued_before = self.proposals.len();
         self.pending.unbind_before(term, |id, data| {
+            // invariant I13: the write of a client that has hung up is not repeated.
+            self.leadership.set_reachable(None, self.now_ms);
             let mut origin = Origin::Caller(id);
             mutant!(EndedProposalRepeated, origin = Origin::Node { as_leader_of: None });
             self.proposals.push(origin, Entry { data, ..Entry::default() });

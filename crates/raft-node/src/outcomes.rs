@@ -43,6 +43,9 @@ impl<T: Caller> Node<T> {
                 self.pending.report(id, Milestone::Applied);
             }
             let caller = self.pending.take(id).or_else(|| self.pending.take_late(id));
+            if caller.is_some() {
+                self.pending.overtake_with(id);
+            }
             let is_physical = self.deferred.remove_physical(id);
             match effect {
                 // As in etcd, the caller waits for the running compaction: a client that retries

@@ -58,6 +58,8 @@ pub struct Pending<T> {
     own: BTreeMap<u64, u64>,
     /// The highest term that was given to [`Pending::unbind_before`].
     unbound_before: u64,
+    /// The highest id that was given to [`Pending::overtake_with`].
+    overtaken_before: u64,
     /// The callers that want the result of a request that has timed out, each with its deadline.
     late: BTreeMap<u64, (T, u64)>,
     /// The highest id of a submitted request whose caller uses milestones.
@@ -90,6 +92,7 @@ impl<T> Pending<T> {
             bytes: 0,
             own: BTreeMap::new(),
             unbound_before: 0,
+            overtaken_before: 0,
             late: BTreeMap::new(),
             last_followed: None,
         }
@@ -181,8 +184,21 @@ impl<T> Pending<T> {
         }
     }
 
+    /// Records that the request `id` may be in the log before any repetition of an earlier request.
+    pub fn overtake_with(&mut self, id: u64) {
+        mutant!(OvertakenProposalRepeated, return);
+        self.overtaken_before = self.overtaken_before.max(id);
+    }
+
+    /// Whether [`Pending::unbind_before`] would find a binding for this term.
+    pub fn has_bound_before(&self, term: u64) -> bool {
+        let mut bindings = self.slots.iter().flatten().filter_map(|waiting| waiting.bound.as_ref());
+        term > self.unbound_before && bindings.any(|(bound_to, _)| *bound_to < term)
+    }
+
     /// Passes the id and data of each request that is bound to a term before `term` to `each`, in
-    /// the order of the ids, and forgets those bindings. Only the first call for a term does any work.
+    /// the order of the ids, and forgets those bindings. Overtaken requests are not passed. Only the
+    /// first call for a term does any work.
     pub fn unbind_before(&mut self, term: u64, mut each: impl FnMut(u64, Bytes)) {
         if term <= self.unbound_before {
             return;
@@ -190,7 +206,9 @@ impl<T> Pending<T> {
         self.unbound_before = term;
         for (slot, counter) in self.slots.iter_mut().zip(self.base..) {
             let Some(waiting) = slot else { continue };
-            if let Some((_, data)) = waiting.bound.take_if(|(bound_to, _)| *bound_to < term) {
+            if let Some((_, data)) = waiting.bound.take_if(|(bound_to, _)| *bound_to < term)
+                && self.ids.at(counter) >= self.overtaken_before
+            {
                 each(self.ids.at(counter), data);
             }
         }

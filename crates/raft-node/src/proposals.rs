@@ -23,7 +23,7 @@ use crate::tuning::{
     BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX,
     UNCOMMITTED_BYTES_MAX,
 };
-use crate::{Caller, Milestone};
+use crate::{CallState, Caller, Milestone};
 
 impl<T: Caller> Node<T> {
     /// Proposes a request, given as its kind and its encoded body. A later turn gives the caller its result or an
@@ -134,6 +134,8 @@ impl<T: Caller> Node<T> {
         let may_leave = |entry: &Entry| !awaits_apply || entry.entry_type == EntryType::EntryNormal;
         let bytes_max =
             if self.follower.is_some() { FEED_PROPOSAL_BYTES_MAX } else { BATCH_BYTES_MAX };
+        let holds_callers = self.awaits_lost_proposals();
+        let mut held = Vec::new();
         while bytes < bytes_max
             && let Some(Queued { origin, entry }) = self.proposals.pop_if(may_leave)
         {
@@ -141,6 +143,10 @@ impl<T: Caller> Node<T> {
                 continue;
             }
             let term = match origin {
+                Origin::Caller(_) if holds_callers => {
+                    held.push((origin, entry));
+                    continue;
+                }
                 Origin::Caller(id) => {
                     last_id = Some(id);
                     if entry.entry_type == EntryType::EntryNormal {
@@ -161,6 +167,9 @@ impl<T: Caller> Node<T> {
             bytes += entry.data.len();
             entries.push(entry);
         }
+        let held_count = held.len();
+        held.into_iter().for_each(|(origin, entry)| self.proposals.push(origin, entry));
+        self.proposals.prioritize_last(held_count);
         if entries.is_empty() {
             return;
         }
@@ -174,10 +183,22 @@ impl<T: Caller> Node<T> {
         if self.raft.is_leader() {
             return self.takes_proposals();
         }
-        self.raft.leader() != 0
-            && self.is_connected_to(self.raft.leader())
-            && self.can_send()
-            && self.follower.as_ref().is_none_or(|follower| follower.has_room())
+        self.can_forward() && self.follower.as_ref().is_none_or(|follower| follower.has_room())
+    }
+
+    fn can_forward(&self) -> bool {
+        self.raft.leader() != 0 && self.is_connected_to(self.raft.leader()) && self.can_send()
+    }
+
+    /// Records whether a caller's proposal would have to wait for a leader now.
+    pub(crate) fn note_reachable_leader(&mut self) {
+        let has_leader = if self.raft.is_leader() {
+            !self.raft.is_transferring_leadership()
+        } else {
+            self.can_forward()
+        };
+        let is_reachable = has_leader && !self.awaits_lost_proposals();
+        self.leadership.set_reachable(is_reachable.then_some(self.raft.term()), self.now_ms);
     }
 
     /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.
@@ -200,14 +221,20 @@ impl<T: Caller> Node<T> {
         match origin {
             Origin::Caller(id) => {
                 mutant!(LateProposal, return true);
-                let why = match self.pending.get(id) {
-                    None => return false,
-                    Some((caller, _)) if caller.has_ended() => Error::Canceled,
-                    Some((_, deadline_ms)) if deadline_ms > self.now_ms => return true,
+                let Some((caller, deadline_ms)) = self.pending.get(id) else { return false };
+                let why = match caller.state() {
+                    CallState::Ended => Error::Canceled,
+                    CallState::HungUp { began_ms }
+                        if !self.leadership.is_reachable_since(began_ms) =>
+                    {
+                        mutant!(HangUpIgnored, return true);
+                        Error::NoLeader
+                    }
+                    _ if deadline_ms > self.now_ms => return true,
                     // etcd accepts a proposal as soon as it knows a leader, and returns a different
                     // error if the proposal has timed out without a leader.
-                    Some(_) if self.raft.leader() == 0 => Error::DeadlineExceeded,
-                    Some((_, deadline_ms)) => self.timeout_error(deadline_ms),
+                    _ if self.raft.leader() == 0 => Error::DeadlineExceeded,
+                    _ => self.timeout_error(deadline_ms),
                 };
                 if let Some(caller) = self.pending.take(id) {
                     self.fail(id, caller, why);

@@ -19,7 +19,7 @@ use etch_state::members::{Member, Members};
 use prost::Message as _;
 
 use crate::tuning::RAFT_SNAPSHOT_BYTES;
-use crate::{Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
+use crate::{CallState, Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
 
 mod alone;
 mod cluster;
@@ -38,11 +38,24 @@ type Answers = Vec<(u32, Result<Reply, Error>)>;
 thread_local! {
     /// The callers that have canceled their calls.
     static CANCELED: RefCell<Vec<u32>> = const { RefCell::new(Vec::new()) };
+    /// The callers that have hung up, each with the time at which its call began.
+    static HUNG_UP: RefCell<Vec<(u32, u64)>> = const { RefCell::new(Vec::new()) };
 }
 
+/// The caller whose request must not be proposed again.
+const SINGLE_ATTEMPT: u32 = 1 << 30;
+
 impl Caller for u32 {
-    fn has_ended(&self) -> bool {
-        CANCELED.with_borrow(|canceled| canceled.contains(self))
+    fn state(&self) -> CallState {
+        if CANCELED.with_borrow(|canceled| canceled.contains(self)) {
+            return CallState::Ended;
+        }
+        let hung_up = HUNG_UP.with_borrow(|all| all.iter().copied().find(|(c, _)| c == self));
+        hung_up.map_or(CallState::Waiting, |(_, began_ms)| CallState::HungUp { began_ms })
+    }
+
+    fn is_repeatable(&self) -> bool {
+        *self != SINGLE_ATTEMPT
     }
 }
 

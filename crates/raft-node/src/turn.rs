@@ -67,6 +67,7 @@ impl<T: Caller> Node<T> {
     fn drive_raft(&mut self, out: &mut Output<T>) {
         loop {
             self.publish_role(out);
+            self.note_reachable_leader();
             // Entries that arrive during a write wait in raft, and become one larger write.
             let may_write = self.wal.is_idle() && !self.is_installing();
             if may_write || self.may_propose_unsynced() {

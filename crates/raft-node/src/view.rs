@@ -42,6 +42,7 @@ pub struct View {
     stalled: AtomicBool,
     learner: AtomicBool,
     observer: AtomicBool,
+    only_recent_etch: AtomicBool,
     stopped: AtomicBool,
     is_replica: bool,
     source_heartbeat: Mutex<Option<Heartbeat>>,
@@ -160,6 +161,18 @@ impl View {
 
     pub(crate) fn set_observer(&self, value: bool) {
         self.observer.store(value, Ordering::Release);
+    }
+
+    /// True if every member ran etch 0.3.0 or later when it was last seen. A replica relies on its source.
+    pub fn has_only_recent_etch(&self) -> bool {
+        match self.source_heartbeat() {
+            Some(heartbeat) => heartbeat.has_only_recent_etch,
+            None => self.only_recent_etch.load(Ordering::Acquire),
+        }
+    }
+
+    pub(crate) fn set_only_recent_etch(&self, value: bool) {
+        self.only_recent_etch.store(value, Ordering::Release);
     }
 
     /// True on a read replica, which is not a cluster member.

@@ -13,6 +13,10 @@ use etch_api::{Code, Error, Status};
 /// The gRPC metadata key that marks the streams of the proxy, and so requests the notices. etcd
 /// ignores the key.
 pub const METADATA: &str = "etch-auth-notices";
+/// The gRPC metadata key with which the proxy marks the write of a JSON client. Only the proxy can see
+/// that client hang up, so the member neither waits for a leader nor repeats the write. It answers
+/// `no leader` instead, and the proxy decides. etcd ignores the key.
+pub const MAY_HANG_UP: &str = "etch-may-hang-up";
 /// The watch ID of the notice that permissions have changed. Later responses on the stream may
 /// contain events that were read after the change.
 pub const CHANGED: i64 = -2;

@@ -71,6 +71,7 @@ fn worlds_resize_and_measure_progress() {
         "clusters shrunk to one voter",
         "proposals: forwarded again",
         "proposals: late",
+        "puts written again elsewhere",
     ];
     let focused = (1..100).map(short).filter(|options| Params::draw(options).focus.is_some());
     run_until_counted(focused, &counters);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
+use etch_raft_node::CallState;
 use etch_raft_transport::CallLimits;
 use futures_util::stream::{self, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -17,7 +18,7 @@ use super::routes::{
     CAUGHT_UP, LEASE_BATCH, LEASES, LEASES_INTERNAL, PROMOTE, RELAY, RENEW_SINGLY, decode_integers,
     encode_integers,
 };
-use crate::Member;
+use crate::{CALL, Member};
 
 /// The pause before a retry: the leader may just have changed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,6 +61,12 @@ async fn forward<T>(
             return Err(Error::LeaderChanged);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+        // invariant I13: a promotion is a write.
+        match CALL.try_with(|call| call.state()).unwrap_or_default() {
+            CallState::Waiting => {}
+            CallState::HungUp { .. } => return Err(Error::NoLeader),
+            CallState::Ended => return Err(Error::Canceled),
+        }
     }
 }
 

@@ -148,7 +148,7 @@ impl NodeDriver {
         for (caller, outcome) in out.replies.drain(..) {
             match caller {
                 Caller::Net { thread, slot, .. } => batches[thread].push((slot, outcome)),
-                Caller::Task(answer, _) | Caller::Persistent(answer, _) => {
+                Caller::Task(answer, _) | Caller::Persistent(answer, ..) | Caller::Once(answer) => {
                     drop(answer.send(outcome))
                 }
             }

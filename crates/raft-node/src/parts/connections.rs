@@ -1,5 +1,7 @@
 //! The members to which the transport has a connection.
 
+use std::collections::BTreeSet;
+
 /// The transport's connection to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
@@ -17,36 +19,55 @@ pub struct Connection {
 
 /// The connected members. Until the driver's first report, all members count as connected.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Option<Vec<Connection>>);
+pub(crate) struct Connections {
+    connected: Option<Vec<Connection>>,
+    /// The members that ran etch 0.3.0 or later when they were last connected.
+    recent_etch: BTreeSet<u64>,
+}
 
 impl Connections {
     pub fn set(&mut self, connected: Vec<Connection>) {
-        self.0 = Some(connected);
+        for to in &connected {
+            if to.checks_terms && !to.is_etcd {
+                self.recent_etch.insert(to.member);
+            } else {
+                self.recent_etch.remove(&to.member);
+            }
+        }
+        self.connected = Some(connected);
+    }
+
+    /// Whether `member` ran etch 0.3.0 or later when it was last connected.
+    pub fn is_recent_etch(&self, member: u64) -> bool {
+        self.recent_etch.contains(&member)
     }
 
     /// The time since which `member` is connected, or `None` if it is not connected.
     pub fn since_ms(&self, member: u64) -> Option<u64> {
-        let Some(connected) = &self.0 else { return Some(0) };
+        let Some(connected) = &self.connected else { return Some(0) };
         connected.iter().find(|to| to.member == member).map(|to| to.since_ms)
     }
 
     /// Whether `member` is known to check the terms of proposals.
     pub fn checks_terms(&self, member: u64) -> bool {
-        self.0.iter().flatten().any(|to| to.member == member && to.checks_terms)
+        self.connected.iter().flatten().any(|to| to.member == member && to.checks_terms)
     }
 
     /// Whether `member` is known to run with `--avoid-leadership`.
     pub fn avoids_leadership(&self, member: u64) -> bool {
-        self.0.iter().flatten().any(|to| to.member == member && to.avoids_leadership)
+        self.connected.iter().flatten().any(|to| to.member == member && to.avoids_leadership)
     }
 
     /// Whether a connected member runs etcd.
     pub fn has_etcd(&self) -> bool {
-        self.0.iter().flatten().any(|to| to.is_etcd)
+        self.connected.iter().flatten().any(|to| to.is_etcd)
     }
 
     /// The connected members, each with the age of its connection.
     pub fn ages_ms(&self, now_ms: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.0.iter().flatten().map(move |to| (to.member, now_ms.saturating_sub(to.since_ms)))
+        self.connected
+            .iter()
+            .flatten()
+            .map(move |to| (to.member, now_ms.saturating_sub(to.since_ms)))
     }
 }

@@ -1,4 +1,5 @@
-//! This member's past roles in raft, for the operator's log and for the errors of timeouts.
+//! This member's past roles in raft, for the operator's log and for the errors of timeouts, and
+//! the time since which the member has had its leader.
 
 use crate::output::{Note, Role};
 
@@ -8,6 +9,8 @@ pub(crate) struct Leadership {
     /// The role and term of the last [`Note::Role`].
     noted_role: Option<(Role, u64)>,
     led_since_ms: u64,
+    /// The term of the leader that this member's writes can reach, and since when they can.
+    reachable: Option<(u64, u64)>,
 }
 
 impl Leadership {
@@ -18,6 +21,18 @@ impl Leadership {
 
     pub fn began(&mut self, now_ms: u64) {
         self.led_since_ms = now_ms;
+    }
+
+    /// Records the term of the leader that this member's writes can reach now, if there is one.
+    pub fn set_reachable(&mut self, term: Option<u64>, now_ms: u64) {
+        if term != self.reachable.map(|(term, _)| term) {
+            self.reachable = term.map(|term| (term, now_ms));
+        }
+    }
+
+    /// Whether the same leader has been reachable without a break since before `time_ms`.
+    pub fn is_reachable_since(&self, time_ms: u64) -> bool {
+        self.reachable.is_some_and(|(_, since_ms)| since_ms < time_ms)
     }
 
     /// Adds a note for each role that this member has taken since the last call.

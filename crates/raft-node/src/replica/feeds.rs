@@ -270,7 +270,12 @@ impl<T: Caller> Node<T> {
         }
         let mut heartbeat = self.view.source_heartbeat().unwrap_or_else(|| {
             let connected_ms = self.connections.ages_ms(self.now_ms).collect();
-            Heartbeat { applied: self.view.applied(), connected_ms, ..Heartbeat::default() }
+            Heartbeat {
+                applied: self.view.applied(),
+                connected_ms,
+                has_only_recent_etch: self.view.has_only_recent_etch(),
+                ..Heartbeat::default()
+            }
         });
         heartbeat.path.push(self.config.id);
         Some(Heartbeat { leader, term, proposal_term, ..heartbeat })

@@ -108,6 +108,8 @@ pub struct Heartbeat {
     /// The term to which the replica may bind its proposals. `None` unless the leader and all
     /// sources along the replication chain check the terms of proposals.
     pub proposal_term: Option<u64>,
+    /// Whether every member is known to run etch 0.3.0 or later.
+    pub has_only_recent_etch: bool,
     /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
     /// How often the source has found the replica's digest equal to its own.

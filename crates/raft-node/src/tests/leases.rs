@@ -60,8 +60,9 @@ fn i15247_a_deposed_leader_ends_no_lease() {
     let grant = LeaseGrantRequest { id: 7, ttl: 2 }.encode_to_vec();
     world.node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
     world.settle();
-    // The first write never ends, so further proposals are queued.
-    for caller in 1..=2 {
+    // The first write never ends, so further proposals are queued. If it could be repeated, the second
+    // put would wait for it.
+    for caller in [SINGLE_ATTEMPT, 2] {
         world.put("a", caller);
         world.turn();
     }

@@ -120,9 +120,14 @@ impl StopSignal {
         self.0.changed.notify_waiters();
     }
 
+    /// Returns whether [`StopSignal::hang_up`] has been called.
+    pub fn has_hung_up(&self) -> bool {
+        self.0.has_hung_up.load(Ordering::Acquire)
+    }
+
     /// Completes when [`StopSignal::hang_up`] has been called.
     pub fn hung_up(&self) -> impl Future<Output = ()> + use<> {
-        self.clone().until(|signal| signal.0.has_hung_up.load(Ordering::Acquire))
+        self.clone().until(Self::has_hung_up)
     }
 
     /// Keeps the connection during the drain phase, because it carries the streams of many clients.

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use etch_api::{KeyRange, Status};
+use etch_api::{Error, KeyRange, Status};
 use etch_raft_node::requests::Step;
 use etch_rpc::{Asked, CallInfo};
 
@@ -97,6 +97,9 @@ impl NetThreadState {
             let paid = match waited.filter(|_| !has_ended) {
                 None => return net.abandon(call),
                 Some(Err(status)) => return net.end(call, Err(status)),
+                Some(Ok(_)) if call.is_hung_up_write() => {
+                    return net.end(call, Err(Error::TooManyRequests.into()));
+                }
                 Some(Ok(paid)) => paid,
             };
             if let Some(usage) = &mut call.usage {

@@ -16,6 +16,8 @@ pub struct Metadata {
     pub by_gateway: bool,
     /// Whether etch's gRPC proxy shares the stream among its clients.
     pub by_proxy: bool,
+    /// Whether the call has [`proxy_notice::MAY_HANG_UP`].
+    pub may_hang_up: bool,
     /// Whether a snapshot is to leave out damaged keys.
     pub skips_damaged: bool,
 }
@@ -38,6 +40,7 @@ impl Metadata {
             requires_leader: value("hasleader") == Some(b"true"),
             skips_damaged: value("etch-skip-damaged") == Some(b"true"),
             by_gateway: value("grpcgateway-accept").is_some(),
+            may_hang_up: value(proxy_notice::MAY_HANG_UP).is_some(),
             by_proxy: value(proxy_notice::METADATA).is_some(),
         }
     }

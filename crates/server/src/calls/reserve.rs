@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use etch_api::Error;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::request_op::Request;
@@ -248,6 +249,7 @@ pub fn reserve(
         match net.shared.memory.reserve(need).await {
             // A request whose client has already seen it fail must not run later.
             Ok(_) if call.reply.lost().is_some() => net.abandon(call),
+            Ok(_) if call.is_hung_up_write() => net.end(call, Err(Error::TooManyRequests.into())),
             Ok(reservation) => {
                 call.reservation = Some(Rc::new(reservation));
                 resume(&net, call);

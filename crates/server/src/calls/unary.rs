@@ -11,7 +11,7 @@ use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::LeaseGrantResponse;
 use etch_api::{Code, Error, Method, Status};
-use etch_member::inbox::{CallEnded, Caller, Command, Outcome};
+use etch_member::inbox::{CallEnded, Caller, Command, HangUp, Outcome};
 use etch_member::metrics::Op;
 use etch_os::logging::Level;
 use etch_raft_node::requests::{Claim, Read, Subject};
@@ -52,6 +52,8 @@ pub struct Call {
     pub reservation: Option<Rc<Reservation>>,
     /// The spans of the call, if it is traced.
     pub trace: Option<Box<CallTrace>>,
+    /// Whether the client is behind a proxy, and may hang up without this member noticing.
+    pub may_hang_up: bool,
     /// Sends the response. It also keeps the original request.
     pub reply: Responder,
 }
@@ -60,7 +62,7 @@ impl Call {
     /// Returns a flag that is set when the call ends.
     pub fn watch_end(&mut self) -> Arc<CallEnded> {
         let times = self.trace.as_mut().map(|trace| trace.proposal_times());
-        let ended = Arc::new(CallEnded::new(times));
+        let ended = Arc::new(CallEnded::new(times, self.hang_up()));
         let waker = Waker::from(Arc::clone(&ended));
         // Opt out of cooperative scheduling: tokio would use the waker to make a busy task yield,
         // which would mark the call as ended.
@@ -69,6 +71,23 @@ impl Call {
             waker.wake();
         }
         ended
+    }
+
+    /// Only a JSON call continues after the end of its client's input.
+    fn hang_up(&self) -> Option<HangUp> {
+        let began_ms = self.began_ms;
+        if self.may_hang_up {
+            return Some(HangUp { began_ms, has_happened: Box::new(|| true) });
+        }
+        let stop = self.reply.asked().filter(|_| self.reply.is_local())?.peer.stop.clone();
+        Some(HangUp { began_ms, has_happened: Box::new(move || stop.has_hung_up()) })
+    }
+
+    /// Whether the call may write, and its client has hung up. Such a call must not continue after it
+    /// has waited for a limit.
+    pub fn is_hung_up_write(&self) -> bool {
+        !self.method.is_repeatable()
+            && self.reply.asked().is_some_and(|asked| asked.peer.stop.has_hung_up())
     }
 
     /// The reservation of a JSON call, which must outlive the call while the response is converted.

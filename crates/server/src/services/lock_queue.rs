@@ -6,6 +6,7 @@ mod protocol;
 mod tests;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -14,6 +15,8 @@ use etch_api::lock_queue;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::mvccpb::event::EventType;
 use etch_api::{Code, Error, KeyRange, Method, Status};
+use etch_member::CALL;
+use etch_member::inbox::{self, CallEnded};
 use etch_raft_node::requests::{Claim, Step, Subject};
 use etch_rpc::CallInfo;
 use etch_state::Reply;
@@ -73,12 +76,15 @@ pub struct Caller {
     info: CallInfo,
     /// The identity when the call arrived.
     first: Claim,
+    /// Whether the client's unary call has ended.
+    ended: Option<Arc<CallEnded>>,
 }
 
 impl Caller {
     /// Captures the identity and metadata of a call's client.
     pub fn new(net: &Rc<NetThreadState>, claim: &Claim, info: &CallInfo) -> Self {
-        Self { net: Rc::clone(net), info: info.clone(), first: claim.clone() }
+        let ended = CALL.try_with(Arc::clone).ok();
+        Self { net: Rc::clone(net), info: info.clone(), first: claim.clone(), ended }
     }
 
     /// The same user with its current permissions: a call may wait for long.
@@ -255,7 +261,9 @@ impl Store for Caller {
         let (sender, receiver) = oneshot::channel();
         let written = async {
             let (user, kind, body) = self.admit(Method::Txn, request).await?;
-            self.response(&self.net.member.propose_persistently(user, kind, body, sender).await?)
+            let caller =
+                |answer| inbox::Caller::Persistent(answer, self.ended.clone(), Some(sender));
+            self.response(&self.net.member.propose_with(user, kind, body, caller).await?)
         };
         written.await.map_err(|error| {
             let caller = self.clone();
@@ -283,7 +291,19 @@ impl Store for Caller {
         let root = AuthInfo { username: ROOT.into(), revision: member.auth.revision() };
         let user = member.auth.is_enabled().then_some(root);
         let body = request.encode_to_vec().into();
-        self.response(&member.propose_for(user, RequestKind::Txn, body).await?)
+        // The deletion is exempt from invariant I13, so its caller does not get `self.ended`.
+        let caller = |answer| {
+            if self.may_delete_late() {
+                inbox::Caller::Task(answer, None)
+            } else {
+                inbox::Caller::Once(answer)
+            }
+        };
+        self.response(&member.propose_with(user, RequestKind::Txn, body, caller).await?)
+    }
+
+    fn may_delete_late(&self) -> bool {
+        self.net.member.view.has_only_recent_etch()
     }
 }
 

@@ -14,6 +14,7 @@ pub mod usage;
 pub mod watch;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -146,6 +147,7 @@ pub fn unary(
         counts_as,
         reservation,
         trace,
+        may_hang_up: Metadata::of(&info).may_hang_up,
         reply,
     };
     if let Err(status) = admit(net, method, &info, &message) {
@@ -274,11 +276,16 @@ fn serve_in_task(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, messa
         let ended = call.watch_end();
         let answer = tokio::select! {
             biased;
-            answer = CALL.scope(ended, answer(&net, call.method, &call.claim, &info, message)) => answer,
-            () = cancellation(call.method, &info, &mut call.reply) => return net.abandon(call),
-            () = net.refusing(), if matches!(call.method, Method::Lock | Method::Campaign) => Err(Error::Stopped.into()),
+            answer = CALL.scope(Arc::clone(&ended), answer(&net, call.method, &call.claim, &info, message)) => Some(answer),
+            () = cancellation(call.method, &info, &mut call.reply) => None,
+            () = net.refusing(), if matches!(call.method, Method::Lock | Method::Campaign) => Some(Err(Error::Stopped.into())),
         };
-        net.end(call, answer);
+        // The task of a lock outlives the call. A JSON call wakes only `cancellation`, which has polled it last.
+        ended.set();
+        match answer {
+            Some(answer) => net.end(call, answer),
+            None => net.abandon(call),
+        }
     });
 }
 

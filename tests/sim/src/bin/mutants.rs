@@ -114,6 +114,10 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::BoundForOldRelease, "etch-raft-node", "lost_proposals::"),
     // Needs a call that ends between an election and the first entry of the new term.
     (Mutant::EndedProposalRepeated, "etch-raft-node", "lost_proposals::"),
+    // The simulator finds these only in some of the worlds whose leader is often deposed.
+    (Mutant::HangUpIgnored, "etch-raft-node", "lost_proposals::"),
+    (Mutant::LostProposalOvertaken, "etch-raft-node", "lost_proposals::"),
+    (Mutant::OvertakenProposalRepeated, "etch-raft-node", "lost_proposals::"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),

@@ -9,7 +9,7 @@ use super::network::Endpoint;
 use super::workload::Bulk;
 use super::{Event, Open, Target, World};
 use crate::history::{Operation, Outcome, Request, Response};
-use crate::params::MS;
+use crate::params::{Focus, MS};
 use crate::rng::Rng;
 
 /// A simulated client, with the leases and revisions that it has seen.
@@ -33,6 +33,9 @@ pub struct Client {
     pub is_passive: bool,
     /// The requests that it sends next, to the leader and in quick succession.
     pub burst: VecDeque<Bulk>,
+    /// The key and the member of a put that the client has given up. The client writes the key again
+    /// through another member.
+    pub abandoned: Option<(Bytes, usize)>,
 }
 
 impl World {
@@ -59,6 +62,7 @@ impl World {
             revision: 0,
             values: 0,
             burst: VecDeque::new(),
+            abandoned: None,
             compacts: false,
             is_passive: false,
         });
@@ -83,7 +87,13 @@ impl World {
         }
         let leader = self.clients[client].burst.front().and_then(|_| self.leader());
         let mut request = self.next_request(client);
-        let servers = self.servers();
+        let mut servers = self.servers();
+        if let Some((_, failed)) = self.clients[client].abandoned.take()
+            && servers.len() > 1
+        {
+            servers.retain(|server| *server != failed);
+            self.stats.count("puts written again elsewhere");
+        }
         let member = self.clients[client].rng.pick(&servers);
         let sticky = servers[client % servers.len()];
         let member = if self.clients[client].rng.chance(800) { sticky } else { member };
@@ -138,6 +148,11 @@ impl World {
 
     pub(super) fn give_up(&mut self, operation: usize) {
         if let Some(Open { client, .. }) = self.open.remove(&operation) {
+            if let Request::Put(put) = &self.history.operations[operation].request
+                && self.params.focus == Some(Focus::Failover)
+            {
+                self.clients[client].abandoned = Some((put.key.clone(), self.member_of(operation)));
+            }
             self.end(client, operation, Outcome::Unknown);
         }
     }

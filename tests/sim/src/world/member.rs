@@ -19,7 +19,7 @@ use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
 use etch_raft_node::comparison::{Judge, Origin};
 use etch_raft_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
-use etch_raft_node::{Config, Job, Node, RecoverError, Recovered, Recovery, View};
+use etch_raft_node::{CallState, Config, Job, Node, RecoverError, Recovered, Recovery, View};
 use etch_state::Reply;
 use etch_state::auth::CachedView;
 use etch_state::members::{Member as Row, cluster_id};
@@ -27,7 +27,7 @@ use etch_state::watch::{Doorbell, Wake};
 use prost::Message as _;
 
 use super::auto_join::{OBSERVER, TaskId};
-use super::cancel::{Ended, QueuedPuts};
+use super::cancel::{QueuedPuts, SharedCallState};
 use super::corruption::Checks;
 use super::etcd::Etcd;
 use super::flip::Flip;
@@ -46,7 +46,7 @@ pub enum Caller {
     /// An operation of a client's.
     Operation(usize),
     /// A client's write, and whether its RPC has ended.
-    Write(usize, Ended),
+    Write(usize, SharedCallState),
     /// A client's linearizable read.
     Read(usize),
     /// A client's lease request, which waits for confirmation that this member is the leader.
@@ -76,11 +76,11 @@ impl Caller {
 }
 
 impl etch_raft_node::Caller for Caller {
-    fn has_ended(&self) -> bool {
+    fn state(&self) -> CallState {
         match self {
-            Caller::Write(_, ended) => ended.get(),
-            Caller::Task(_, reply) => Rc::strong_count(reply) == 1,
-            _ => false,
+            Caller::Write(_, state) => state.get(),
+            Caller::Task(_, reply) if Rc::strong_count(reply) == 1 => CallState::Ended,
+            _ => CallState::Waiting,
         }
     }
 }

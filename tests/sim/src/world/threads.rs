@@ -308,7 +308,7 @@ impl World {
             }
             Caller::Write(operation, _) => {
                 // The call ends with its answer.
-                self.cancel(member, operation);
+                self.write_answered(member, operation, outcome.is_ok());
                 self.node_answered(member, operation, outcome);
             }
             Caller::Leads(operation) => self.confirmed(member, operation, &outcome),

@@ -131,6 +131,9 @@ impl Drawer<'_> {
         if let Some(bulk) = self.c.burst.pop_front() {
             return self.bulk(bulk);
         }
+        if let Some((key, _)) = self.c.abandoned.clone() {
+            return Request::Put(pb::PutRequest { key, value: self.value(), ..Default::default() });
+        }
         if self.c.compacts {
             return self.compact();
         }

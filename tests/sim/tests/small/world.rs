@@ -37,8 +37,8 @@ const SNAPSHOTS: usize = 2;
 pub struct Caller(usize);
 
 impl etch_raft_node::Caller for Caller {
-    fn has_ended(&self) -> bool {
-        false
+    fn state(&self) -> etch_raft_node::CallState {
+        etch_raft_node::CallState::Waiting
     }
 }
 

@@ -47,6 +47,12 @@ impl Cluster {
         assert_eq!(self.leader_among(among), Some(to));
     }
 
+    /// Begins the call of a client that hangs up right after its request.
+    fn hang_up(&mut self, member: usize, caller: u32) {
+        self.members[member].now_ms += 1;
+        HUNG_UP.with_borrow_mut(|all| all.push((caller, self.members[member].now_ms)));
+    }
+
     /// The number of puts that a member has applied.
     fn puts(&self, member: usize) -> i64 {
         self.members[member].revision() - 1
@@ -139,6 +145,81 @@ fn a_lost_put_whose_call_has_ended_is_not_repeated() {
     CANCELED.with_borrow_mut(|canceled| canceled.push(1));
     cluster.lose_leader();
     assert_eq!((cluster.outcome(2, 1), cluster.puts(1)), (Some(Err(Error::Canceled)), 0));
+}
+
+#[test]
+fn a_client_that_has_hung_up_may_wait_for_a_batch() {
+    let mut cluster = Cluster::checking_terms();
+    cluster.hold_put(2, 1);
+    cluster.hang_up(2, 2);
+    cluster.members[2].put("key", 2);
+    cluster.turn(2);
+    assert_eq!(cluster.members[2].node.proposals.len(), 1);
+    cluster.wait(200, ALL);
+    assert_eq!(cluster.outcome(2, 2), Some(Ok(())));
+}
+
+#[test]
+fn a_client_that_has_hung_up_does_not_get_the_next_leader() {
+    let mut cluster = Cluster::checking_terms();
+    (1..=3).for_each(|caller| cluster.hang_up(2, caller));
+    // The first put is lost, the second waits in the queue, and the third reaches the node late.
+    cluster.hold_put(2, 1);
+    cluster.members[2].node.set_connected(Vec::new());
+    cluster.members[2].put("key", 2);
+    cluster.turn(2);
+    cluster.connect(2, true);
+    cluster.lose_leader();
+    cluster.members[2].put("key", 3);
+    cluster.wait(200, &[1, 2]);
+    assert_eq!([1, 2, 3].map(|caller| cluster.outcome(2, caller)), [Some(Err(Error::NoLeader)); 3]);
+    assert_eq!(cluster.puts(1), 0);
+}
+
+#[test]
+fn a_lost_put_keeps_its_place_and_holds_back_no_other_member() {
+    for (slow, other) in [(1, 2), (2, 1)] {
+        let mut cluster = Cluster::checking_terms();
+        cluster.hold_put(slow, 1);
+        cluster.members[slow].job_stalls = true;
+        cluster.lose_leader();
+        cluster.members[slow].put("key", 2);
+        cluster.members[other].put("key", 3);
+        cluster.wait(200, &[1, 2]);
+        assert_eq!((cluster.outcome(other, 3), cluster.puts(other)), (Some(Ok(())), 1));
+        cluster.members[slow].job_stalls = false;
+        cluster.wait(200, &[1, 2]);
+        let answers = &cluster.members[slow].answers;
+        assert!(matches!(answers[..], [(1, Ok(_)), (2, Ok(_))]), "{answers:?}");
+    }
+}
+
+#[test]
+fn a_lost_put_is_not_repeated_after_a_later_put_was_applied() {
+    let mut cluster = Cluster::checking_terms();
+    cluster.hold_put(2, 1);
+    cluster.wait(100, ALL);
+    cluster.put(2, ALL, 2);
+    cluster.lose_leader();
+    assert_eq!((cluster.outcome(2, 1), cluster.puts(1)), (None, 1));
+}
+
+#[test]
+fn a_caller_can_ask_for_a_single_attempt() {
+    let mut cluster = Cluster::checking_terms();
+    cluster.hold_put(2, SINGLE_ATTEMPT);
+    cluster.lose_leader();
+    assert_eq!(cluster.puts(1), 0);
+}
+
+#[test]
+fn a_member_that_is_cut_off_remembers_the_programs_of_the_others() {
+    let mut cluster = Cluster::new();
+    for is_recent in [true, false] {
+        cluster.connect(2, is_recent);
+        cluster.members[2].node.set_connected(Vec::new());
+        assert_eq!(cluster.members[2].node.view().has_only_recent_etch(), is_recent);
+    }
 }
 
 #[test]

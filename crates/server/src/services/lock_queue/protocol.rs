@@ -20,6 +20,10 @@
 //! A key can outlive a call that its client saw fail in three cases: the member's process ends, a
 //! snapshot hides the outcome of the call's write, or the client gives up while the lock is
 //! being granted. No member can tell such a key from the key of a holder.
+//!
+//! etcd and etch before 0.3.0 grant an existing key without writing it, so a late deletion could remove
+//! a holder's key. Beside such a member, a call attempts its deletion once, and never after a write that
+//! has timed out. A key that stays expires with its lease.
 
 use std::time::Duration;
 
@@ -46,6 +50,9 @@ pub trait Store {
 
     /// Runs a transaction that deletes the call's key.
     async fn leave(&self, request: &TxnRequest) -> Result<TxnResponse, Status>;
+
+    /// Whether all members take a key over before they grant it, which makes a late deletion safe.
+    fn may_delete_late(&self) -> bool;
 }
 
 /// A write that has failed.
@@ -139,6 +146,7 @@ impl<S: Store> Call<S> {
         self.leave().await;
         if let Some((seen, late)) = self.unanswered.take()
             && let Some(answer) = late.await
+            && self.store.may_delete_late()
         {
             self.record(seen.as_ref(), &answer);
             self.leave().await;
@@ -236,7 +244,7 @@ impl<S: Store> Call<S> {
         let Some(written) = self.deletable else { return true };
         let result = self.store.leave(&lock_queue::withdraw(&self.candidate.key, written)).await;
         // After any other error, the key expires with its lease.
-        if !result.is_err_and(|status| is_temporary(&status)) {
+        if !result.is_err_and(|status| is_temporary(&status) && self.store.may_delete_late()) {
             self.deletable = None;
         }
         self.deletable.is_none()

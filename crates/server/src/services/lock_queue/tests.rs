@@ -37,6 +37,10 @@ struct World {
     taken_when_first: RefCell<BTreeSet<i64>>,
     violations: RefCell<Vec<String>>,
     grants: Cell<usize>,
+    /// Whether a member runs etcd.
+    has_etcd: bool,
+    /// The number of attempts to delete a key.
+    deletions: Cell<usize>,
 }
 
 impl World {
@@ -166,10 +170,15 @@ impl Store for Rc<World> {
     }
 
     async fn leave(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        self.deletions.update(|count| count + 1);
         sleep(self.delay()).await;
         let answer = (!self.one_in(4)).then(|| self.apply(request));
         sleep(self.delay()).await;
         answer.filter(|_| !self.one_in(8)).ok_or_else(|| Error::TimeoutDueToLeaderFail.into())
+    }
+
+    fn may_delete_late(&self) -> bool {
+        !self.has_etcd
     }
 }
 
@@ -228,4 +237,20 @@ async fn a_lock_has_one_holder_and_a_waiter_that_gives_up_leaves_no_key() {
         grants += world.grants.get();
     }
     assert!(grants > SEEDS as usize, "only {grants} locks were granted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn beside_etcd_a_key_is_deleted_once_and_not_after_a_timeout() {
+    for seed in 0..SEEDS {
+        let rng = Rng::with_seed(seed).into();
+        let world = Rc::new(World { rng, has_etcd: true, ..World::default() });
+        world.put(&pb::PutRequest { key: "job/holder".into(), ..<_>::default() });
+        let waiter = async {
+            let outcome = protocol::acquire(Rc::clone(&world), Candidate::new(NAME, 1), None).await;
+            sleep(SETTLED).await;
+            matches!(outcome, Err(Failure::Stopped))
+        };
+        let has_waited = LocalSet::new().run_until(waiter).await;
+        assert_eq!(world.deletions.get(), usize::from(has_waited), "seed {seed}");
+    }
 }
