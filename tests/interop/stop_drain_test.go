@@ -333,7 +333,7 @@ func TestHalfClosedClientGetsItsAnswer(t *testing.T) {
 	config.ServerName, config.NextProtos = "127.0.0.1", nil
 	const put = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n" + `{"key":"YQ=="}`
 	check := func(name, address, request string, isTLS bool) {
-		for round := range 20 {
+		for round, ctx := 0, timeout(); round < 20; round++ {
 			socket := ok[net.Conn](t)(net.Dial("tcp", address)).(*net.TCPConn)
 			defer socket.Close()
 			var conn net.Conn = socket
@@ -346,7 +346,10 @@ func TestHalfClosedClientGetsItsAnswer(t *testing.T) {
 				fine(t, secure.CloseWrite())
 			}
 			socket.CloseWrite()
-			if answer, _ := io.ReadAll(conn); !strings.HasPrefix(string(answer), "HTTP/1.1 200") {
+			if answer, _ := io.ReadAll(conn); strings.Contains(string(answer), "no endpoint") && ctx.Err() == nil {
+				// The write does not wait until a new proxy has connected to the cluster.
+				round--
+			} else if !strings.HasPrefix(string(answer), "HTTP/1.1 200") {
 				t.Fatalf("%s: %q", name, answer)
 			}
 		}

@@ -185,6 +185,7 @@ async fn ask(
         deadline: call.deadline(),
         whole,
         is_repeatable,
+        json_write: (is_json && upstream::is_write(method, message)).then_some(call),
     };
     let mut asked = match (method, &shared.order) {
         (Method::Lock | Method::Campaign | Method::Defragment, _) => {

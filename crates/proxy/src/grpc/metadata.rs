@@ -52,17 +52,27 @@ impl Forwarded {
     fn new(headers: &HeaderMap) -> Self {
         let value = |name| headers.get(name).map(HeaderValue::as_bytes);
         let token = value("token").or_else(|| value("authorization")).map(Bytes::copy_from_slice);
-        let fields = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-        let fields = fields.filter(|(name, _)| !OWN.contains(name) && !name.starts_with("grpc-"));
         Self {
             bytes: headers
                 .iter()
                 .map(|(name, value)| name.as_str().len() + value.len() + FIELD_OVERHEAD)
                 .sum(),
             caller: Caller { token, requires_leader: value("hasleader") == Some(b"true") },
-            metadata: Metadata::new(fields.chain([USER_AGENT])),
+            metadata: Metadata::new(passed_on(headers)),
         }
     }
+}
+
+/// Returns the fields that the cluster gets for a client's headers.
+fn passed_on(headers: &HeaderMap) -> impl Iterator<Item = (&str, &[u8])> {
+    let fields = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    fields.filter(|(name, _)| !OWN.contains(name) && !name.starts_with("grpc-")).chain([USER_AGENT])
+}
+
+/// Returns the metadata for a JSON client's write, which must not wait on a member for a leader.
+pub(super) fn for_json_write(headers: &HeaderMap) -> Metadata {
+    let marks = ["hasleader", proxy_notice::MAY_HANG_UP].map(|name| (name, &b"true"[..]));
+    Metadata::new(marks.into_iter().chain(passed_on(headers)))
 }
 
 /// Returns the metadata for an upstream stream that clients with the same token share.

@@ -5,6 +5,7 @@
 
 mod connection;
 mod health;
+mod json_write;
 mod link;
 mod supervise;
 
@@ -20,7 +21,7 @@ use etch_api::{Error, Method};
 use etch_net::Address;
 use etch_os::logging::Logger;
 use etch_rpc::client::{Call, Channel, Failed, Metadata, UnaryResponse};
-use etch_rpc::{Code, Status};
+use etch_rpc::{CallInfo, Code, Status};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -28,6 +29,7 @@ use tokio::time::{sleep, timeout};
 use super::cache;
 use super::config::UpstreamConfig;
 pub(super) use health::Health;
+pub(super) use json_write::is_write;
 pub(super) use link::Link;
 
 /// How long calls and watches stay on a member without a leader. An election is no reason to move.
@@ -62,12 +64,22 @@ pub(super) struct Request<'a> {
     /// arrives.
     pub(super) whole: usize,
     pub(super) is_repeatable: bool,
+    /// The client's call, if the request is a JSON client's write.
+    pub(super) json_write: Option<&'a CallInfo>,
 }
 
 impl<'a> Request<'a> {
     /// Creates a retryable read request that the proxy sends on its own behalf.
     pub(super) fn own(method: Method, metadata: &'a Metadata, message: &'a Bytes) -> Self {
-        Self { method, metadata, message, deadline: None, whole: usize::MAX, is_repeatable: true }
+        Self {
+            method,
+            metadata,
+            message,
+            deadline: None,
+            whole: usize::MAX,
+            is_repeatable: true,
+            json_write: None,
+        }
     }
 }
 
@@ -136,6 +148,9 @@ impl Upstream {
     /// Any other call is retried only if it certainly was not processed.
     pub(super) async fn unary(&self, request: Request<'_>) -> Result<UnaryResponse, Status> {
         self.check(request.message)?;
+        if let Some(call) = request.json_write {
+            return Box::pin(self.json_write(request, call)).await;
+        }
         // `Top` returns one member's traffic counters, and clients compare them between responses.
         // So always send it to the same member.
         let first = if request.method == Method::Top { 0 } else { self.next_turn() };
