@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod abandon;
 mod archive;
 mod ask;
 mod bench;

@@ -25,7 +25,7 @@ use crate::proxy::Proxy;
 use crate::replicas::ReplicaFaults;
 use crate::shim::Counters;
 use crate::world::{Phase, World};
-use crate::{dump, kube, lists, locks, log, settle, traffic, watcher};
+use crate::{abandon, dump, kube, lists, locks, log, settle, traffic, watcher};
 
 /// How long the load runs before the first fault.
 const WARM_UP: Duration = Duration::from_millis(1000);
@@ -292,6 +292,13 @@ fn populate(
     for _ in 0..plan.watchers {
         watchers.spawn(watcher::run(Arc::clone(world), rng.fork(), prefix));
     }
+    // etcd's proposals can enter the log in any term, and a proxy hides the member of a put.
+    if plan.members > 1 && plan.etcds.is_empty() && !plan.proxy {
+        let mut rng = rng.clone();
+        for host in world.entries() {
+            clients.spawn(abandon::run(Client::new(world, rng.fork()), host));
+        }
+    }
     shared
 }
 
@@ -306,6 +313,7 @@ fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
         Ok(entries) => history.log = entries,
     }
     report.violations.extend(lists::judge(history));
+    report.violations.extend(abandon::judge(&cluster.world, &history.log));
     match judge::check(history) {
         Ok(checked) => report.checked = checked,
         Err(broken) => report.violations.extend(broken.iter().map(ToString::to_string)),

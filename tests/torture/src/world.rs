@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_sim::history::{Operation, Outcome, Watch};
 use etch_sim::rng::Rng;
@@ -49,6 +50,8 @@ pub struct World {
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<Watch>>,
     complaints: Mutex<Vec<String>>,
+    /// Each encoded put whose client has given up, and the last term that may have its entry.
+    pub abandoned: Mutex<Vec<(Bytes, u64)>>,
     next_client: AtomicU32,
     next_value: AtomicU64,
     newest: AtomicI64,
@@ -70,6 +73,7 @@ impl World {
             operations: Mutex::default(),
             watches: Mutex::default(),
             complaints: Mutex::default(),
+            abandoned: Mutex::default(),
             next_client: AtomicU32::new(1),
             next_value: AtomicU64::new(1),
             newest: AtomicI64::new(1),
