@@ -2,6 +2,9 @@
 //!
 //! Each manifest records the monotonic time that its member measured since the previous base. Time
 //! that no member measured is not counted, so objects may be pruned late, but never early.
+//!
+//! A member cannot tell a clock that is a month ahead from a month in which it was down. The dates
+//! of the store would not help, because for a directory they come from the same clock.
 
 use std::collections::BTreeMap;
 

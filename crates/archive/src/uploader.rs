@@ -3,6 +3,9 @@
 //! Committed entries are the same on all members, so any may upload. A segment is named by its first index and created
 //! only if that name is free, so two uploaders cannot branch a timeline. The member that the last segment names uploads
 //! the next one; the others stand by, and take over if their entries wait for too long.
+//!
+//! Rejected: an election over the peer ports would choose a member that reaches its peers, which
+//! need not be one that reaches the store.
 
 mod ancestry;
 mod draft;

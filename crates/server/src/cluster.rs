@@ -1,4 +1,9 @@
 //! A temporary cluster within another program.
+//!
+//! Members must know each other's ports before they start, and keep them across a restart.
+//! `Cluster` binds a socket to port 0 for each and never listens on it. The kernel then gives that
+//! port to no other socket that asks for any, and refuses connections while the member is down, as
+//! it does for a process that has ended.
 
 use std::path::Path;
 use std::time::Duration;

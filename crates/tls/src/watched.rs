@@ -1,4 +1,7 @@
 //! A value that is loaded from files and reloaded when they change.
+//!
+//! The files' metadata is checked at each handshake, so new files are used at once, as in etcd.
+//! Rejected: inotify misses renamed directories and network file systems.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -3,6 +3,10 @@
 //!
 //! An image is a list of layers (packed tar archives), a configuration, and a manifest that names both by their digests:
 //! the OCI image format.
+//!
+//! The three programs are hard links. Unpacked they are plain files, which `docker cp`, `COPY
+//! --from` and mounted images copy one by one. With three copies, the image would be larger than
+//! etcd's.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

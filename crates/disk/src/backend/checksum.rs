@@ -4,6 +4,10 @@
 //! Each row has its own checksum, so a read verifies only the bytes that it returns. One more
 //! checksum covers the node's structure and the user keys, so the key of a damaged value is still
 //! known.
+//!
+//! One checksum for a page would cost a get 4 KiB of memory traffic, or a record of checked pages
+//! that must expire with the page cache, which tells no process when it evicts. A lookup of a
+//! revision needs no check of its path, since revisions never change.
 
 use std::io;
 

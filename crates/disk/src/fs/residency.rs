@@ -1,5 +1,10 @@
 //! Tracks which pages of a mapping are in the page cache. A `mincore` call takes about as long as a
 //! whole cached read, so its results are cached for a few seconds.
+//!
+//! Rejected: all reads on other threads would cost each get two wake-ups. A cache of our own with
+//! `pread` would copy each page, and need a size. `MADV_RANDOM`, which etcd sets, turns off the
+//! read-ahead that starts and snapshots need; only lookups avoid it, by requesting their pages
+//! first.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -3,6 +3,9 @@
 //! The first write into a preallocated block changes an extent, so its sync waits for the file
 //! system's journal. Later small writes into zeroed blocks avoid that wait. See
 //! `docs/internals/format.md`.
+//!
+//! The zeros are unnecessary on a file system that syncs allocated blocks as fast as written blocks
+//! (`Options::fill`).
 
 /// The default of [`Options::fill`](super::Options::fill).
 pub(super) const FILL_BYTES: u64 = 256 << 10;

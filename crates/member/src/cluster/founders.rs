@@ -3,6 +3,10 @@
 //! them, they do not. Members that are added later get their state from a leader. Not here: what
 //! follows from revisions and hashes (`etch_raft_node::corruption`), and the checks that flags turn on
 //! (`corruption`).
+//!
+//! Only this check raises `CORRUPT` by default. etcd's check at each start would read whole
+//! databases, and could stop the writes of an old cluster during a move from etcd. The alarm names
+//! no member, since the majority may be the empty members.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,9 @@
 //! Before `--force-new-cluster` removes the other members, it asks them whether their cluster still
 //! works: the flag would make them stop, and lose the writes that only they have.
+//!
+//! It asks for `/downgrade/enabled`, the one page of the peer port that etcd answers after a
+//! linearizable read. The check cannot protect a cluster that has no quorum without this member,
+//! and `etchutl recover` does not make it.
 
 use std::time::Duration;
 

@@ -1,6 +1,10 @@
 //! Frees the space of deleted log segments in small steps, on a thread of its own. Freeing a
 //! segment at once takes tens of milliseconds, and on a file system that discards freed blocks
 //! every sync on the disk waits for it.
+//!
+//! What is left when the next segments are deleted is freed at once, so a busy log cannot fill the
+//! disk. A segment with another hard link stays whole. A program that still reads a deleted segment
+//! finds it cut short.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::MetadataExt as _;

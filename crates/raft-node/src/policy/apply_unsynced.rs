@@ -1,6 +1,10 @@
 //! Applying and proposing before the member's own sync. An entry that the others have committed is durable without this
 //! member, so its slow disk need not delay its callers, whether it leads or follows. Not here: commits of the B+tree,
 //! which do wait for the own log (`commit`).
+//!
+//! raft-rs 0.7 hands out a committed entry only once it is durable on this member. So the node
+//! reads such entries from raft's log itself, and skips them when raft hands them out. Changes of
+//! the membership, and the entries behind them, do wait for the member's own log.
 
 use raft::eraftpb::{Entry, EntryType};
 

@@ -7,6 +7,11 @@
 //!
 //! The leader cannot see every reason for which a voter gives the leadership away again, such as a
 //! stop or a damaged database. A backoff for each voter keeps the leadership from bouncing then.
+//!
+//! The member campaigns like any other. The member may be the only survivor with the whole log, so
+//! a delayed campaign would prolong an outage. Peers learn the setting from the header
+//! `X-Etch-Avoids-Leadership`, which etcd ignores. Rejected: election priorities would change raft,
+//! and etcd would drop a new field of the member table.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Group commit. A batch costs every member a sync and several wake-ups, whatever its size. So
 //! proposals that arrive while a batch is in flight wait and form the next batch.
+//!
+//! This costs a little latency at a low rate, and saves much at a high rate. A few writers that
+//! each send one put at a time are slightly faster without group commit.
 
 use crate::tuning::GROUP_COMMIT_WAIT_MAX_MS;
 

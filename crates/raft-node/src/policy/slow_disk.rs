@@ -1,5 +1,11 @@
 //! How a member reacts to its own slow disk. A leader transfers its leadership only if the others
 //! are faster: if all disks are slow, another leader would be no better.
+//!
+//! etcd's leader sends no heartbeats during a sync, and its followers do not time out during
+//! theirs. Here heartbeats never wait for a disk, so the leader compares: the age of its own write
+//! with the time that a majority takes to commit. It hands over by a transfer, which costs no
+//! election timeout. Rejected: falling silent after an election timeout replaces each leader in
+//! turn when all disks are slow.
 
 use etch_mutant::mutant;
 

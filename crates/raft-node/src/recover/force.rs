@@ -3,6 +3,8 @@
 //! Entries after the recorded commit index are kept. A follower learns of a commit only after the
 //! leader has answered the client, so they may be acknowledged writes; and no client was told that
 //! one of them had no effect.
+//!
+//! Only an uncommitted removal of the member itself is replaced, by an empty entry.
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, Entry, EntryType};

@@ -1,5 +1,10 @@
 //! Checks which requests the console's port accepts: by host name, origin and call. Not here: the user's permissions,
 //! which each call checks itself.
+//!
+//! The port has a list of allowed calls. A call that is added to the API is not available to
+//! browsers by accident. There is no WebSocket, since browsers let any site open one; watches are
+//! read as a stream of lines. In the API, reading alarms, users or roles writes an entry to the log
+//! each time; the console has its own routes for them, which do not.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

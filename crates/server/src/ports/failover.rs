@@ -3,6 +3,13 @@
 //!
 //! A call that only another member can serve ends its connection. gRPC clients on other machines
 //! get no connection before the member's first quorum.
+//!
+//! Most clients do not repeat a refused write. Rejected: accepting only local connections, since
+//! operators save a survivor's snapshot from their own machine.
+//!
+//! Other calls are refused with `Unavailable: there is no connection available`, the only status
+//! after which Go's client retries a write elsewhere. The ports open only after the request
+//! timeout, so that clients of a starting cluster wait as with etcd.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

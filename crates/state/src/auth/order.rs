@@ -4,6 +4,10 @@
 //! stable. A later grant looks only at the first permission with its key. So a member must move
 //! permissions with equal keys exactly as etcd does. This module makes the same comparisons and
 //! swaps as the pattern-defeating quicksort of Go 1.19 and later.
+//!
+//! No crate promises that order. The first three releases of etch sorted stably but have request
+//! IDs like etcd's, so their entries get etcd's order. A member never proposes a grant whose effect
+//! depends on that difference (`grant`).
 
 use std::ops::Range;
 

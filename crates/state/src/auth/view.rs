@@ -1,5 +1,8 @@
 //! Users, roles and permissions at one revision, as an immutable value, and the permissions of a
 //! caller.
+//!
+//! Each change makes a new view. Tens of thousands of users with many changes a second would need
+//! persistent maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

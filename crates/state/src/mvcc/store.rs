@@ -1,5 +1,11 @@
 //! The store that all threads share: the index, the newest changes, the B+tree below them, and the
 //! published revisions.
+//!
+//! The index has one lock for all readers. The counters, the cached tokens and the root of the
+//! B+tree have a copy for each thread (`per-thread`), so a get of a committed value writes to one
+//! shared cache line: the read lock of the index. Rejected: a read lock for each thread. The apply
+//! thread would have to take all of these locks for each batch, and wait for the lists of one
+//! thread after another. That would slow down writes, which reach their limit long before gets do.
 
 use std::io;
 use std::sync::atomic::{AtomicI64, Ordering};
