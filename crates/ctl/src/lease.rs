@@ -18,7 +18,7 @@ pub fn command() -> Command {
                 // Hidden, so that the help matches that of etcdctl, which lacks this flag.
                 Flag::switch("exit-code", "Exit with 1 where the lease is gone").hidden(),
             ]);
-    let once = "Resets the keep-alive time to its original value and cobrautl.Exits immediately";
+    let once = "Resets the keep-alive time to its original value and exits immediately";
     let keep_alive = "Keeps leases alive (renew)";
     let keep_alive = Command::new("keep-alive [options] <leaseID>", keep_alive, keep_alive_run)
         .flags(vec![Flag::switch("once", once)]);
