@@ -57,6 +57,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         let _ = notify::ready();
     }
     let end = lifecycle.wait_for_end();
+    if end.is_err() && lifecycle.progress().has_lost_files {
+        wait_for_signal(&lifecycle, &log);
+    }
     // A signal or an abort ends the process without returning to `main`.
     log.flush();
     match end {
@@ -71,6 +74,20 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     }
 }
 
+/// Keeps the process alive until SIGINT or SIGTERM, so that no supervisor restarts it without its data.
+/// The halted member closes its ports and files by itself.
+fn wait_for_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
+    // A member that never became ready has no handler yet. A second handler does no harm.
+    stop_on_signal(lifecycle, log);
+    log_fatal!(
+        log,
+        "the data was removed or replaced; serving nothing and waiting for a signal, because a restart could create an empty cluster",
+        "remedy" => "put the data back or restore a backup, and then restart the service"
+    );
+    let signal = *STOPPED_BY.wait();
+    log_info!(log, "exiting without the data", "signal" => signal_name(signal));
+}
+
 /// Makes the first SIGINT or SIGTERM stop the server gracefully, and the second signal end the drain
 /// phase. If the handler cannot be installed, these signals terminate the process immediately.
 fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
@@ -81,8 +98,7 @@ fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
     let stop = move || {
         for signal in received.forever() {
             if STOPPED_BY.set(signal).is_ok() {
-                let name = if signal == SIGINT { "interrupt" } else { "terminated" };
-                log_info!(log, "received signal; shutting down", "signal" => name);
+                log_info!(log, "received signal; shutting down", "signal" => signal_name(signal));
                 lifecycle.request_end(End::Stopped);
             } else {
                 lifecycle.skip_drain();
@@ -90,4 +106,9 @@ fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
         }
     };
     thread::Builder::new().name("signals".into()).spawn(stop).expect("a thread for signals");
+}
+
+/// The name that Go gives to SIGINT or SIGTERM.
+fn signal_name(signal: i32) -> &'static str {
+    if signal == SIGINT { "interrupt" } else { "terminated" }
 }

@@ -1,9 +1,10 @@
 //! How the server's process ends: its exit status, its last log line, and its messages to systemd.
 
 use std::io::{BufRead as _, BufReader, Lines};
-use std::os::unix::net::UnixDatagram;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tempfile::TempDir;
@@ -51,6 +52,28 @@ impl Process {
 
     fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
+    }
+
+    fn move_data_away(&self) {
+        let dir = self.dir.path();
+        std::fs::rename(dir.join("data"), dir.join("elsewhere")).unwrap();
+    }
+
+    /// Checks that the process closes its port and its files, and exits with 1 only after a signal.
+    fn waits_for_a_signal(&mut self) {
+        assert!(self.log.any(|line| line.unwrap().contains("waiting for a signal")));
+        let dir = self.dir.path();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let database = std::fs::File::open(dir.join("elsewhere/member/snap/db")).unwrap();
+        while UnixStream::connect(dir.join("clients")).is_ok() || database.try_lock().is_err() {
+            assert!(Instant::now() < deadline, "the port or the database is still open");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(!dir.join("data").exists(), "a new file would block a restore");
+        kill_process(self.pid(), Signal::TERM).unwrap();
+        let (status, log) = self.end();
+        assert_eq!(status.code(), Some(1));
+        assert!(log.iter().any(|line| line.contains("exiting without the data")), "{log:?}");
     }
 
     /// The exit status, and the rest of the log.
@@ -109,11 +132,22 @@ fn a_failed_write_is_not_acknowledged_and_ends_it_with_etcds_line() {
 }
 
 #[test]
-fn a_removed_data_directory_ends_it() {
-    let mut server = Process::ready();
-    let dir = server.dir.path();
-    std::fs::rename(dir.join("data"), dir.join("elsewhere")).unwrap();
-    let (status, log) = server.end();
-    assert_eq!(status.code(), Some(1));
-    assert!(log.iter().any(|line| line.contains("was removed or replaced")), "{log:?}");
+fn after_its_directory_is_moved_it_waits_for_a_signal() {
+    let no_quorum = "--initial-cluster=default=http://localhost:2380,absent=unix://absent:1";
+    for mut server in
+        [Process::ready(), Process::start(&[no_quorum], "now serving peer/client/metrics")]
+    {
+        server.move_data_away();
+        server.waits_for_a_signal();
+    }
+}
+
+#[test]
+fn it_also_waits_if_a_write_notices_the_moved_directory_first() {
+    let mut server = Process::start(&["--snapshot-count=1"], "ready to serve client requests");
+    server.move_data_away();
+    let endpoint = format!("--endpoints=unix://{}/clients", server.dir.path().display());
+    let put = ["ctl", &endpoint, "--command-timeout=1s", "put", "a", "b"];
+    while Command::new(ETCH).args(put).output().unwrap().status.success() {}
+    server.waits_for_a_signal();
 }

@@ -76,6 +76,8 @@ pub struct Progress {
     pub is_removed: bool,
     /// The first failure.
     pub fatal: Option<Fatal>,
+    /// The member's files were removed or replaced, so a restart could create an empty cluster.
+    pub has_lost_files: bool,
     /// The member does nothing any more, and its threads end.
     pub is_halted: bool,
 }
@@ -149,6 +151,11 @@ impl Lifecycle {
     /// Ends the drain phase of a stop, or skips it if it has not begun.
     pub fn skip_drain(&self) {
         self.update(|progress| progress.skips_drain = true);
+    }
+
+    /// Sets [`Progress::has_lost_files`]. Call this before [`Lifecycle::fail`].
+    pub fn set_lost_files(&self) {
+        self.update(|progress| progress.has_lost_files = true);
     }
 
     /// Halts the member for a failure, which the caller has logged.

@@ -61,6 +61,10 @@ trait DiskThread: Sized {
         let mut checked = Instant::now();
         let fatal = loop {
             match queue.recv_timeout(FILE_POLL_INTERVAL).map(|work| self.work(work, queue)) {
+                // Creating a file in a directory that is gone can fail before the check below runs.
+                Ok(Err(_)) if matches!(self.file().0.try_exists(), Ok(false)) => {
+                    break lost_file(self.file().0, context);
+                }
                 Ok(Err(fatal)) => break fatal,
                 Ok(Ok(())) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -72,12 +76,18 @@ trait DiskThread: Sized {
             // Writes to a deleted or replaced file would be lost at a restart. An error of the
             // check proves nothing.
             if let (path, Ok(false)) = self.file() {
-                let path = path.display().to_string();
-                log_error!(context.log, "a file of the data directory was removed or replaced under the running server", "path" => path);
-                break Fatal::Storage(format!("{path} was removed or replaced"));
+                break lost_file(path, context);
             }
             checked = Instant::now();
         };
         context.lifecycle.fail(fatal);
     }
+}
+
+/// Logs and records that the file at `path` is gone, and returns the failure.
+fn lost_file(path: &Path, context: &Context) -> Fatal {
+    let path = path.display().to_string();
+    log_error!(context.log, "a file of the data directory was removed or replaced under the running server", "path" => path);
+    context.lifecycle.set_lost_files();
+    Fatal::Storage(format!("{path} was removed or replaced"))
 }

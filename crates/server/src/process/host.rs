@@ -103,6 +103,18 @@ impl Host {
         self.member_lifecycle()?.progress().fatal.clone()
     }
 
+    /// Whether the member has lost its files, and a restart would create an empty cluster instead of
+    /// repairing the member from other voters or from the archive.
+    fn would_restart_empty(&self) -> bool {
+        let config = &self.join.config;
+        let member = self.join.current().member.clone();
+        config.auto_join.founds
+            && !config.archive.is_on()
+            && member.is_some_and(|member| {
+                member.view.is_sole_voter() && member.lifecycle.progress().has_lost_files
+            })
+    }
+
     /// Stops the member gracefully, if one runs. Some of its threads may go on for a moment.
     async fn end_member(&self) {
         if let Some(member) = self.member_lifecycle() {
@@ -208,6 +220,9 @@ async fn live(
                 log_error!(join.log, "the member cannot go on", "error" => why);
                 Fatal::Failed(why)
             });
+            if host.would_restart_empty() {
+                lifecycle.set_lost_files();
+            }
             return lifecycle.fail(fatal);
         }
         () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}

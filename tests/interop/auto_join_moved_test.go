@@ -1,0 +1,42 @@
+package interop
+
+// A member with --auto-join whose data is moved away while it runs.
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+)
+
+// TestAutoJoinWithMovedDirectory: the process waits for a signal only if its restart would create an empty cluster.
+func TestAutoJoinWithMovedDirectory(t *testing.T) {
+	t.Parallel()
+	s, away := newServer(t, "etch"), filepath.Join(t.TempDir(), "member")
+	peer, member := newServer(t, "etch").own(), filepath.Join(s.Dir, "member")
+	s.Own = []string{"--name=m", "--data-dir=" + s.Dir, "--listen-client-urls=http://" + s.own(),
+		"--initial-cluster=m=http://" + peer, "--auto-join", "--auto-join-init"}
+	s.Start(t)
+	fine(t, os.Rename(member, away))
+	logs(t, s.Log, "waiting for a signal")
+	for _, address := range []string{s.own(), peer} {
+		eventually(t, "the port closes", func() bool {
+			connection, err := net.Dial("tcp", address)
+			if err == nil {
+				connection.Close()
+			}
+			return err != nil
+		})
+	}
+	fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+	afterSignal := s.AwaitExit(t)
+
+	fine(t, os.Rename(away, member))
+	s.Own = s.Own[:len(s.Own)-1]
+	s.Start(t)
+	fine(t, os.Rename(member, away))
+	if byItself := s.AwaitExit(t); afterSignal != 1 || byItself != 1 {
+		t.Errorf("exit status %d after a signal, and %d without --auto-join-init", afterSignal, byItself)
+	}
+}
