@@ -199,7 +199,7 @@ func TestLimitsByCertificate(t *testing.T) {
 func TestMemoryCeiling(t *testing.T) {
 	t.Parallel()
 	access := filepath.Join(t.TempDir(), "access.log")
-	s, c := etch(t, "--memory-limit=1", "--access-log="+access)
+	s, c := etch(t, "--memory-limit=2MiB", "--access-log="+access)
 	ctx := timeout()
 	for _, key := range []string{"large/1", "large/2"} {
 		ok[*clientv3.PutResponse](t)(c.Put(ctx, key, strings.Repeat("x", 600<<10)))

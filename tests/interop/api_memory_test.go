@@ -29,7 +29,7 @@ func putKeys(t testing.TB, c *clientv3.Client, prefix string, keys, size int, op
 	}
 }
 
-// doTogether runs requests at the same time, since each refusal takes seconds, and gives their errors.
+// doTogether runs requests at the same time, and gives their errors.
 func doTogether(c *clientv3.Client, ops ...clientv3.Op) []error {
 	errs := make([]error, len(ops))
 	var running sync.WaitGroup
@@ -76,7 +76,7 @@ func TestMemoryLimitForDeletes(t *testing.T) {
 	many := clientv3.OpDelete("many/", clientv3.WithPrefix())
 	keep := func(key string) clientv3.Op { return clientv3.OpPut(key, "", clientv3.WithIgnoreValue()) }
 	for _, err := range doTogether(c, large, many, inTxn(many), inTxn(keep("large/000000"), keep("large/000001"))) {
-		limited(t, err, nearLimit)
+		limited(t, err, "more than the whole limit: about")
 	}
 	for _, err := range doTogether(c, clientv3.OpDelete("large/", clientv3.WithPrefix()),
 		clientv3.OpDelete("many/", clientv3.WithRange("many/010000"))) {

@@ -216,7 +216,8 @@ impl Memory {
         Some(Reservation { reserved: Arc::clone(&self.reserved), bytes, overdraws })
     }
 
-    /// Waits until the memory for a request can be reserved, or refuses it after a timeout.
+    /// Waits until the memory for a request can be reserved, or refuses it after a timeout. A request
+    /// that needs more than the whole limit is refused at once.
     pub async fn reserve(&self, need: impl Into<Need>) -> Result<Reservation, Status> {
         let need = need.into();
         // The runtime's clock, which tests can pause.
@@ -224,6 +225,12 @@ impl Memory {
         loop {
             if let Some(reservation) = self.try_reserve(need) {
                 return Ok(reservation);
+            }
+            if let Need::Bytes(bytes) = need
+                && bytes > self.limit()
+            {
+                let size = format!("more than the whole limit: about {} MiB", mib(bytes));
+                return Err(self.refusal(&size));
             }
             if began.elapsed() >= WAIT_TIMEOUT {
                 return Err(self.refuse());
@@ -235,16 +242,23 @@ impl Memory {
     /// Counts a refusal and returns its error. The error does not say how much the request needs: a client that may
     /// only write would learn the sizes of values.
     pub fn refuse(&self) -> Status {
+        self.refusal("more")
+    }
+
+    fn refusal(&self, needs: &str) -> Status {
         self.refused.fetch_add(1, Ordering::Relaxed);
-        let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         let reserved = self.reserved.all.load(Ordering::Relaxed);
         let why = format!(
-            "etcdserver: the memory limit is near: {} of {} MiB are in use, and this request needs more",
+            "etcdserver: the memory limit is near: {} of {} MiB are in use, and this request needs {needs}",
             mib(self.used().saturating_add(reserved)),
             mib(self.limit())
         );
         Status::new(Code::ResourceExhausted, why)
     }
+}
+
+fn mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
 }
 
 #[cfg(test)]
@@ -310,6 +324,17 @@ mod tests {
         let why = "90 of 100 MiB are in use, and this request needs more";
         assert!(refused.message.ends_with(why), "{}", refused.message);
         assert_eq!(memory.refused(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_can_never_fit_is_refused_at_once_with_its_size() {
+        use futures_util::FutureExt as _;
+        let memory = Memory::new(100 << 20);
+        memory.measured(27 << 20);
+        assert!(memory.reserve(100 << 20).now_or_never().is_none(), "memory may become free");
+        let refused = memory.reserve(700 << 20).now_or_never().expect("no wait").unwrap_err();
+        assert_eq!((refused.code, memory.refused()), (Code::ResourceExhausted, 1));
+        assert!(refused.message.ends_with("the whole limit: about 700 MiB"), "{}", refused.message);
     }
 
     #[test]
