@@ -110,6 +110,7 @@ impl Frontend<'_> {
                 self.require(claim, |view, who| view.check_txn(who, self.lessor, request))
             }
             Step::Propose(_, kind, body) => return self.is_write_permitted(claim, *kind, body),
+            Step::CheckInputs(_, write) => return self.is_permitted(method, claim, write, subject),
             // Locks and elections write to the key range of their queue.
             Step::Serve(_) => subject.all().try_for_each(|keys| {
                 let (key, range_end) = keys.to_parts();

@@ -48,6 +48,8 @@ pub enum Step {
     ProposeReads(Option<AuthInfo>, Box<pb::TxnRequest>, Bytes),
     /// Propose this compaction; the caller waits until the history is deleted from the file.
     ProposePhysical(Bytes),
+    /// Run [`txn::Inputs::check_until`] on a thread that may block. If it passes, take the step, which proposes a write.
+    CheckInputs(Box<txn::Inputs>, Box<Step>),
     /// Raise the NOSPACE alarm, then refuse with [`Error::NoSpace`].
     NoSpace,
     /// Ask the leader, which measures the time of leases: [`Frontend::time_to_live`], then [`Frontend::time_to_live_reply`].
@@ -55,6 +57,16 @@ pub enum Step {
     /// The driver handles the request, which is not about keys. Permissions are checked, except those that depend on
     /// its content.
     Serve(Bytes),
+}
+
+impl Step {
+    #[inline]
+    fn after(self, unchecked: Option<Box<txn::Inputs>>) -> Self {
+        match unchecked {
+            None => self,
+            Some(inputs) => Self::CheckInputs(inputs, Box::new(self)),
+        }
+    }
 }
 
 /// A read that needs no entry in the log.
@@ -190,7 +202,7 @@ impl Frontend<'_> {
         txn::check_put(&request)?;
         let is_allowed =
             || self.require(claim, |view, who| view.check_put(who, self.lessor, &request)).is_ok();
-        self.check_inputs(|inputs| inputs.add_put(&request), is_allowed)?;
+        let unchecked = self.check_inputs(|inputs| inputs.add_put(&request), is_allowed)?;
         let body = canonical(&request, message);
         let cost = quota::put_cost(&request);
         if let Some(subject) = subject {
@@ -200,7 +212,7 @@ impl Frontend<'_> {
         if !self.has_room(cost) {
             return Ok(Step::NoSpace);
         }
-        propose(claim, RequestKind::Put, body)
+        Ok(Step::Propose(claim.user()?.cloned(), RequestKind::Put, body).after(unchecked))
     }
 
     /// Checks a `Txn` request and returns its first step. A read-only transaction is served as a
@@ -223,8 +235,8 @@ impl Frontend<'_> {
             return Ok(Step::NoSpace);
         }
         let user = claim.user()?;
-        self.check_inputs(
-            |inputs| inputs.add_txn(&request),
+        let unchecked = self.check_inputs(
+            |inputs| inputs.add_txn(self.store, &request),
             || self.check_txn(claim, &request).is_ok(),
         )?;
         let body = match with_guards(&request, user.is_some()) {
@@ -232,28 +244,31 @@ impl Frontend<'_> {
             None => canonical(&request, message),
         };
         if txn::reads_several(&request) {
-            return Ok(Step::ProposeReads(user.cloned(), Box::new(request), body));
+            return Ok(Step::ProposeReads(user.cloned(), Box::new(request), body).after(unchecked));
         }
-        propose(claim, RequestKind::Txn, body)
+        Ok(Step::Propose(user.cloned(), RequestKind::Txn, body).after(unchecked))
     }
 
     /// A sole voter refuses a write that depends on a damaged version of a key: in the log it would
     /// stall the whole cluster. A write without permission needs no check, because apply refuses it
-    /// without reading anything.
+    /// without reading anything. Returns the inputs if their check would block.
     #[inline]
-    fn check_inputs<'r>(
-        &'r self,
-        add: impl FnOnce(&mut txn::Inputs<'r>),
+    fn check_inputs(
+        &self,
+        add: impl FnOnce(&mut txn::Inputs),
         is_allowed: impl FnOnce() -> bool,
-    ) -> Result<(), Status> {
+    ) -> Result<Option<Box<txn::Inputs>>, Status> {
         if self.view.is_sole_voter() {
-            let mut inputs = txn::Inputs::new(self.store);
+            let mut inputs = txn::Inputs::default();
             add(&mut inputs);
             if !inputs.is_empty() && is_allowed() {
-                inputs.check()?;
+                match inputs.check_inline(self.store) {
+                    Err(error) if error.would_block() => return Ok(Some(Box::new(inputs))),
+                    checked => checked?,
+                }
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     fn begin_compaction(&self, claim: &Claim, message: Bytes) -> Result<Step, Status> {

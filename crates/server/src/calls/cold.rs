@@ -2,13 +2,14 @@
 //! hold up all its connections, so a read first runs there with `Paging::Refuse`, and continues on
 //! a blocking thread if it has to wait.
 //!
-//! The blocking thread requests only the pages that it needs. Sorts by value and watch streams work
-//! in the same way. Three kinds of work wait for their pages instead: applying entries, the watches
-//! within locks and elections, and a sole voter's check of the values that a write depends on.
+//! The blocking thread requests only the pages that it needs. Sorts by value, watch streams and a
+//! sole voter's check of the values that a write depends on work in the same way. Applying entries,
+//! and the reads and watches within locks and elections, wait for their pages instead.
 
 use std::sync::Arc;
 
 use etch_api::{Error, Status};
+use etch_raft_node::requests::Step;
 use etch_state::mvcc::IsCanceled;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -38,6 +39,15 @@ impl NetThreadState {
     pub async fn cold_read(&self) -> ColdRead<'_> {
         self.member.metrics.server.cold_reads.add(1);
         ColdRead { _permit: self.cold_reads.0.acquire().await.expect("never closed") }
+    }
+
+    /// Runs a [`Step::CheckInputs`], and returns the next step. Returns any other step unchanged.
+    pub async fn check_inputs(&self, step: Step) -> Result<Step, Status> {
+        let Step::CheckInputs(inputs, write) = step else { return Ok(step) };
+        let _permit = self.cold_read().await;
+        let store = Arc::clone(&self.member.store);
+        run_blocking(move |is_canceled| inputs.check_until(&store, is_canceled)).await??;
+        Ok(*write)
     }
 }
 

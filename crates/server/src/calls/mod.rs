@@ -122,6 +122,8 @@ pub struct NetThreadState {
     pub large_answers: LargeAnswers,
     /// The permits for reads that wait for the disk.
     cold_reads: ColdReads,
+    /// Held while the leases are listed, so that these lists take only one blocking thread.
+    lease_list: tokio::sync::Mutex<()>,
     /// Consecutive checks, one per election timeout, that found no leader.
     leaderless_checks: Cell<u32>,
     /// Notified when there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
@@ -151,6 +153,22 @@ const CACHED_VERSIONS_MAX: usize = 16;
 
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
+
+/// Returns the interface for requests, for a thread with this cache of permissions.
+fn frontend<'a>(shared: &'a Shared, permissions: &'a RefCell<CachedView>) -> Frontend<'a> {
+    let member = &*shared.member;
+    Frontend {
+        member: member.identity.member,
+        view: &member.view,
+        store: &member.store,
+        lessor: &member.lessor,
+        quota: &member.quota,
+        auth: &member.auth,
+        permissions,
+        lease_ids: &shared.lease_ids,
+        max_txn_ops: shared.limits.max_txn_ops,
+    }
+}
 
 impl NetThreadState {
     /// The state for thread `number`.
@@ -184,6 +202,7 @@ impl NetThreadState {
             extra_renewals: Semaphore::new(EXTRA_RENEWALS_MAX),
             large_answers: LargeAnswers::default(),
             cold_reads: ColdReads::default(),
+            lease_list: tokio::sync::Mutex::default(),
             leaderless_checks: Cell::new(0),
             leaderless: Notify::new(),
             refused: Notify::new(),
@@ -198,18 +217,7 @@ impl NetThreadState {
 
     /// Returns the interface through which this thread checks requests and serves reads.
     pub fn frontend(&self) -> Frontend<'_> {
-        let member = &*self.member;
-        Frontend {
-            member: member.identity.member,
-            view: &member.view,
-            store: &member.store,
-            lessor: &member.lessor,
-            quota: &member.quota,
-            auth: &member.auth,
-            permissions: &self.permissions,
-            lease_ids: &self.shared.lease_ids,
-            max_txn_ops: self.shared.limits.max_txn_ops,
-        }
+        frontend(&self.shared, &self.permissions)
     }
 
     /// Changes the retryable status for damaged data to `DataLoss` if this member is the only

@@ -1,6 +1,7 @@
 //! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of
-//! their connection, except for large transactions and cold reads.
+//! their connection, except for large transactions, cold reads and the list of leases.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use super::cold::run_blocking;
 use super::lazy::LazyAnswer;
 use super::reserve::{self, LARGE_RESPONSE_BYTES};
 use super::unary::{Call, CallResponse};
-use super::{Encoded, NetThreadState, internal, slow, text};
+use super::{Encoded, NetThreadState, frontend, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
 const EAGER_BYTES_MAX: usize = 64 << 10;
@@ -67,11 +68,11 @@ impl Summary {
 /// Answers a read: at once, except for long ranges, which take several steps. `asked` is when its read index was
 /// requested, if it needed one.
 pub fn answer(net: &NetThreadState, call: Call, read: &Read, asked: Option<Instant>) {
-    let answer = match read {
+    match read {
         Read::Range(request) if reserve::range_needs_estimate(net, &call, request) => {
-            return reserve_range(net, call, request, asked);
+            reserve_range(net, call, request, asked);
         }
-        Read::Range(request) => return range(net, call, request, asked),
+        Read::Range(request) => range(net, call, request, asked),
         Read::Txn(request) => {
             if txn::reads_several(request)
                 && let (need, true) = reserve::of_txn(net, &call, request)
@@ -86,14 +87,29 @@ pub fn answer(net: &NetThreadState, call: Call, read: &Read, asked: Option<Insta
                 return read_txn_blocking(net, call, request.clone(), true);
             };
             let answer = txn_answer(net, &call, request, began, answer);
-            return end_read(net, call, Op::ReadonlyTxn, answer);
+            end_read(net, call, Op::ReadonlyTxn, answer);
         }
-        Read::Leases => {
-            let leases = net.frontend().leases(&call.claim, net.member.clock.now_ms());
-            leases.map(CallResponse::Reply).map_err(Status::from)
+        Read::Leases => list_leases(net, call),
+    }
+}
+
+/// Lists the leases on a blocking thread: that sorts all leases, and may check the permission for all their keys.
+#[inline(never)]
+fn list_leases(net: &NetThreadState, mut call: Call) {
+    let Some(net) = net.upgrade() else { return };
+    tokio::task::spawn_local(async move {
+        let _turn = net.lease_list.lock().await;
+        if call.reply.lost().is_some() {
+            return net.abandon(call);
         }
-    };
-    net.end(call, answer);
+        let shared = Arc::clone(&net.shared);
+        let claim = call.claim.clone();
+        let listed = run_blocking(move |_| {
+            frontend(&shared, &RefCell::default()).leases(&claim, shared.member.clock.now_ms())
+        });
+        let reply = listed.await.and_then(|reply| reply);
+        net.end(call, reply.map(CallResponse::Reply).map_err(Status::from));
+    });
 }
 
 /// Ends a read, and counts it as `op` in the metrics.
@@ -309,7 +325,7 @@ fn read_txn_blocking(net: &NetThreadState, mut call: Call, request: TxnRequest, 
 }
 
 /// Resolves when a call is canceled or has exceeded its deadline.
-async fn lost(reply: &mut Responder) -> Status {
+pub async fn lost(reply: &mut Responder) -> Status {
     loop {
         tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         if let Some(status) = reply.lost() {

@@ -21,6 +21,7 @@ use etch_raft_node::requests::{Claim, Step, Subject};
 use etch_rpc::CallInfo;
 use etch_state::Reply;
 use etch_state::auth::{AuthInfo, ROOT, View, Who};
+use etch_state::mvcc::Searched;
 use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
 use tokio::sync::oneshot;
@@ -149,7 +150,8 @@ impl Caller {
     ) -> Result<(Option<AuthInfo>, RequestKind, Bytes), Status> {
         let claim = &self.claim();
         let message = request.encode_to_vec().into();
-        match self.net.frontend().begin(method, claim, message, None)? {
+        let step = self.net.frontend().begin(method, claim, message, None)?;
+        match self.net.check_inputs(step).await? {
             Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body) => {
                 super::confirm_beside_old_etcd(&self.net, claim, &body).await?;
                 Ok((user, RequestKind::Txn, body))
@@ -173,7 +175,7 @@ impl Caller {
     /// A linearizable read.
     pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         self.net.member.linearize().await?;
-        self.local_range(request)
+        self.local_range(request).await
     }
 
     /// A linearizable read for a call that waits, which a change of the leader must not end.
@@ -182,13 +184,24 @@ impl Caller {
         request: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Status> {
         self.net.member.linearize_across_elections().await?;
-        self.local_range(request)
+        self.local_range(request).await
     }
 
-    /// A read of what this member has applied.
-    fn local_range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    /// A read of what this member has applied. A name can be the prefix of any number of keys, so the
+    /// thread serves its other calls between the steps.
+    async fn local_range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let net = &self.net;
-        let found = net.frontend().range(&self.claim(), request)?;
+        let claim = self.claim();
+        let mut searched = net.frontend().search(&claim, request)?;
+        let found = loop {
+            match searched {
+                Searched::Found(found) => break found,
+                Searched::More(search) => {
+                    tokio::task::yield_now().await;
+                    searched = net.frontend().resume(&claim, search)?;
+                }
+            }
+        };
         let revision = found.revision;
         let body = found.into_bytes().map_err(|error| internal(&error))?;
         self.response(&Reply { revision, body })
@@ -225,7 +238,7 @@ impl Caller {
             // A local read is enough, and saves a read index. This member has applied the caller's
             // key and therefore all older keys in the queue. At worst, a stale read shows an
             // already deleted predecessor, and the watch then reports the deletion.
-            let before = self.local_range(&lock_queue::before(prefix, created))?;
+            let before = self.local_range(&lock_queue::before(prefix, created)).await?;
             // Read the caller's key after its predecessors: only in this order does its presence
             // prove that it is first.
             let mine = self.range_across_elections(&lock_queue::whole(key)).await?;

@@ -181,6 +181,12 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
             Err(status) => return net.end(call, Err(status)),
         }
     }
+    take_step(net, call, info, step);
+}
+
+/// Runs a step of an admitted call.
+#[inline(always)]
+fn take_step(net: &Rc<NetThreadState>, call: Call, info: CallInfo, step: Result<Step, Status>) {
     match step {
         // By reference: copying the request would measurably slow a read.
         Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
@@ -198,6 +204,7 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
             reserve::propose_txn(net, call, user, &request, body);
         }
         Ok(Step::ProposePhysical(body)) => net.propose_physical(call, body),
+        Ok(step @ Step::CheckInputs(..)) => check_and_propose(net, call, info, step),
         Ok(Step::NoSpace) => end_with(net, call, async |net, _| {
             net.member.raise_no_space().await;
             Err(Error::NoSpace.into())
@@ -216,6 +223,23 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
         Ok(Step::Serve(message)) => serve_in_task(net, call, info, message),
         Err(status) => net.end(call, Err(status)),
     }
+}
+
+/// Proposes a write once its inputs are checked, unless its client has given up by then.
+#[cold]
+fn check_and_propose(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, step: Step) {
+    let net = Rc::clone(net);
+    tokio::task::spawn_local(async move {
+        let step = tokio::select! {
+            step = net.check_inputs(step) => step,
+            status = reads::lost(&mut call.reply) => Err(status),
+        };
+        if call.reply.lost().is_some() {
+            return net.abandon(call);
+        }
+        take_step(&net, call, info, step);
+        net.flush();
+    });
 }
 
 /// Fails if this member would deny a transaction that other members may carry out. Some releases of

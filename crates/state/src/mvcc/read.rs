@@ -21,9 +21,12 @@ use super::write::WriteBatch;
 /// The maximum number of attempts of a read. A read that holds its revision against compaction
 /// restarts only after a snapshot from the leader or a lack of space.
 pub(super) const ATTEMPTS: usize = 3;
-/// The maximum number of steps of a read on an event loop, which amounts to a few milliseconds. A longer read fails
+/// The maximum work of a read on an event loop, in visited keys. It amounts to a few milliseconds. A longer read fails
 /// with `WouldBlock`.
-const INLINE_STEPS_MAX: usize = 128;
+const INLINE_WORK_MAX: usize = 128 * super::WALK;
+/// Reading a value is as much work as visiting this many keys, and one more key for each [`BYTES_PER_KEY`] bytes.
+pub(super) const VALUE_COST_FACTOR: usize = 20;
+const BYTES_PER_KEY: usize = 64;
 
 /// Called between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
 pub type IsCanceled<'a> = &'a dyn Fn() -> bool;
@@ -93,7 +96,14 @@ pub(crate) struct Pinned<'a> {
     pub revision: i64,
     compacted: i64,
     reading: Reading<'a>,
-    steps: Cell<usize>,
+    /// The work so far, in the unit of [`INLINE_WORK_MAX`].
+    work: Cell<usize>,
+}
+
+impl Pinned<'_> {
+    fn add_work(&self, keys: usize) {
+        self.work.set(self.work.get().saturating_add(keys));
+    }
 }
 
 impl View for Pinned<'_> {
@@ -107,9 +117,8 @@ impl View for Pinned<'_> {
         self.compacted
     }
     fn proceed(&self) -> io::Result<()> {
-        self.steps.set(self.steps.get() + 1);
         match self.reading {
-            Reading::Inline if self.steps.get() > INLINE_STEPS_MAX => {
+            Reading::Inline if self.work.get() > INLINE_WORK_MAX => {
                 Err(io::ErrorKind::WouldBlock.into())
             }
             Reading::Blocking(is_canceled) if is_canceled() => {
@@ -129,13 +138,16 @@ impl View for Pinned<'_> {
         budget: usize,
         f: Visitor<'_>,
     ) -> Walked {
+        self.add_work(if matches!(range, KeyRange::Single(_)) { 1 } else { budget });
         self.store.index().walk(range, after, at, budget, f)
     }
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64> {
         self.store.index().count_quick(range, at)
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
-        self.store.value(version, self.reading.paging())
+        let value = self.store.value(version, self.reading.paging())?;
+        self.add_work(VALUE_COST_FACTOR + value.len() / BYTES_PER_KEY);
+        Ok(value)
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
         let recent = self.store.recent();
@@ -271,7 +283,7 @@ impl Store {
         let compacted = self.compact_revision();
         // Installing a snapshot raises the compacted revision before the store's revision.
         let revision = self.revision().max(compacted);
-        Pinned { store: self, revision, compacted, reading, steps: Cell::new(0) }
+        Pinned { store: self, revision, compacted, reading, work: Cell::new(0) }
     }
 
     /// Runs a read of the published store, during which no history is removed. An inline read is short, so it first

@@ -15,13 +15,10 @@ use etch_api::range::KeyRange;
 
 use super::Revision;
 use super::index::{Version, Walked};
-use super::read::View;
+use super::read::{VALUE_COST_FACTOR, View};
 use super::reply::{field_head, field_len};
 use super::store::WALK;
 use super::value::KeyValue;
-
-/// When a range is sorted by value, each step visits fewer keys by this factor, because it must also read their values.
-const VALUE_COST_FACTOR: usize = 20;
 
 /// A selected version: the revision under which it is stored, and its encoded length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

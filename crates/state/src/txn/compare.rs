@@ -57,7 +57,12 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     let by_bytes = reads_value(compare);
     let at = view.revision();
     let version_passes = |version: &Version| -> io::Result<bool> {
-        let stored = if by_bytes { view.value(version.modified)? } else { bytes::Bytes::new() };
+        let stored = if by_bytes {
+            view.proceed()?;
+            view.value(version.modified)?
+        } else {
+            bytes::Bytes::new()
+        };
         let mut kv = KeyValue::decode(&stored).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidData, "a stored KeyValue is damaged")
         })?;
@@ -80,6 +85,7 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     let mut after = None;
     let mut is_empty = true;
     loop {
+        view.proceed()?;
         let walked = view.visit(&range, at, after.as_deref(), WALK, &mut |_, version| {
             found.push(*version);
             ControlFlow::Continue(())
@@ -92,7 +98,6 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
         }
         let Walked::More(key) = walked else { return Ok(!is_empty || absent()) };
         after = Some(key);
-        view.proceed()?;
     }
 }
 

@@ -56,7 +56,12 @@ impl World {
             }
             return self.ask_lease(member, operation, false);
         }
-        let step = frontend.begin(method, &claim, message, None);
+        let step = frontend.begin(method, &claim, message, None).and_then(|step| {
+            if let Step::CheckInputs(inputs, _) = &step {
+                inputs.check_until(frontend.store, &|| false)?;
+            }
+            Ok(step)
+        });
         if let Some(open) = self.open.get_mut(&operation) {
             open.claim = claim;
         }
@@ -76,6 +81,7 @@ impl World {
             Step::ProposePhysical(body) => {
                 self.tell(member, Command::ProposePhysical(body, caller))
             }
+            Step::CheckInputs(_, write) => self.follow(member, operation, *write),
             Step::Read(read) => self.answer_read(member, operation, &read),
             Step::Confirm(read) => {
                 if let Some(open) = self.open.get_mut(&operation) {

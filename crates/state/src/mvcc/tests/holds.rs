@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 
+use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget};
 use etch_api::pb::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
 
 use super::super::{Search, Searched};
@@ -150,4 +151,32 @@ fn a_transaction_that_compares_many_keys_does_not_run_on_an_event_loop() {
     let txn = TxnRequest { compare: vec![exists; 50], ..TxnRequest::default() };
     assert!(world.store.read_txn(&txn, Paging::Refuse).is_err_and(|error| error.would_block()));
     assert!(world.store.read_txn(&txn, Paging::Wait).is_ok());
+}
+
+#[test]
+fn all_comparisons_of_a_request_share_one_bound_that_counts_values() {
+    let mut world = filled();
+    fill(&mut world, 0..1, &vec![7; 1 << 20]);
+    let store = &world.store;
+    // One large value, and a range of small values that takes a single step.
+    for (key, range_end) in [("k000000", ""), ("k000100", "k000600")] {
+        let differs = Compare {
+            key: key.into(),
+            range_end: range_end.into(),
+            target: CompareTarget::Value.into(),
+            result: CompareResult::NotEqual.into(),
+            target_union: None,
+        };
+        for (count, is_long) in [(1, false), (30, true)] {
+            let txn = TxnRequest { compare: vec![differs.clone(); count], ..TxnRequest::default() };
+            let mut inputs = crate::txn::Inputs::default();
+            inputs.add_txn(store, &txn);
+            for read in [store.read_txn(&txn, Paging::Refuse).map(drop), inputs.check_inline(store)]
+            {
+                assert_eq!(read.is_err_and(|error| error.would_block()), is_long, "{key} {count}");
+            }
+            assert!(inputs.check_until(store, &|| false).is_ok());
+            assert!(inputs.check_until(store, &|| true).is_err(), "the client has left");
+        }
+    }
 }
