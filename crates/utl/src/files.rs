@@ -7,12 +7,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_cli::{Failure, Matches, Value};
-use etch_disk::backend::{self, Bolt, Snapshot};
+use etch_disk::backend::{self, Bolt, Damage, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk};
 use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
+use etch_raft_node::restore::digest;
 
-use crate::exit;
+use crate::{exit, torn};
 
 /// How often a lock that another process holds is tried again.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,7 +56,14 @@ pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn
         eprintln!("Warning: a majority of the voters had other data than this member");
     }
     let file = hold(path, matches, Open::Read)?;
-    let snapshot = backend::open_read_only(disk().as_ref(), path).map_err(|e| invalid(&e))?;
+    let snapshot = backend::open_read_only(disk().as_ref(), path).map_err(|error| {
+        // A file without a valid meta page is no database at all.
+        let is_root_damaged = Damage::of(&error).is_some_and(|damage| damage.page > 0);
+        if is_root_damaged && file.len().is_ok_and(|len| !digest::split(len).1) {
+            torn::advise();
+        }
+        invalid(&error)
+    })?;
     Ok((snapshot, file))
 }
 

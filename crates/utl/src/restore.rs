@@ -22,7 +22,7 @@ use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
 use serde_json::json;
 
-use crate::{exit, failed, files, log};
+use crate::{exit, failed, files, log, torn};
 
 /// Defines the `snapshot restore` command.
 pub fn command() -> Command {
@@ -205,6 +205,7 @@ impl Restore {
         let new = self.new_directory();
         disk.create_dir_all(&new.snap_dir())?;
         self.copy(source, disk.as_ref(), &new.database())?;
+        self.check(disk.as_ref(), &new.database()).map_err(|e| anyhow!(files::invalid(&e).text))?;
         self.rewrite(disk, &new.database())?;
         let log = self.new_log(disk.as_ref())?;
         let written = new.write_log(disk, &log, wal::Options::default());
@@ -232,6 +233,15 @@ impl Restore {
             Ok(())
         })?;
         target.sync().map_err(|e| anyhow!(go::io_error("sync", db, &e)))
+    }
+
+    /// Refuses a database that would be restored without some of its data.
+    fn check(&self, disk: &dyn Disk, db: &Path) -> std::io::Result<()> {
+        let opened = backend::open_read_only(disk, db);
+        if !self.skip_hash_check {
+            return torn::check_buckets(&opened?);
+        }
+        opened.and_then(|copy| torn::check_copy(&copy)).inspect_err(|_| torn::advise())
     }
 
     /// Replaces the old cluster's members with the new cluster's members, in one commit.

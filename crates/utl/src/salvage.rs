@@ -18,7 +18,7 @@ use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
 use prost::Message as _;
 
-use crate::{failed, files};
+use crate::{failed, files, torn};
 
 const LONG: &str = "\
 Saves the newest version of each intact key of a stopped member, with all writes in its log, and lists what it leaves
@@ -48,6 +48,11 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
     let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
     let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
+    if let Err(why) = torn::check_buckets(&root) {
+        eprintln!(
+            "Warning: {why}, so the snapshot may lack any keys, users and leases that are not in the log"
+        );
+    }
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
     let unreadable = |why| format!("cannot read the WAL in {}: {why}", wal_dir.display());
     let (entries, lost_entries) = match log_after(dir, &wal_dir, applied) {

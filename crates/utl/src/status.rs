@@ -11,7 +11,7 @@ use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, LiveKeys, Row};
 use etch_state::offline;
 
 use crate::print::{self, Status};
-use crate::{exit, files, log};
+use crate::{exit, files, log, torn};
 
 /// Defines the `snapshot status` command.
 pub fn command() -> Command {
@@ -35,11 +35,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = format!("snapshot file integrity check failed. 1 errors found.\n{why}");
         Failure::new(exit::ERROR, why)
     };
-    if !digest::check(file.as_ref(), path).map_err(|e| damaged(e.to_string()))? {
+    let checked = if digest::check(file.as_ref(), path).map_err(|e| damaged(e.to_string()))? {
+        snapshot.check().and_then(|_| torn::check_buckets(&snapshot))
+    } else {
         let what = "the file has no checksum: it is a copied database, or a truncated snapshot";
         log::warn("utl/status.rs", what, &[("path", serde_json::json!(path))]);
-    }
-    snapshot.check().map_err(|e| damaged(e.to_string()))?;
+        torn::check_copy(&snapshot).inspect_err(|_| torn::advise())
+    };
+    checked.map_err(|e| damaged(e.to_string()))?;
     let found = read(&snapshot).map_err(|e| files::invalid(&e))?;
     print::status(matches, &found)
 }

@@ -9,9 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use etch_api::internal::decode_entry;
-use etch_api::pb::authpb;
 use etch_api::pb::etcdserverpb::Metadata;
-use etch_api::pb::leasepb;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
@@ -27,7 +25,7 @@ use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, Row};
 use etch_state::offline;
 use prost::Message as _;
 
-use crate::{exit, files};
+use crate::{exit, files, tables, torn};
 
 /// Defines the `verify` command.
 pub fn command() -> Command {
@@ -41,7 +39,7 @@ pub fn command() -> Command {
         Flag::text("wal-dir", "", "Path to the WAL directory (use <data-dir> if none given)"),
         Flag::switch(
             "skip-hash-check",
-            "Accept a file without a checksum (required if copied from data directory)",
+            "Accept a file without a checksum, such as the database of a stopped member",
         ),
     ])
 }
@@ -109,8 +107,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         }
     };
     let mut findings = Findings { count: 0, say: &mut say };
+    let mut has_digest = Some(false);
     let log = if is_snapshot {
-        let has_digest = findings.take("checksum", digest::check(file.as_ref(), path));
+        has_digest = findings.take("checksum", digest::check(file.as_ref(), path));
         if has_digest == Some(false) && !matches.is_on("skip-hash-check") {
             findings.add(
                 "checksum: there is none, so the snapshot is truncated; use --skip-hash-check for a database that \
@@ -121,7 +120,17 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     } else {
         check_files(path, matches, &mut findings)
     };
-    check_database(&snapshot, log.as_ref(), &mut findings);
+    let checked = check_database(&snapshot, log.as_ref(), &mut findings);
+    if let Some(checked) = checked.filter(|_| has_digest != Some(true)) {
+        findings.take("tree", torn::check_pages(&snapshot, &checked));
+    }
+    if is_snapshot && has_digest == Some(false) {
+        let note = format!(
+            "note: without a snapshot's hash, a torn copy cannot be excluded: {}",
+            torn::ADVICE
+        );
+        (findings.say)(Kind::Note, &note);
+    }
     let count = findings.count;
     printed?;
     if count == 0 {
@@ -319,14 +328,15 @@ pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_
     }
 }
 
-/// Checks every page of the database, and then the rows of etcd's buckets. Returns the number of
-/// bytes in use, or `None` if the tree is damaged.
+/// Checks every page of the database, and then the rows of etcd's buckets. Returns `None` if the
+/// tree is damaged.
 pub fn check_database(
     snapshot: &Snapshot,
     log: Option<&Log>,
     findings: &mut Findings<'_>,
-) -> Option<u64> {
-    let in_use = check_tree(snapshot, findings)?;
+) -> Option<Checked> {
+    let checked = check_tree(snapshot, findings)?;
+    findings.take("db", torn::check_buckets(snapshot))?;
     check_index(snapshot, log, findings);
     let members = findings.take("db: members", Members::load(snapshot));
     let applied = offline::consistent_index(snapshot).unwrap_or_default();
@@ -337,37 +347,22 @@ pub fn check_database(
         findings.add(format!("db: member {:x}, whose log it is, is not in it", log.member));
     }
     let _ = findings.take("db: alarms", Alarms::load(snapshot));
-    let leases = check_rows(snapshot, Bucket::Lease, |key, value| {
-        let lease = leasepb::Lease::decode(value)?;
-        if key != lease.id.to_be_bytes() { Err(anyhow!("it is another one")) } else { Ok(()) }
-    });
-    let _ = findings.take("db: leases", leases);
-    let roles = check_rows(snapshot, Bucket::AuthRoles, |key, value| {
-        let role = authpb::Role::decode(value)?;
-        if key != &role.name[..] { Err(anyhow!("it is another one")) } else { Ok(()) }
-    });
-    let _ = findings.take("db: roles", roles);
-    let users = check_rows(snapshot, Bucket::AuthUsers, |key, value| {
-        let user = authpb::User::decode(value)?;
-        if key != &user.name[..] { Err(anyhow!("it is another one")) } else { Ok(()) }
-    });
-    let _ = findings.take("db: users", users);
+    tables::faults(snapshot).for_each(|fault| findings.add(fault));
     let keys = check_keys(snapshot, findings);
     let _ = findings.take("db: keys", keys);
-    Some(in_use)
+    Some(checked)
 }
 
-/// Checks the structure and checksums of all pages. Returns the number of bytes in use, or `None`
-/// if there is damage.
-fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
+/// Checks the structure and checksums of all pages. Returns `None` if there is damage.
+fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<Checked> {
     let error = match snapshot.check() {
-        Ok(Checked { in_use, bare_nodes: 0, .. }) => return Some(in_use),
-        Ok(Checked { in_use, nodes, bare_nodes, .. }) => {
+        Ok(checked @ Checked { bare_nodes: 0, .. }) => return Some(checked),
+        Ok(checked @ Checked { nodes, bare_nodes, .. }) => {
             let note = format!(
                 "note: {bare_nodes} of {nodes} pages have no checksums yet, so a changed value in them is not found"
             );
             (findings.say)(Kind::Note, &note);
-            return Some(in_use);
+            return Some(checked);
         }
         Err(error) => error,
     };
@@ -388,19 +383,6 @@ fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
         });
     }
     None
-}
-
-/// Runs `check` on each row of a bucket, and stops at the first error.
-fn check_rows(
-    snapshot: &Snapshot,
-    bucket: Bucket,
-    check: impl Fn(&[u8], &[u8]) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let mut rows = snapshot.cursor(bucket)?;
-    while let Some((key, value)) = rows.next()? {
-        check(key, value).map_err(|why| anyhow!("{}: {why}", go::quote(key)))?;
-    }
-    Ok(())
 }
 
 /// Checks every stored key version, the compaction revisions, and that the keys' leases exist.

@@ -166,6 +166,9 @@ pub struct Checked {
     pub nodes: u64,
     /// The number of nodes without checksums.
     pub bare_nodes: u64,
+    /// The first node that does not begin with the key that its branch has for it. Such a tree can be
+    /// read, but no commit of etch or bbolt writes one.
+    pub mismatched_child: Option<u64>,
 }
 
 /// What a read does if a page is not in the page cache.
@@ -376,7 +379,24 @@ impl Snapshot {
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
         let nodes = reached.heads.ones();
         let bare_nodes = reached.bare.ones();
-        Ok(Checked { keys: reached.keys, in_use, nodes, bare_nodes })
+        Ok(Checked {
+            keys: reached.keys,
+            in_use,
+            nodes,
+            bare_nodes,
+            mismatched_child: reached.mismatched_child,
+        })
+    }
+
+    /// Returns the page of a leaf that has a wanted key. This searches the whole file, including the
+    /// pages that the tree does not reach.
+    pub fn find_in_any_leaf(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<u64> {
+        let view = self.view(OnCacheMiss::Fault);
+        let end = view.high.min((view.bytes.len() / view.page_size) as u64);
+        let has_key = |page: Page<'_>| {
+            page.leaf && (0..page.count).any(|i| page.key(i).is_ok_and(&is_wanted))
+        };
+        (2..end).find(|id| view.page(*id).is_ok_and(has_key))
     }
 }
 

@@ -28,6 +28,8 @@ pub(super) struct Reached {
     pub bare: BitSet,
     /// The number of keys, excluding the names of buckets.
     pub keys: u64,
+    /// See [`Checked::mismatched_child`](super::Checked::mismatched_child).
+    pub mismatched_child: Option<u64>,
 }
 
 /// Scans all buckets, verifying each page and the order of all keys. If `tolerated` is set, damaged
@@ -46,9 +48,10 @@ pub(super) fn walk(
             heads: BitSet::new(meta.high),
             bare: BitSet::new(meta.high),
             keys: 0,
+            mismatched_child: None,
         },
         tolerated,
-        buckets: vec![(meta.root, Nesting { depth: 0, is_key: false })],
+        buckets: vec![(meta.root, Nesting { depth: 0, bucket: None })],
         rows,
     };
     walker.reached.used.set(0);
@@ -90,8 +93,8 @@ struct Walker<'a, 'r> {
 #[derive(Clone, Copy)]
 struct Nesting {
     depth: usize,
-    /// Whether this is the top-level `key` bucket.
-    is_key: bool,
+    /// Set if this is one of etcd's top-level buckets.
+    bucket: Option<Bucket>,
 }
 
 /// A page to visit. Its keys must be at least `low` and less than `high`.
@@ -133,6 +136,9 @@ impl<'a> Walker<'a, '_> {
                     return Err(damaged(page.id, "keys outside of the range of its branch"));
                 }
             }
+            if step.depth > 0 && (page.count == 0 || page.key(0)? != step.low) {
+                self.reached.mismatched_child.get_or_insert(page.id);
+            }
             if page.leaf {
                 if *leaf_depth.get_or_insert(step.depth) != step.depth {
                     return Err(damaged(page.id, "a leaf at another depth than the others"));
@@ -160,15 +166,23 @@ impl<'a> Walker<'a, '_> {
         for i in 0..page.count {
             let entry =
                 self.view.require.row(&page, i).or_else(|e| self.tolerate(e, page.entry(i)?))?;
+            // Reads skip a row of the wrong kind, so a page of another bucket would seem empty.
             if entry.flags & IS_BUCKET == 0 {
+                if nesting.depth == 0 {
+                    return Err(damaged(page.id, "a key where a bucket belongs"));
+                }
                 self.row(entry, nesting);
                 continue;
+            }
+            if nesting.bucket.is_some() {
+                return Err(damaged(page.id, "a bucket where a key belongs"));
             }
             if nesting.depth >= MAX_DEPTH {
                 return Err(damaged(page.id, "buckets nested too deep"));
             }
-            let is_key = nesting.depth == 0 && entry.key == Bucket::Key.name();
-            let inner = Nesting { depth: nesting.depth + 1, is_key };
+            let is_named = |bucket: &Bucket| nesting.depth == 0 && entry.key == bucket.name();
+            let bucket = Bucket::ALL.into_iter().find(is_named);
+            let inner = Nesting { depth: nesting.depth + 1, bucket };
             match bucket_place(entry.value, page.id)?.0 {
                 BucketRoot::Tree(root) => self.buckets.push((root, inner)),
                 BucketRoot::Inline(inline) => {
@@ -198,7 +212,7 @@ impl<'a> Walker<'a, '_> {
 
     fn row(&mut self, entry: Entry<'_>, nesting: Nesting) {
         self.reached.keys += 1;
-        if nesting.is_key {
+        if nesting.bucket == Some(Bucket::Key) {
             (self.rows)(entry.key, entry.value);
         }
     }

@@ -85,9 +85,9 @@ pub fn look(
         // A missing snapshot file is reported separately, by `missing`.
         files = faults(|found| verify::check_snapshots(snap, None, found)).0;
     }
-    let mut in_use = None;
+    let mut checked = None;
     let (data, leases) =
-        faults(|found| in_use = verify::check_database(database, read.as_ref(), found));
+        faults(|found| checked = verify::check_database(database, read.as_ref(), found));
     let action = if matches!(input, Input::Member { .. }) { SALVAGE } else { REPLACE };
     let error = |code, what: String, effect: &str| {
         Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))
@@ -128,7 +128,7 @@ pub fn look(
     if let Input::Snapshot(path) = input {
         look_at_digest(path, targets, out);
     }
-    in_use
+    checked.map(|checked| checked.in_use)
 }
 
 /// Returns the finding for damage before `first`, the oldest WAL segment that a start needs.

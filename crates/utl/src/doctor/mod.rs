@@ -30,7 +30,7 @@ use self::facts::{Data, Input, Log};
 use self::finding::{Finding, OLDEST, Target};
 use self::report::Report;
 use self::settings::Settings;
-use crate::{exit, files, print};
+use crate::{exit, files, print, torn};
 
 const EXAMPLE: &str = "  \
   etchutl doctor /var/lib/etcd --config-file /etc/default/etcd
@@ -206,7 +206,8 @@ impl Doctor<'_> {
 
 fn open(path: &Path) -> io::Result<(Snapshot, Data)> {
     let database = open_read_only(&RealDisk::new(), path)?;
-    let data = Data::read(&database)
+    let data = torn::check_buckets(&database)
+        .and_then(|()| Data::read(&database))
         .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
     Ok((database, data))
 }

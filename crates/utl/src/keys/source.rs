@@ -17,7 +17,7 @@ use etch_raft_node::restore::digest;
 use etch_state::State;
 use prost::Message as _;
 
-use crate::{doctor, failed, files, salvage};
+use crate::{doctor, failed, files, salvage, torn};
 
 /// Loads the state at `path`. Also returns the locked database file, which keeps servers from
 /// opening it.
@@ -33,6 +33,9 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
                 path.display()
             )));
         }
+        torn::check_buckets(&root)
+            .inspect_err(|_| torn::advise())
+            .map_err(|why| files::invalid(&why))?;
         return Ok((load(root)?, lock));
     }
     if matches!(path.join("member").try_exists(), Ok(false)) {

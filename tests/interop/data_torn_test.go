@@ -1,0 +1,114 @@
+package interop
+
+// Copies of a database file: the tools refuse torn copies, and accept the whole files of every release.
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	bolt "go.etcd.io/bbolt"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// checkCopy runs each command that judges a database without a hash.
+func checkCopy(t *testing.T, path string, passes bool, texts ...string) {
+	t.Helper()
+	target := filepath.Join(t.TempDir(), "restored")
+	for _, words := range []string{"verify --skip-hash-check", "snapshot status", "snapshot restore --skip-hash-check --data-dir " + target} {
+		out, err := exec.Command(asEtcdutl(t), append(strings.Fields(words), path)...).CombinedOutput()
+		if (err == nil) != passes {
+			t.Errorf("%s: %v\n%s", words, err, out)
+		}
+		for _, text := range texts {
+			if !strings.Contains(string(out), text) {
+				t.Errorf("%s does not say %q:\n%s", words, text, out)
+			}
+		}
+	}
+	if _, err := os.Stat(target); (err == nil) != passes {
+		t.Errorf("the restored directory: %v", err)
+	}
+}
+
+func TestWholeCopiesPass(t *testing.T) {
+	t.Parallel()
+	servers := []string{"etch", "etcd"}
+	for _, version := range plusNightly([]string{"3.6"}, "3.5", "3.4") {
+		servers = append(servers, oldEtcd(t, version))
+	}
+	for _, program := range servers {
+		s := startServer(t, program)
+		c := newClient(t, s)
+		// Compactions remove the first rows of pages, and merge pages.
+		for round := range 8 {
+			putKeys(t, c, fmt.Sprint(round%3, "/"), 1500-150*round, 300)
+			deleted := ok[*clientv3.DeleteResponse](t)(c.Delete(timeout(), fmt.Sprint("0/000", round), clientv3.WithPrefix()))
+			ok[*clientv3.CompactResponse](t)(c.Compact(timeout(), deleted.Header.Revision-int64(round%2), clientv3.WithCompactPhysical()))
+		}
+		s.Stop(t, syscall.SIGKILL)
+		checkCopy(t, databaseOf(s), true)
+		if out := utl(asEtcdutl(t), ".", "verify", "--skip-hash-check", databaseOf(s)); !strings.Contains(out, "a torn copy cannot be excluded") {
+			t.Errorf("%s:\n%s", program, out)
+		}
+	}
+}
+
+// TestTornCopiesAreRefused uses a file of etcd, whose pages can be moved without computing checksums.
+func TestTornCopiesAreRefused(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etcd")
+	putKeys(t, newClient(t, s), "k/", 300, 100)
+	s.Stop(t, syscall.SIGTERM)
+	path, size := databaseOf(s), uint64(os.Getpagesize())
+	good := ok[[]byte](t)(os.ReadFile(path))
+	edit := func(change func(*bolt.Tx) error) {
+		db := ok[*bolt.DB](t)(bolt.Open(path, 0o600, &bolt.Options{NoFreelistSync: true}))
+		defer db.Close()
+		fine(t, db.Update(change))
+	}
+	var root, keys uint64
+	edit(func(tx *bolt.Tx) error {
+		root, keys = uint64(tx.Cursor().Bucket().Root()), uint64(tx.Bucket([]byte("key")).Root())
+		return nil
+	})
+	// The child page in the second element of the branch.
+	leaf := binary.LittleEndian.Uint64(good[keys*size+40:])
+	reuse := func(page, from uint64) func() {
+		return func() { damage(t, path, int64(page*size+8), good[from*size+8:(from+1)*size]) }
+	}
+	drop := func(name string) func() {
+		return func() { edit(func(tx *bolt.Tx) error { return tx.DeleteBucket([]byte(name)) }) }
+	}
+	for why, tear := range map[string]func(){
+		"a key where a bucket belongs": reuse(root, leaf),
+		"a bucket where a key belongs": reuse(keys, root),
+		"are missing in the tree":      reuse(keys, leaf),
+		"the bucket `key` is missing":  drop("key"),
+		"the bucket `meta` is missing": drop("meta"),
+	} {
+		fine(t, os.WriteFile(path, good, 0o600))
+		tear()
+		checkCopy(t, path, false, why, "etchctl snapshot save")
+	}
+
+	fine(t, os.WriteFile(path, good, 0o600))
+	reuse(root, leaf)()
+	if out := utl(asEtcdutl(t), ".", "doctor", s.Dir); !strings.Contains(out, "damaged-database") || strings.Contains(out, "etcd 3.4") {
+		t.Error(out)
+	}
+	// The log still has all writes.
+	saved := filepath.Join(t.TempDir(), "saved.db")
+	if out := utl(asEtcdutl(t), ".", "salvage", s.Dir, saved); !strings.Contains(out, "Warning: the bucket") {
+		t.Error(out)
+	}
+	if !bytes.Contains(ok[[]byte](t)(os.ReadFile(saved)), []byte("k/000299")) {
+		t.Error("salvage has not saved the keys in the log")
+	}
+}
