@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -244,6 +245,24 @@ func TestUtlBumpsTheRevision(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// TestUtlPrintsTheBump: a restore with the printed amount reaches the revision that the clock gives.
+func TestUtlPrintsTheBump(t *testing.T) {
+	t.Parallel()
+	path, tool := filepath.Join(t.TempDir(), "s.db"), asEtcdutl(t)
+	snapshotOf(t, startServer(t, "etch"), path)
+	clock := func() int64 { return time.Since(time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC)).Milliseconds() * 100 }
+	earliest := clock()
+	amount := strings.TrimSpace(string(ok[[]byte](t)(exec.Command(tool, "bump-amount", path).CombinedOutput())))
+	latest, s := clock(), newServer(t, "etch")
+	out := utl(tool, ".", "snapshot", "restore", path, "--data-dir", s.Dir, "--bump-revision", amount, "--mark-compacted",
+		"--initial-cluster=default="+peerURL, "--initial-advertise-peer-urls="+peerURL)
+	s.Start(t)
+	got := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(t.Context(), "k")).Header.Revision
+	if got < earliest || got > latest || got%100 != 0 {
+		t.Errorf("revision %d, want %d to %d\n%s", got, earliest, latest, out)
 	}
 }
 

@@ -129,6 +129,18 @@ fn find_unrecorded(snapshot: &Snapshot, recorded: i64, revision: i64) -> Option<
     found
 }
 
+/// Returns the amount with which [`offline::bump_revision`] reaches the revision that
+/// [`raise_revision`] chooses.
+pub fn bump_amount(snapshot: &Snapshot, highest_elsewhere: i64, unix_ms: u64) -> io::Result<u64> {
+    let current = offline::revision(snapshot)?;
+    let target = next_revision(current.max(highest_elsewhere), unix_ms);
+    if target == i64::MAX {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the revision would pass 2^63"));
+    }
+    // A bump counts from the newest row, which is below `current` if a compaction has removed rows.
+    Ok(target.abs_diff(offline::latest_revision(snapshot)?))
+}
+
 /// Raises the revision, marks all earlier revisions as compacted, and writes the [`LastRaise`].
 /// Returns the new revision.
 ///
@@ -141,17 +153,11 @@ pub fn raise_revision(
     unix_ms: u64,
     batch: &mut Batch,
 ) -> io::Result<i64> {
-    let current = offline::revision(snapshot)?;
-    let target = next_revision(current.max(highest_elsewhere), unix_ms);
-    if target == i64::MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the revision would pass 2^63"));
-    }
-    // A bump counts from the newest row, which is below `current` if a compaction has removed rows.
-    let amount = target.abs_diff(offline::latest_revision(snapshot)?);
+    let amount = bump_amount(snapshot, highest_elsewhere, unix_ms)?;
     let (_, revision) = offline::bump_revision(snapshot, amount, batch)?;
     let record = match cause {
         Cause::Recovery => {
-            let last = LastRaise::read(snapshot, current)?;
+            let last = LastRaise::read(snapshot, offline::revision(snapshot)?)?;
             LastRaise { revision, recoveries: last.recoveries.saturating_add(1), ..last }
         }
         Cause::Restore(restore) => LastRaise { revision, recoveries: 0, restore },

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bump_amount;
 mod defrag;
 mod doctor;
 mod files;
@@ -56,6 +57,7 @@ pub fn program(name: &'static str) -> Program {
         vec![restore::command(), status::command()],
     );
     let mut ours = vec![
+        bump_amount::command(),
         doctor::command(),
         recover::command(),
         salvage::command(),
