@@ -32,7 +32,7 @@ var manual = []walk{
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
 		"docs/operators/archive.md#see-what-it-has", "docs/operators/archive.md#put-keys-back", "docs/operators/archive.md#a-snapshot-of-any-moment",
-		"docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive", "docs/operators/backup.md#practise-a-restore",
+		"docs/operators/backup.md#practise-a-restore", "docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive",
 	}},
 	{needs: "age-keygen", parts: []string{"docs/operators/standby-site.md"}},
 	{parts: []string{
