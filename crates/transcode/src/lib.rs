@@ -174,7 +174,6 @@ impl<H: Handler> JsonHandler<H> {
             noted_name: self.peer.common_name.clone(),
             common_name: None,
             stop: self.peer.stop.clone(),
-            ..Peer::default()
         };
         let metadata = match metadata(&head.headers) {
             Ok(metadata) => metadata,

@@ -35,7 +35,7 @@ async fn carried() -> Carried {
     let (server, far) = pair().await;
     let buffers = Rc::new(Buffers::new(2));
     let relay = Relay::new(near, far, Rc::clone(&buffers));
-    let relay = tokio::task::spawn_local(async { relay.run(&StopSignal::default(), None).await });
+    let relay = tokio::task::spawn_local(async { relay.run(&StopSignal::default()).await });
     Carried { client, server, buffers, relay }
 }
 
